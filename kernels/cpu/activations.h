@@ -42,6 +42,16 @@ ALWAYS_INLINE REAL NAME(hard_swish_slope)(REAL v) {
     return v <= -3 ? 0 : v >= 3 ? 1 : v * (REAL)(1.0 / 3) + (REAL)0.5;
 }
 ALWAYS_INLINE REAL NAME(gelu_slope)(REAL v) {
+    if (sizeof(REAL) == 4) {
+        /* This erfc (Abramowitz and Stegun, 7.1.26) shares its exponential with the density. */
+        const float size = fabsf((float)v), t = 1 / (1 + 0.231641888f * size);
+        const float bell = size > 12 ? 0 : (float)NAME(bounded_exp)(-0.5f * size * size);
+        const float tail =
+            0.127414796f +
+            t * (-0.142248368f + t * (0.710706871f + t * (-0.726576014f + t * 0.530702715f)));
+        const float left = bell * (t * tail - (float)INV_SQRT_2PI * size); /* the slope at -|v| */
+        return v < 0 ? left : 1 - left;
+    }
     return (REAL)0.5 * (1 + NAME(fast_erf)(v * INV_SQRT2)) +
            v * INV_SQRT_2PI * NAME(fast_exp)((REAL)-0.5 * v * v);
 }

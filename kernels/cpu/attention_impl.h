@@ -13,11 +13,11 @@
 /* Like panel_product, but rounds the operands to bfloat16 if that is enabled. */
 ALWAYS_INLINE int NAME(product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k,
                                 REAL *c, long c_row, long rows, long cols, long depth,
-                                int accumulate) {
+                                int accumulate, lookahead *ahead) {
     if (REAL_BYTES == 4 && mpidl_bfloat16)
         return NAME(gemm)(a, a_row, a_k, b, b_k, 1, c, c_row, 1, NULL, rows, cols, depth, 0,
                           accumulate);
-    NAME(panel_product)(a, a_row, a_k, b, b_k, c, c_row, rows, cols, depth, accumulate, NULL);
+    NAME(panel_product)(a, a_row, a_k, b, b_k, c, c_row, rows, cols, depth, accumulate, ahead);
     return 0;
 }
 
@@ -61,10 +61,10 @@ static void NAME(mask_scores)(REAL *scores, long keys, long visible) {
     }
 }
 
-/* Return exp(x), and exactly 0 where that underflows. A tiny weight would make its products
- * subnormal, and those are very slow. */
+/* Return exp(x) for x <= 0, and exactly 0 where that underflows. A tiny weight would make its
+ * products subnormal, and those are very slow. */
 ALWAYS_INLINE REAL NAME(attention_weight)(REAL x) {
-    return REAL_BYTES == 4 && x < -60 ? 0 : NAME(fast_exp)(x);
+    return REAL_BYTES == 4 && x < -60 ? 0 : NAME(bounded_exp)(x);
 }
 
 /* Turn scores into weights relative to the running maximum `top`. Update the running `sum` of the
@@ -73,7 +73,13 @@ static void NAME(update_softmax)(REAL *restrict scores, long keys, REAL *restric
                                  REAL *restrict sum, REAL *restrict factor) {
     REAL most[QUERIES], total[QUERIES] = {0};
     EACH_QUERY most[r] = top[r];
-    for (long c = 0; c < keys; c++) EACH_QUERY most[r] = MAX(scores[c * QUERIES + r], most[r]);
+    for (long c = 0; c < keys; c += 2) { /* in pairs, to shorten the chain of comparisons */
+        const REAL *even = scores + c * QUERIES, *odd = scores + MIN(c + 1, keys - 1) * QUERIES;
+        EACH_QUERY {
+            const REAL larger = MAX(even[r], odd[r]);
+            most[r] = MAX(larger, most[r]);
+        }
+    }
     EACH_QUERY {
         const REAL shift = most[r] == (REAL)-INFINITY ? 0 : most[r];
         factor[r] = NAME(attention_weight)(top[r] - shift);
@@ -87,7 +93,8 @@ static void NAME(update_softmax)(REAL *restrict scores, long keys, REAL *restric
 
 /* Compute one head of one sample. The pointers are at its first token. */
 static int NAME(head_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *out, REAL *lse,
-                              const attention_geometry *g, REAL scale, int causal) {
+                              const attention_geometry *g, REAL scale, int causal,
+                              lookahead *ahead) {
     const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim;
     REAL *keys = NAME(scratch)(SCRATCH_OTHER, 2 * g->tk * wide + (2 * dim + KEYS) * QUERIES);
     if (!keys) return MPIDL_NO_MEMORY;
@@ -106,17 +113,18 @@ static int NAME(head_forward)(const REAL *q, const REAL *k, const REAL *v, REAL 
         for (long c = 0; c < seen; c += KEYS) {
             const long size = MIN(KEYS, seen - c);
             failed |= NAME(product)(keys + c * wide, wide, 1, queries, QUERIES, scores, QUERIES,
-                                    size, QUERIES, dim, 0);
+                                    size, QUERIES, dim, 0, ahead);
             if (causal) NAME(mask_scores)(scores, size, first + 1 + g->tk - g->tq - c);
             NAME(update_softmax)(scores, size, top, sum, factor);
             for (long i = 0; c && i < dim; i++) EACH_QUERY mixed[i * QUERIES + r] *= factor[r];
             failed |= NAME(product)(values + c * wide, 1, wide, scores, QUERIES, mixed, QUERIES,
-                                    dim, QUERIES, size, 1);
+                                    dim, QUERIES, size, 1, NULL);
         }
         EACH_QUERY factor[r] = sum[r] == 0 ? 0 : 1 / sum[r];
         for (long i = 0; i < dim; i++) EACH_QUERY mixed[i * QUERIES + r] *= factor[r];
         NAME(scatter_columns)(mixed, count, dim, out + first * row, row);
-        for (long r = 0; r < count; r++) lse[first + r] = top[r] + (REAL)log((double)sum[r]);
+        for (long r = 0; r < count; r++)
+            lse[first + r] = top[r] + (REAL_BYTES == 4 ? logf((float)sum[r]) : (REAL)log(sum[r]));
     }
     return failed;
 }
@@ -127,6 +135,22 @@ static inline long NAME(head_at)(const attention_geometry *g, long job, long tok
     return job / g->heads * tokens * row + job % g->heads * g->dim;
 }
 
+/* Schedule the prefetch of the head `job`, if it exists. Its short rows defeat hardware
+ * prefetchers. Long sequences would not stay in the cache, and amortize their loads anyway. */
+static lookahead NAME(expect_head)(const attention_geometry *g, long job, const REAL *q,
+                                   const REAL *k, const REAL *v, const REAL *out) {
+    lookahead ahead = {.count = 0};
+    if (job == g->n * g->heads || (g->tq + g->tk) * g->dim * REAL_BYTES > 128 << 10) return ahead;
+    const long row = g->heads * g->dim, at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride);
+    q += NAME(head_at)(g, job, g->tq, g->q_stride);
+    out += NAME(head_at)(g, job, g->tq, row);
+    NAME(expect_matrix)(&ahead, k + at_kv, g->tk, g->kv_stride, g->dim, 1);
+    NAME(expect_matrix)(&ahead, v + at_kv, g->tk, g->kv_stride, g->dim, 1);
+    NAME(expect_matrix)(&ahead, q, g->tq, g->q_stride, g->dim, 1);
+    NAME(expect_matrix)(&ahead, out, g->tq, row, g->dim, 1);
+    return ahead;
+}
+
 /* Compute out, and lse (batch, heads, tq): the log-sum-exp of each query's scores. */
 int NAME(attention_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *out, REAL *lse,
                             const attention_geometry *g, double scale, int causal) {
@@ -135,9 +159,10 @@ int NAME(attention_forward)(const REAL *q, const REAL *k, const REAL *v, REAL *o
     for (long job = 0; job < g->n * g->heads; job++) {
         const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride),
                    at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride);
+        lookahead ahead = NAME(expect_head)(g, job + 1, q, k, v, out);
         if (NAME(head_forward)(q + at_q, k + at_kv, v + at_kv,
                                out + NAME(head_at)(g, job, g->tq, g->heads * g->dim),
-                               lse + job * g->tq, g, (REAL)scale, causal))
+                               lse + job * g->tq, g, (REAL)scale, causal, &ahead))
             failed = MPIDL_NO_MEMORY;
     }
     return failed;
@@ -157,7 +182,8 @@ static void NAME(softmax_gradient)(REAL *restrict scores, REAL *restrict slopes,
 /* Compute the gradients of one head of one sample. */
 static int NAME(head_backward)(const REAL *dout, const REAL *q, const REAL *k, const REAL *v,
                                const REAL *out, const REAL *lse, REAL *dq, REAL *dk, REAL *dv,
-                               const attention_geometry *g, REAL scale, int causal) {
+                               const attention_geometry *g, REAL scale, int causal,
+                               lookahead *ahead) {
     const long dim = g->dim, wide = PADDED(dim), row = g->heads * dim, whole = g->tk * wide,
                part = wide * QUERIES;
     REAL *keys = NAME(scratch)(SCRATCH_OTHER, 4 * whole + 5 * part + 2 * KEYS * QUERIES);
@@ -187,17 +213,17 @@ static int NAME(head_backward)(const REAL *dout, const REAL *q, const REAL *k, c
         for (long c = 0; c < seen; c += KEYS) {
             const long size = MIN(KEYS, seen - c), at = c * wide;
             failed |= NAME(product)(keys + at, wide, 1, queries, QUERIES, scores, QUERIES, size,
-                                    QUERIES, dim, 0);
+                                    QUERIES, dim, 0, ahead);
             failed |= NAME(product)(values + at, wide, 1, grads, QUERIES, slopes, QUERIES, size,
-                                    QUERIES, dim, 0);
+                                    QUERIES, dim, 0, ahead);
             if (causal) NAME(mask_scores)(scores, size, first + 1 + g->tk - g->tq - c);
             NAME(softmax_gradient)(scores, slopes, size, scale, shift, along);
             failed |= NAME(product)(scores, QUERIES, 1, grad_rows, wide, dvalues + at, wide, size,
-                                    wide, count, 1);
+                                    wide, count, 1, NULL);
             failed |= NAME(product)(slopes, QUERIES, 1, query_rows, wide, dkeys + at, wide, size,
-                                    wide, count, 1);
+                                    wide, count, 1, NULL);
             failed |= NAME(product)(keys + at, 1, wide, slopes, QUERIES, dqueries, QUERIES, dim,
-                                    QUERIES, size, 1);
+                                    QUERIES, size, 1, NULL);
         }
         NAME(scatter_columns)(dqueries, count, dim, dq + first * g->q_stride, g->q_stride);
     }
@@ -218,9 +244,10 @@ int NAME(attention_backward)(const REAL *dout, const REAL *q, const REAL *k, con
         const long at_q = NAME(head_at)(g, job, g->tq, g->q_stride),
                    at_kv = NAME(head_at)(g, job, g->tk, g->kv_stride),
                    at_out = NAME(head_at)(g, job, g->tq, g->heads * g->dim);
+        lookahead ahead = NAME(expect_head)(g, job + 1, q, k, v, out);
         if (NAME(head_backward)(dout + at_out, q + at_q, k + at_kv, v + at_kv, out + at_out,
                                 lse + job * g->tq, dq + at_q, dk + at_kv, dv + at_kv, g,
-                                (REAL)scale, causal))
+                                (REAL)scale, causal, &ahead))
             failed = MPIDL_NO_MEMORY;
     }
     return failed;

@@ -25,6 +25,16 @@ static inline long count_taps(const correlation *p) {
     return p->axis[1].taps * p->axis[2].taps * p->axis[3].taps;
 }
 
+/* Return the key of the weights `w` in a packed layout. */
+static inline packing_key key_of_weights(const correlation *p, const void *w, long layout) {
+    const correlation_axis *axis = p->axis;
+    return (packing_key){w,
+                         layout,
+                         {p->groups, p->in, p->out, p->w_in, p->w_out, p->w_group, axis[1].taps,
+                          axis[2].taps, axis[3].taps, axis[1].w_pitch, axis[2].w_pitch,
+                          axis[3].w_pitch}};
+}
+
 /* Return the offset of a tap, numbered in C order, in the weights. */
 static inline long tap_offset(const correlation *p, long tap) {
     long offset = 0;

@@ -107,12 +107,20 @@ ALWAYS_INLINE void NAME(direct_tile)(const int rows, const int vectors, const co
                 const REAL *w = panel + ((i * axis[2].taps + j) * axis[3].taps + k) * p->in * PANEL;
                 long at = i * axis[1].dilation * pitch[1] + j * axis[2].dilation * pitch[2] +
                           k * axis[3].dilation * pitch[3];
-                for (const REAL *end = w + run * p->in * PANEL; w < end; w += PANEL, at++) {
-                    VEC weights[TILE_VECTORS];
-                    UNROLLED(v, vectors) weights[v] = *(const VEC *)(w + v * LANES);
-                    UNROLLED(r, rows)
-                        UNROLLED(v, vectors) acc[r][v] += row[r][at] * weights[v];
-                }
+                const REAL *end = w + run * p->in * PANEL;
+#define ADD_PRODUCTS                                                               \
+    {                                                                              \
+        VEC weights[TILE_VECTORS];                                                 \
+        UNROLLED(v, vectors) weights[v] = *(const VEC *)(w + v * LANES);           \
+        UNROLLED(r, rows)                                                          \
+            UNROLLED(v, vectors)                                                   \
+                acc[r][v] = NAME(multiply_add)(acc[r][v], row[r][at], weights[v]); \
+        w += PANEL, at++;                                                          \
+    }
+                while (ROUND > 1 && vectors > 1 && end - w >= ROUND * PANEL)
+                    UNROLLED(step, ROUND) ADD_PRODUCTS
+                while (w < end) ADD_PRODUCTS
+#undef ADD_PRODUCTS
             }
     UNROLLED(r, rows)
         if (r < count)
@@ -147,17 +155,19 @@ int NAME(direct)(const correlation *p, const REAL *x, const REAL *w, const REAL 
     const blocking b = choose_blocks(p, NAME(pixel_pitch)(p) * REAL_BYTES, 96);
     const long panels = PANELS(p->out), all = p->groups * panels,
                size = count_taps(p) * p->in * PANEL;
-    /* Weights that are used once are packed right before their use, so that they stay in the cache.
-     */
-    const int reuses = b.blocks > 1;
-    REAL *packed = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? all : mpidl_threads) * size);
+    const packing_key key = key_of_weights(p, w, PACKED_DIRECT);
+    int is_packed;
+    REAL *packed = mpidl_find_packed(&key, (size_t)(all * size) * sizeof(REAL), &is_packed);
+    /* Weights that are used once are packed right before their use, to stay in the L2 cache. */
+    const int reuses = packed || b.blocks > 1;
+    if (!packed) packed = NAME(scratch)(SCRATCH_WEIGHTS, (reuses ? all : mpidl_threads) * size);
     int failed = !packed;
     if (packed) PARALLEL {
             lookahead ahead = {.count = 0};
             NAME(window) window = {.ahead = &ahead};
             const int has_memory = NAME(allocate_window)(p, &b, &window);
             if (!has_memory) failed = 1;
-            if (reuses) {
+            if (reuses && !is_packed) {
                 SHARED_FOR for (long i = 0; i < all; i++)
                     NAME(pack_weights)(p, w, i / panels, i % panels * PANEL, packed + i * size);
             }

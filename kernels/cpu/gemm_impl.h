@@ -3,11 +3,21 @@
  * independent of the packing, the thread count and the number of rows: each element is summed over
  * k in ascending order, and long sums are split at fixed positions to limit rounding errors. */
 #include "transpose.h"
-#define DEPTH 256                           /* a panel of B of this depth stays in the L1 cache */
-#define CHUNK (224 / TILE_ROWS * TILE_ROWS) /* the most rows of A that are packed at once */
-#define WIDTH \
-    (2048 / REAL_BYTES) /* columns of B that are packed at once; they stay in the L2 cache */
-#define FEW 8           /* packing does not pay off for this few uses */
+#define DEPTH 256 /* of a block: a tile of A or a panel of B of this depth stays in the L1 cache \
+                   */
+#define FEW 8     /* packing does not pay off for this few uses */
+/* A block has WIDTH columns of B, which stay in the L2 cache, and at most CHUNK rows of A. Its rows
+ * are multiplied with all its panels in bands of BAND rows. */
+#if VECTOR_BYTES == 64 /* a panel of B stays in the L1 cache, and the tiles of A pass by */
+#define WIDTH (2048 / REAL_BYTES)
+#define CHUNK 224
+#define BAND CHUNK
+#else /* a tile of A stays, so its rows need no packing, and C is written in the order of memory \
+       */
+#define WIDTH (1024 / REAL_BYTES)
+#define CHUNK 48
+#define BAND TILE_ROWS
+#endif
 
 typedef struct {
     const REAL *a, *b, *bias;
@@ -15,6 +25,8 @@ typedef struct {
     long a_row, a_k, b_k, b_col, c_row, c_col, m, n, k;
     int relu, accumulate;
     long a_next, b_next, c_next; /* offsets of the next operands in a stack, to prefetch; or 0 */
+    const REAL *scale, *addend;  /* see gemm_affine; may be NULL */
+    const REAL *cached_b;        /* all of B, packed as [block of k][panel][k][PANEL]; or NULL */
 } NAME(gemm_t);
 
 #define GROUPS ((TILE_ROWS + LANES - 1) / LANES) /* vectors that hold a column of a tile */
@@ -48,11 +60,18 @@ static void NAME(pack_rows)(const REAL *a, long a_row, long depth, REAL *packed)
 
 /* Pack `tiles` tiles of a column-contiguous A as [tile][k][TILE_ROWS]. */
 static void NAME(pack_columns)(const REAL *a, long a_k, long tiles, long depth, REAL *packed) {
+    /* A whole vector is copied faster. It reaches into the next column, so there must be one. */
+    const int may_spill = GROUPS == 1 && a_k >= LANES;
     for (long k0 = 0; k0 < depth; k0 += NEAR)
-        for (long t = 0; t < tiles; t++)
-            for (long k = k0; k < k0 + NEAR && k < depth; k++)
-                memcpy(packed + (t * depth + k) * TILE_ROWS, a + k * a_k + t * TILE_ROWS,
-                       TILE_ROWS * sizeof(REAL));
+        for (long t = 0; t < tiles; t++) {
+            const REAL *from = a + k0 * a_k + t * TILE_ROWS;
+            REAL *to = packed + (t * depth + k0) * TILE_ROWS;
+            if (may_spill && k0 + NEAR < depth)
+                UNROLLED(k, NEAR) *(VEC *)(to + k * TILE_ROWS) = *(const VEC *)(from + k * a_k);
+            else
+                for (long k = 0; k < MIN(NEAR, depth - k0); k++)
+                    memcpy(to + k * TILE_ROWS, from + k * a_k, TILE_ROWS * sizeof(REAL));
+        }
 }
 
 /* Pack rows [i, i + rows) of A at k0 as [tile][k][TILE_ROWS]. */
@@ -78,7 +97,19 @@ static void NAME(pack_a)(const NAME(gemm_t) * g, long i, long rows, long k0, lon
 
 /* Pack `cols` <= PANEL columns of B as [k][PANEL], padded with zeros. */
 void NAME(pack_panel)(const REAL *b, long b_k, long b_col, long cols, long depth, REAL *packed) {
-    if (b_col == 1) {
+    if (b_col == 1 && cols == PANEL) {
+        for (long k = 0; k < depth; k++)
+            UNROLLED(v, TILE_VECTORS)
+                *(VEC *)(packed + k * PANEL + v * LANES) = *(const VEC *)(b + k * b_k + v * LANES);
+    } else if (b_k == 1 && cols == PANEL && depth % LANES == 0) {
+        for (long first = 0; first < PANEL; first += LANES)
+            for (long k = 0; k < depth; k += LANES) {
+                VEC x[LANES];
+                UNROLLED(q, LANES) x[q] = *(const VEC *)(b + (first + q) * b_col + k);
+                NAME(transpose)(x);
+                UNROLLED(q, LANES) *(VEC *)(packed + (k + q) * PANEL + first) = x[q];
+            }
+    } else if (b_col == 1) {
         for (long k = 0; k < depth; k++)
             UNROLLED(v, TILE_VECTORS)
                 *(VEC *)(packed + k * PANEL + v * LANES) =
@@ -112,47 +143,69 @@ typedef struct {
     long a_row, a_k, b_k, c_row, cols, depth;
     int relu, accumulate;
     lookahead *ahead; /* may be NULL */
+    const REAL *scale; /* of the columns, applied with the bias; may be NULL */
+    intptr_t addend;   /* bytes from C to a matrix that is added after the bias, or 0 */
 } NAME(panel);
 
 /* The microkernel: `rows` rows of C in registers. Strides that are constants save registers. */
 ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const int vectors, const NAME(panel) * p,
-                                   const REAL *a, long a_row, long a_k, long b_k, REAL *c) {
+                                   const REAL *a, long a_row, long a_k, long b_k, REAL *c,
+                                   const int is_whole) {
     VEC acc[TILE_ROWS][TILE_VECTORS];
     const REAL *b = p->b;
-    const long c_row = p->c_row, lanes = p->cols - (vectors - 1) * LANES;
+    const long c_row = p->c_row, lanes = is_whole ? LANES : p->cols - (vectors - 1) * LANES;
     UNROLLED(r, rows)
         UNROLLED(v, vectors) {
             acc[r][v] = (VEC){0};
             if (v * VECTOR_BYTES % 64 == 0) __builtin_prefetch(c + r * c_row + v * LANES, 1);
         }
     long step;
-    const char *next = take_lines(p->ahead, p->depth, a, &step);
-    for (long k = p->depth; k > 0; k--, a += a_k, b += b_k, next += step) {
-        __builtin_prefetch(next, 0, 2);
-        VEC w[TILE_VECTORS];
-        UNROLLED(v, vectors) w[v] = *(const VEC *)(b + v * LANES);
-        UNROLLED(r, rows)
-            UNROLLED(v, vectors) acc[r][v] += a[r * a_row] * w[v];
+    const long rounds = (unsigned long)p->depth / ROUND;
+    const char *next = take_lines(p->ahead, rounds, a, &step);
+#define ADD_PRODUCTS                                                                            \
+    {                                                                                           \
+        VEC w[TILE_VECTORS];                                                                    \
+        UNROLLED(v, vectors) w[v] = *(const VEC *)(b + v * LANES);                              \
+        UNROLLED(r, rows)                                                                       \
+            UNROLLED(v, vectors) acc[r][v] = NAME(multiply_add)(acc[r][v], a[r * a_row], w[v]); \
+        a += a_k, b += b_k;                                                                     \
     }
+    for (long round = rounds; round > 0; round--, next += step) {
+        __builtin_prefetch(next, 0, 2);
+        UNROLLED(k, ROUND) ADD_PRODUCTS
+    }
+    PRAGMA(GCC unroll 1)
+    for (long k = rounds * ROUND; k < p->depth; k++) ADD_PRODUCTS
+#undef ADD_PRODUCTS
 #define EACH_VECTOR   \
     UNROLLED(r, rows) \
         UNROLLED(v, vectors)
 #define USED (v < vectors - 1 ? LANES : lanes)
-    if (p->accumulate) EACH_VECTOR acc[r][v] += NAME(load)(c + r * c_row + v * LANES, USED);
-    if (p->bias)
+        if (p->accumulate) EACH_VECTOR acc[r][v] += NAME(load)(c + r * c_row + v * LANES, USED);
+    if (p->scale)
+        UNROLLED(v, vectors) {
+            const VEC scale = NAME(load)(p->scale + v * LANES, USED);
+            const VEC bias = NAME(load)(p->bias + v * LANES, USED);
+            UNROLLED(r, rows) acc[r][v] = acc[r][v] * scale + bias;
+        }
+    else if (p->bias)
         UNROLLED(v, vectors) {
             const VEC bias = NAME(load)(p->bias + v * LANES, USED);
             UNROLLED(r, rows) acc[r][v] += bias;
         }
+    if (p->addend) {
+        const REAL *addend = (const REAL *)((intptr_t)c + p->addend);
+        EACH_VECTOR acc[r][v] += NAME(load)(addend + r * c_row + v * LANES, USED);
+    }
     if (p->relu) EACH_VECTOR acc[r][v] = NAME(rectify)(acc[r][v]);
     EACH_VECTOR NAME(store)(c + r * c_row + v * LANES, acc[r][v], USED);
 #undef EACH_VECTOR
 #undef USED
 }
 
-/* Compute up to TILE_ROWS rows of a product with a panel. */
-static void NAME(any_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
-#define CALL(R) NAME(gemm_tile)(R, vectors, p, a, a_row, p->a_k, p->b_k, c)
+/* Compute a tile of any size, with any strides. */
+static void NAME(edge_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+#define CALL(R) NAME(gemm_tile)(R, vectors, p, a, a_row, p->a_k, p->b_k, c, 0)
     if (p->cols <= LANES) {
         const int vectors = 1;
         const long a_row = p->a_row;
@@ -161,14 +214,48 @@ static void NAME(any_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long r
         const int vectors = 2;
         const long a_row = p->a_row;
         FOR_ROWS(TILE_ROWS, rows, CALL)
-    } else if (rows == TILE_ROWS && p->a_k == TILE_ROWS && p->b_k == PANEL) {
-        NAME(gemm_tile)(TILE_ROWS, 2, p, a, 1, TILE_ROWS, PANEL, c);
     } else {
         const int vectors = 2;
         const long a_row = 1;
         FOR_ROWS(TILE_ROWS, rows, CALL)
     }
 #undef CALL
+}
+
+/* The common tiles have a full, packed panel. A is contiguous along k, packed, or contiguous across
+ * its rows. */
+NEVER_INLINE void NAME(row_tile)(const NAME(panel) * p, const REAL *a, REAL *c) {
+    NAME(gemm_tile)(TILE_ROWS, 2, p, a, p->a_row, 1, PANEL, c, 1);
+}
+
+NEVER_INLINE void NAME(low_row_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows){
+#define CALL(R) NAME(gemm_tile)(R, 2, p, a, p->a_row, 1, PANEL, c, 1)
+    FOR_ROWS(5, rows, CALL)
+#undef CALL
+}
+
+NEVER_INLINE void NAME(packed_tile)(const NAME(panel) * p, const REAL *a, REAL *c) {
+    NAME(gemm_tile)(TILE_ROWS, 2, p, a, 1, TILE_ROWS, PANEL, c, 1);
+}
+
+NEVER_INLINE void NAME(column_tile)(const NAME(panel) * p, const REAL *a, REAL *c) {
+    NAME(gemm_tile)(TILE_ROWS, 2, p, a, 1, p->a_k, PANEL, c, 1);
+}
+
+/* Compute up to TILE_ROWS rows of a product with a panel. */
+ALWAYS_INLINE void NAME(any_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+    const int is_wide = p->cols == PANEL && p->b_k == PANEL;
+    const int is_whole = is_wide && rows == TILE_ROWS;
+    if (is_whole && p->a_k == 1)
+        NAME(row_tile)(p, a, c);
+    else if (is_whole && p->a_row == 1 && p->a_k == TILE_ROWS)
+        NAME(packed_tile)(p, a, c);
+    else if (is_whole && p->a_row == 1)
+        NAME(column_tile)(p, a, c);
+    else if (is_wide && p->a_k == 1 && rows <= 5)
+        NAME(low_row_tile)(p, a, c, rows);
+    else
+        NAME(edge_tile)(p, a, c, rows);
 }
 
 /* Compute a product with a panel in tiles of equal height, since a low tile is slow. */
@@ -182,22 +269,42 @@ static void NAME(even_tiles)(const NAME(panel) * p, const REAL *a, REAL *c, long
     }
 }
 
+/* C += A B for `tiles` whole tiles of a contiguous A of depth PANEL, as in the gradients of
+ * attention. These tiles are so short that a call for each would add a third to their time. */
+NEVER_INLINE void NAME(shallow_tiles)(const REAL *a, const REAL *b, long b_k, REAL *c, long c_row,
+                                      long tiles) {
+    REAL packed[PANEL * PANEL] __attribute__((aligned(64)));
+    const NAME(panel) p = {.b = packed, .c_row = c_row, .depth = PANEL, .accumulate = 1};
+    NAME(pack_panel)(b, b_k, 1, PANEL, PANEL, packed);
+    for (; tiles > 0; tiles--, a += TILE_ROWS * PANEL, c += TILE_ROWS * c_row)
+        NAME(gemm_tile)(TILE_ROWS, 2, &p, a, PANEL, 1, PANEL, c, 1);
+}
+
 /* C (rows, cols) = A B, or C += A B, for operands in the cache: one thread and no packing. The rows
  * of B and C are contiguous, and those of B must be readable in whole vectors. */
 void NAME(panel_product)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, REAL *c,
                          long c_row, long rows, long cols, long depth, int accumulate,
                          lookahead *ahead) {
+    const int is_shallow =
+        ROUND > 1 && depth == PANEL && a_row == PANEL && a_k == 1 && accumulate && !ahead;
     for (long j = 0; j < cols; j += PANEL) {
         const NAME(panel) p = {b + j, NULL, a_row,      a_k,  b_k, c_row, MIN(PANEL, cols - j),
                                depth, 0,    accumulate, ahead};
-        NAME(even_tiles)(&p, a, c + j, rows);
+        const long done = is_shallow && p.cols == PANEL ? rows / TILE_ROWS * TILE_ROWS : 0;
+        if (done) NAME(shallow_tiles)(a, b + j, b_k, c + j, c_row, done / TILE_ROWS);
+        NAME(even_tiles)(&p, a + done * a_row, c + done * c_row + j, rows - done);
     }
 }
 
-/* Compute a tile of a C whose rows are not contiguous, by way of a copy. */
-static void NAME(strided_tile)(const NAME(gemm_t) * g, NAME(panel) p, const REAL *a, REAL *c,
-                               long rows) {
+/* Compute a tile of any C. If its rows are not contiguous, do so by way of a copy. */
+static void NAME(strided_tile)(const NAME(gemm_t) * g, const NAME(panel) * given, const REAL *a,
+                               REAL *c, long rows) {
+    if (g->c_col == 1) {
+        NAME(any_tile)(given, a, c, rows);
+        return;
+    }
     REAL tile[TILE_ROWS * PANEL];
+    NAME(panel) p = *given;
     p.c_row = PANEL;
     for (long r = 0; p.accumulate && r < rows; r++)
         for (long q = 0; q < p.cols; q++) tile[r * PANEL + q] = c[r * g->c_row + q * g->c_col];
@@ -212,87 +319,123 @@ typedef struct {
     long i, rows, j, cols, k, depth;
 } NAME(gemm_block);
 
+/* Pack a block of B as [panel][k][PANEL], in the order of its memory, which prefetchers follow. */
+static void NAME(pack_b)(const NAME(gemm_t) * g, NAME(gemm_block) x, REAL *packed) {
+    const REAL *b = g->b + x.k * g->b_k + x.j * g->b_col;
+    const long b_k = g->b_k, whole = g->b_col == 1 ? x.cols / PANEL * PANEL : 0;
+    for (long k0 = 0; k0 < x.depth; k0 += NEAR)
+        for (long j = 0; j < whole; j += PANEL)
+            for (long k = k0; k < MIN(k0 + NEAR, x.depth); k++)
+                UNROLLED(v, TILE_VECTORS)
+                    *(VEC *)(packed + j * x.depth + k * PANEL + v * LANES) =
+                        *(const VEC *)(b + k * b_k + j + v * LANES);
+    for (long j = whole; j < x.cols; j += PANEL)
+        NAME(pack_panel)
+        (b + j * g->b_col, b_k, g->b_col, MIN(PANEL, x.cols - j), x.depth, packed + j * x.depth);
+}
+
+/* Return the offset of a block in `cached_b`. */
+ALWAYS_INLINE long NAME(cached_offset)(const NAME(gemm_t) * g, NAME(gemm_block) x) {
+    return x.k * PANELS(g->n) * PANEL + x.j * x.depth;
+}
+
+/* Return whether a block of A is faster to read in place than to pack. */
+static int NAME(reads_a_in_place)(const NAME(gemm_t) * g, long cols) {
+    if (BAND == TILE_ROWS) return g->a_k == 1 || (g->a_row == 1 && cols <= 2 * PANEL);
+    /* Lines that are a multiple of 2 KiB apart evict each other from the L1 cache. */
+    const int collides =
+        MAX(g->a_row, g->a_k) * REAL_BYTES % 2048 == 0 && (g->a_k == 1 || cols > 2 * PANEL);
+    return cols <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1) && !collides;
+}
+
 /* Compute one block. An operand that is used only a few times is read unpacked. B is packed if
  * `packs_b`, and otherwise by an earlier call. */
 static void NAME(multiply_block)(const NAME(gemm_t) * g, NAME(gemm_block) x, REAL *packed_a,
                                  REAL *packed_b, int packs_b, lookahead *ahead) {
-    /* Lines that are a multiple of 2 KiB apart evict each other from the L1 cache. */
-    const int collides =
-        MAX(g->a_row, g->a_k) * REAL_BYTES % 2048 == 0 && (g->a_k == 1 || x.cols > 2 * PANEL);
-    const int keep_a = x.cols <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1) && !collides;
-    const int keep_b = g->m <= 2 * TILE_ROWS && g->b_col == 1; /* its rows are strided */
+    const int keep_a = NAME(reads_a_in_place)(g, x.cols);
+    const int keep_b = g->m <= 2 * TILE_ROWS && g->b_col == 1 && !g->cached_b;
     const int last = x.k + x.depth == g->k;
     const REAL *a = keep_a ? g->a + x.i * g->a_row + x.k * g->a_k : packed_a;
+    const REAL *panels = g->cached_b ? g->cached_b + NAME(cached_offset)(g, x) : packed_b;
     const long a_tile = keep_a ? g->a_row : x.depth; /* per row, from one tile to the next */
     if (!keep_a) NAME(pack_a)(g, x.i, x.rows, x.k, x.depth, packed_a);
-    if (packs_b && !keep_b &&
-        g->b_col == 1) { /* in the order of memory, which prefetchers follow */
-        for (long k = 0; k < x.depth; k += NEAR)
-            for (long j = 0; j < x.cols; j += PANEL)
-                NAME(pack_panel)
-                (g->b + (x.k + k) * g->b_k + x.j + j, g->b_k, 1, MIN(PANEL, x.cols - j),
-                 MIN(NEAR, x.depth - k), packed_b + j * x.depth + k * PANEL);
+    if (packs_b && !keep_b && g->b_col == 1) {
+        NAME(pack_b)(g, x, packed_b);
         packs_b = 0;
     }
-    for (long j = x.j; j < x.j + x.cols; j += PANEL, packed_b += PANEL * x.depth) {
-        const long cols = MIN(PANEL, x.j + x.cols - j);
-        const int as_is = keep_b && cols % LANES == 0;
-        const REAL *b = g->b + x.k * g->b_k + j * g->b_col;
-        const NAME(panel) p = {as_is ? b : packed_b,
-                               last && g->bias ? g->bias + j : NULL,
-                               keep_a ? g->a_row : 1,
-                               keep_a ? g->a_k : TILE_ROWS,
-                               as_is ? g->b_k : PANEL,
-                               g->c_row,
-                               cols,
-                               x.depth,
-                               last && g->relu,
-                               x.k > 0 || g->accumulate,
-                               ahead};
-        REAL *c = g->c + x.i * g->c_row + j * g->c_col;
-        if (packs_b && !as_is) NAME(pack_panel)(b, g->b_k, g->b_col, cols, x.depth, packed_b);
-        if (keep_a && g->c_col == 1) {
-            NAME(even_tiles)(&p, a, c, x.rows);
-            continue;
-        }
-        for (long t = 0; t < x.rows; t += TILE_ROWS)
-            if (g->c_col == 1)
-                NAME(any_tile)(&p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, x.rows - t));
+    NAME(panel)
+    p = {.a_row = keep_a ? g->a_row : 1,
+         .a_k = keep_a ? g->a_k : TILE_ROWS,
+         .c_row = g->c_row,
+         .depth = x.depth,
+         .relu = last && g->relu,
+         .accumulate = x.k > 0 || g->accumulate,
+         .ahead = ahead,
+         .addend = last && g->addend ? (intptr_t)g->addend - (intptr_t)g->c : 0};
+    for (long i = 0, rows; i < x.rows; i += rows, a += rows * a_tile) {
+        rows = x.rows - i < 2 * BAND || keep_b ? x.rows - i : BAND;
+        for (long j = x.j, at = 0; j < x.j + x.cols; j += PANEL, at += PANEL * x.depth) {
+            REAL *c = g->c + (x.i + i) * g->c_row + j * g->c_col;
+            const REAL *b = g->b + x.k * g->b_k + j * g->b_col;
+            p.cols = MIN(PANEL, x.j + x.cols - j);
+            const int as_is = keep_b && p.cols % LANES == 0;
+            p.b = as_is ? b : panels + at;
+            p.b_k = as_is ? g->b_k : PANEL;
+            if (last && g->bias) p.bias = g->bias + j;
+            if (last && g->scale) p.scale = g->scale + j;
+            if (packs_b && !as_is && !i)
+                NAME(pack_panel)(b, g->b_k, g->b_col, p.cols, x.depth, packed_b + at);
+            if (g->c_col == 1 && rows == TILE_ROWS)
+                NAME(any_tile)(&p, a, c, TILE_ROWS);
+            else if (g->c_col == 1 && keep_a)
+                NAME(even_tiles)(&p, a, c, rows);
             else
-                NAME(strided_tile)
-                (g, p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, x.rows - t));
+                for (long t = 0; t < rows; t += TILE_ROWS)
+                    NAME(strided_tile)
+                    (g, &p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
+        }
     }
+}
+
+/* Schedule the prefetch of a block of B. */
+static void NAME(expect_b)(const NAME(gemm_t) * g, NAME(gemm_block) x, lookahead *ahead) {
+    if (g->cached_b)
+        look_ahead(ahead, g->cached_b + NAME(cached_offset)(g, x), 1, 0,
+                   x.cols * x.depth * REAL_BYTES);
+    else
+        NAME(expect_matrix)
+        (ahead, g->b + x.k * g->b_k + x.j * g->b_col, x.depth, g->b_k, x.cols, g->b_col);
 }
 
 /* Compute the rows [i0, i1) and columns [j0, j1) of C on the calling thread. While one block is
  * multiplied, the operands of the next are prefetched. */
 static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, long j1) {
     const long part_a = CHUNK * DEPTH + PANEL; /* plus the spill of pack_rows */
-    REAL *packed =
-        NAME(scratch)(SCRATCH_GEMM, part_a + PANELS(MIN(j1 - j0, WIDTH)) * PANEL * DEPTH);
+    REAL *packed = NAME(scratch)(SCRATCH_GEMM, part_a + WIDTH * DEPTH);
     if (!packed) return MPIDL_NO_MEMORY;
-    const long chunk = g->a_row == 1 ? CHUNK : CHUNK / 2 / TILE_ROWS * TILE_ROWS;
-    NAME(gemm_block) x = {i0, MIN(chunk, i1 - i0), j0, MIN(WIDTH, j1 - j0), 0, MIN(DEPTH, g->k)};
+    const long chunk = g->a_row == 1 || BAND < CHUNK ? CHUNK : CHUNK / 2;
+    /* With few rows, B is replaced often, and the next block must fit into the cache too. */
+    const long width = BAND < CHUNK && g->a_k == 1 && i1 - i0 <= 256 ? WIDTH / 2 : WIDTH;
+    NAME(gemm_block) x = {i0, MIN(chunk, i1 - i0), j0, MIN(width, j1 - j0), 0, MIN(DEPTH, g->k)};
     while (x.rows > 0 && x.cols > 0) {
         NAME(gemm_block) next = x;
         if ((next.i += chunk) >= i1) next.i = i0, next.k += DEPTH;
-        if (next.k && next.k >= g->k) next.k = 0, next.j += WIDTH;
-        next.rows = MIN(chunk, i1 - next.i), next.cols = MIN(WIDTH, j1 - next.j),
+        if (next.k && next.k >= g->k) next.k = 0, next.j += width;
+        next.rows = MIN(chunk, i1 - next.i);
+        next.cols = MIN(width, j1 - next.j);
         next.depth = MIN(DEPTH, g->k - next.k);
         lookahead ahead;
         ahead.count = ahead.current = 0;
         if (next.cols > 0) {
+            const long at = next.i * g->c_row + next.j * g->c_col;
+            if (next.i == i0) NAME(expect_b)(g, next, &ahead);
             NAME(expect_matrix)
             (&ahead, g->a + next.i * g->a_row + next.k * g->a_k, next.rows, g->a_row, next.depth,
              g->a_k);
-            if (next.i == i0)
-                NAME(expect_matrix)
-                (&ahead, g->b + next.k * g->b_k + next.j * g->b_col, next.depth, g->b_k, next.cols,
-                 g->b_col);
+            if (g->addend && next.k + next.depth == g->k)
+                NAME(expect_matrix)(&ahead, g->addend + at, next.rows, g->c_row, next.cols, 1);
             if (next.i != x.i || next.j != x.j)
-                NAME(expect_matrix)
-                (&ahead, g->c + next.i * g->c_row + next.j * g->c_col, next.rows, g->c_row,
-                 next.cols, g->c_col);
+                NAME(expect_matrix)(&ahead, g->c + at, next.rows, g->c_row, next.cols, g->c_col);
         }
         if (next.cols <= 0 && g->c_next) {
             if (g->a_next)
@@ -304,10 +447,27 @@ static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, lo
             NAME(expect_matrix)
             (&ahead, g->c + g->c_next, MIN(chunk, g->m), g->c_row, MIN(WIDTH, g->n), g->c_col);
         }
-        NAME(multiply_block)(g, x, packed, packed + part_a, x.i == i0, &ahead);
+        NAME(multiply_block)(g, x, packed, packed + part_a, x.i == i0 && !g->cached_b, &ahead);
         x = next;
     }
     return 0;
+}
+
+/* Return all of B in packed form if it is a constant weight matrix, or else NULL. */
+static const REAL *NAME(find_cached_b)(const NAME(gemm_t) * g) {
+    const packing_key key = {g->b, PACKED_MATRIX, {g->k, g->n, g->b_k, g->b_col}};
+    const long across = CEIL_DIV(g->n, WIDTH);
+    int is_packed;
+    REAL *packed =
+        mpidl_find_packed(&key, (size_t)(g->k * PANELS(g->n) * PANEL) * sizeof(REAL), &is_packed);
+    if (!packed || is_packed) return packed;
+    PARALLEL_FOR(g->k * g->n)
+    for (long block = 0; block < CEIL_DIV(g->k, DEPTH) * across; block++) {
+        const long j = block % across * WIDTH, k = block / across * DEPTH;
+        const NAME(gemm_block) x = {0, 0, j, MIN(WIDTH, g->n - j), k, MIN(DEPTH, g->k - k)};
+        NAME(pack_b)(g, x, packed + NAME(cached_offset)(g, x));
+    }
+    return packed;
 }
 
 static int NAME(run_gemm)(NAME(gemm_t) g) {
@@ -317,14 +477,19 @@ static int NAME(run_gemm)(NAME(gemm_t) g) {
         g = (NAME(gemm_t)){g.b,   g.a,     NULL,         g.c,      g.b_col,  g.b_k,
                            g.a_k, g.a_row, g.c_col,      g.c_row,  g.n,      g.m,
                            g.k,   g.relu,  g.accumulate, g.b_next, g.a_next, g.c_next};
+    /* With many rows, packing costs no more than reading the packed copy from memory. */
+    if (g.m <= 256 * mpidl_threads) g.cached_b = NAME(find_cached_b)(&g);
     if (mpidl_threads == 1 || g.m * g.n * g.k < 1 << 19 || IN_PARALLEL)
         return NAME(gemm_part)(&g, 0, g.m, 0, g.n);
     int failed = 0;
-    PARALLEL { /* each thread takes a part of the longer side of C */
+    /* Each thread takes a part of the longer side of C. If that causes no repeated packing, it
+     * takes rows, which the passes before and after this one also assign to it. */
+    const int splits_rows = g.m > g.n || (g.cached_b && g.m >= 64 * mpidl_threads);
+    PARALLEL {
         const long panels = PANELS(g.n), me = THREAD, all = THREADS;
-        if (g.m > g.n ? NAME(gemm_part)(&g, g.m * me / all, g.m * (me + 1) / all, 0, g.n)
-                      : NAME(gemm_part)(&g, 0, g.m, panels * me / all * PANEL,
-                                        MIN(panels * (me + 1) / all * PANEL, g.n)))
+        if (splits_rows ? NAME(gemm_part)(&g, g.m * me / all, g.m * (me + 1) / all, 0, g.n)
+                        : NAME(gemm_part)(&g, 0, g.m, panels * me / all * PANEL,
+                                          MIN(panels * (me + 1) / all * PANEL, g.n)))
             failed = MPIDL_NO_MEMORY;
     }
     return failed;
@@ -337,6 +502,14 @@ int NAME(gemm_exact)(const REAL *a, long a_row, long a_k, const REAL *b, long b_
                      int relu, int accumulate) {
     return NAME(run_gemm)((NAME(gemm_t)){a, b, bias, c, a_row, a_k, b_k, b_col, c_row, c_col, m, n,
                                          k, relu, accumulate});
+}
+
+/* C (m, n) = act(A B * scale (n) + shift (n) + addend (m, n)) for contiguous arrays, never rounded
+ * to bfloat16. addend may be NULL, but not C. */
+int NAME(gemm_affine)(const REAL *a, const REAL *b, const REAL *scale, const REAL *shift,
+                      const REAL *addend, REAL *c, long m, long n, long k, int relu) {
+    return NAME(run_gemm)((NAME(gemm_t)){a, b, shift, c, k, 1, n, 1, n, 1, m, n, k, relu,
+                                         .scale = scale, .addend = addend});
 }
 
 static void NAME(negate)(const NAME(gemm_t) * g) {
@@ -401,3 +574,4 @@ int NAME(gemm)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, lon
 #undef NEAR
 #undef DEPTH
 #undef CHUNK
+#undef BAND

@@ -1,5 +1,5 @@
 /* Prefetching that overlaps with arithmetic. A caller lists the memory that it will need next, and
- * the matmul microkernel fetches one cache line of it into the L2 cache in every step of its sum.
+ * the matmul microkernel fetches one cache line of it into the L2 cache in each round of its sum.
  * Hardware prefetchers do not run that far ahead, so loading and computing would alternate. */
 #pragma once
 
@@ -13,7 +13,7 @@ typedef struct {
 } region;
 
 typedef struct {
-    region regions[3];
+    region regions[4];
     int count, current;
 } lookahead;
 

@@ -12,39 +12,44 @@ ALWAYS_INLINE void NAME(carry)(REAL *sums, double *total, long count) {
     }
 }
 
-ALWAYS_INLINE REAL NAME(fast_exp)(REAL given) {
+/* Return exp(x). In float, x must be NaN or within [-87, 88]; other results are arbitrary. */
+ALWAYS_INLINE REAL NAME(bounded_exp)(REAL given) {
     if (sizeof(REAL) == 8) return (REAL)exp((double)given);
-    float x = (float)given;
-    x = x < -87.0f ? -87.0f : x; /* keeps a NaN */
-    x = x > 88.0f ? 88.0f : x;
-    const float n = rintf(x * 1.44269504f), r = (x - n * 0.693359375f) + n * 2.12194440e-4f;
+    /* Adding this number rounds to an integer, and leaves its biased exponent in the low bits. */
+    const float x = (float)given, rounder = 0x1.8p23f + 127;
+    union {
+        float f;
+        uint32_t i;
+    } power = {.f = x * 1.44269504f + rounder};
+    const float n = power.f - rounder, r = (x - n * 0.693359375f) + n * 2.12194440e-4f;
     float p = 1.9875691500e-4f; /* Cephes' expf (Moshier, 1984) */
     p = p * r + 1.3981999507e-3f;
     p = p * r + 8.3334519073e-3f;
     p = p * r + 4.1665795894e-2f;
     p = p * r + 1.6666665459e-1f;
     p = p * r + 5.0000001201e-1f;
-    union {
-        int32_t i;
-        float f;
-    } power = {.i = ((int32_t)n + 127) << 23};
-    return (REAL)((p * r * r + r + 1.0f) * power.f);
+    power.i <<= 23;
+    return (REAL)(((p * r + 1.0f) * r + 1.0f) * power.f);
+}
+
+ALWAYS_INLINE REAL NAME(fast_exp)(REAL x) {
+    if (sizeof(REAL) == 8) return (REAL)exp((double)x);
+    x = x < -87 ? -87 : x; /* keeps a NaN */
+    return NAME(bounded_exp)(x > 88 ? 88 : x);
 }
 
 /* Return x P(x^2) / Q(x^2), for an odd function that is 1 in float from `end` on. The coefficients
  * minimize the largest relative error on [0, end], and start with the constant ones. */
 ALWAYS_INLINE REAL NAME(saturating)(REAL given, float end, const int terms, const float *p,
                                     const float *q) {
-    float x = (float)given;
-    x = x < -end ? -end : x; /* keeps a NaN */
-    x = x > end ? end : x;
+    const float x = (float)given;
     const float square = x * x;
     float above = p[terms - 1], below = q[terms - 1];
     UNROLLED(i, terms - 1)
         above = above * square + p[terms - 2 - i], below = below * square + q[terms - 2 - i];
     /* Rounding errors must not leave [-1, 1], nor keep the function from reaching its limits. */
     const float y = x * above / below;
-    return fabsf(y) > 0.9999997f ? copysignf(1, y) : y;
+    return (fabsf(x) >= end) | (fabsf(y) > 0.9999997f) ? copysignf(1, x) : y; /* keeps a NaN */
 }
 
 ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {
@@ -96,6 +101,7 @@ ALWAYS_INLINE REAL NAME(sine_of_turn)(REAL t) {
 }
 
 ALWAYS_INLINE REAL NAME(sigmoid)(REAL x) {
-    const REAL a = x < 0 ? x : -x, e = NAME(fast_exp)(a), small = e / (1 + e);
+    const REAL a = sizeof(REAL) == 4 ? -fabsf((float)x) : (REAL)-fabs((double)x);
+    const REAL e = NAME(bounded_exp)(sizeof(REAL) == 4 && a < -87 ? -87 : a), small = e / (1 + e);
     return x < 0 ? small : 1 - small;
 }

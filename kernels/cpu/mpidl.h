@@ -26,6 +26,7 @@
 /* Threads split the outputs, never a single sum, so results are bitwise independent of the thread
  * count. */
 extern int mpidl_threads, mpidl_winograd;
+void mpidl_barrier(long *arrivals);
 #define PRAGMA(text) _Pragma(#text)
 #define PARALLEL PRAGMA(omp parallel num_threads(mpidl_threads) if (mpidl_threads > 1))
 // clang-format off
@@ -79,7 +80,17 @@ enum {
     SCRATCH_SLOTS
 };
 void *mpidl_scratch(int slot, size_t bytes);
+
+/* Identifies a packed copy of weights: `sizes` has all that its layout depends on. See packed.c. */
+enum { PACKED_MATRIX, PACKED_DIRECT, PACKED_WINOGRAD, PACKED_RECURRENT };
+typedef struct {
+    const void *weights;
+    long layout, sizes[12];
+} packing_key;
+void *mpidl_find_packed(const packing_key *key, size_t bytes, int *is_packed);
+
 #define ALWAYS_INLINE static inline __attribute__((always_inline))
+#define NEVER_INLINE static __attribute__((noinline))
 
 #if defined(__AVX512F__)
 #define VECTOR_BYTES 64
@@ -93,6 +104,9 @@ void *mpidl_scratch(int slot, size_t bytes);
 #define TILE_ROWS 6
 #endif
 #define TILE_VECTORS 2
+/* Steps of a tile's sum per loop iteration and per prefetched cache line. With AVX2, a step is so
+ * short that the loop's own instructions matter, and that memory cannot deliver a line in each. */
+#define ROUND (VECTOR_BYTES == 32 ? 4 : 1)
 
 /* Expand CALL(R) for the constant R that equals `rows`, from 1 to `most` <= 14. A tile needs its
  * number of rows at compile time to live in registers. */

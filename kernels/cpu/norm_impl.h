@@ -8,7 +8,7 @@
 int NAME(row_norm_forward)(const REAL *x, const REAL *gamma, const REAL *beta, REAL *y, REAL *mean,
                            REAL *rstd, long rows, long cols, double eps, int center) {
     const REAL ones[LANES] = {[0 ... LANES - 1] = 1}, inverse = 1 / (REAL)cols;
-    PARALLEL_FOR(rows * cols)
+    PARALLEL_FOR(4 * rows * cols)
     for (long r = 0; r < rows; r++) {
         const REAL *in = x + r * cols;
         VEC sum = {0}, square = {0};
@@ -32,7 +32,7 @@ int NAME(row_norm_forward)(const REAL *x, const REAL *gamma, const REAL *beta, R
 int NAME(row_norm_backward)(const REAL *dy, const REAL *x, const REAL *gamma, const REAL *mean,
                             const REAL *rstd, REAL *dx, long rows, long cols, int center) {
     const REAL inverse = 1 / (REAL)cols;
-    PARALLEL_FOR(rows * cols)
+    PARALLEL_FOR(4 * rows * cols)
     for (long r = 0; r < rows; r++) {
         const REAL *in = x + r * cols, *g = dy + r * cols, m = mean[r], s = rstd[r];
         VEC sum = {0}, dot = {0};
@@ -49,9 +49,9 @@ int NAME(row_norm_backward)(const REAL *dy, const REAL *x, const REAL *gamma, co
     return 0;
 }
 
-/* dgamma = sum over rows of dy * normalized x; dbeta = sum of dy, unless NULL. */
-int NAME(row_norm_parameters)(const REAL *dy, const REAL *x, const REAL *mean, const REAL *rstd,
-                              REAL *dgamma, REAL *dbeta, long rows, long cols) {
+/* Compute `cols` columns of row_norm_parameters, from rows that are `pitch` apart. */
+static int NAME(sum_parameters)(const REAL *dy, const REAL *x, const REAL *mean, const REAL *rstd,
+                                REAL *dgamma, REAL *dbeta, long rows, long pitch, long cols) {
     const long wide = PADDED(cols);
     const size_t bytes = (size_t)(2 * wide) * (sizeof(double) + sizeof(REAL));
     double *total = mpidl_scratch(SCRATCH_OTHER, bytes + 1);
@@ -63,9 +63,9 @@ int NAME(row_norm_parameters)(const REAL *dy, const REAL *x, const REAL *mean, c
         FOR_COLUMNS {
             VEC dot = {0}, sum = {0};
             for (long r = first; r < end; r++) {
-                FETCH_AHEAD(dy + r * cols + c, cols), FETCH_AHEAD(x + r * cols + c, cols);
-                const VEC g = LOAD(dy + r * cols);
-                sum += g, dot += g * (LOAD(x + r * cols) - mean[r]) * rstd[r];
+                FETCH_AHEAD(dy + r * pitch + c, pitch), FETCH_AHEAD(x + r * pitch + c, pitch);
+                const VEC g = LOAD(dy + r * pitch);
+                sum += g, dot += g * (LOAD(x + r * pitch) - mean[r]) * rstd[r];
             }
             *(VEC *)(sums + c) += dot, *(VEC *)(sums + wide + c) += sum;
         }
@@ -74,5 +74,18 @@ int NAME(row_norm_parameters)(const REAL *dy, const REAL *x, const REAL *mean, c
     for (long c = 0; c < cols; c++) dgamma[c] = (REAL)total[c];
     for (long c = 0; dbeta && c < cols; c++) dbeta[c] = (REAL)total[wide + c];
     return 0;
+}
+
+/* dgamma = sum over rows of dy * normalized x; dbeta = sum of dy, unless NULL. */
+int NAME(row_norm_parameters)(const REAL *dy, const REAL *x, const REAL *mean, const REAL *rstd,
+                              REAL *dgamma, REAL *dbeta, long rows, long cols) {
+    const long width = PANELS(CEIL_DIV(MAX(cols, 1), mpidl_threads)) * PANEL;
+    int failed = 0;
+    PARALLEL_FOR(2 * rows * cols)
+    for (long c = 0; c < cols; c += width)
+        if (NAME(sum_parameters)(dy + c, x + c, mean, rstd, dgamma + c, dbeta ? dbeta + c : NULL,
+                                 rows, cols, MIN(width, cols - c)))
+            failed = MPIDL_NO_MEMORY;
+    return failed;
 }
 #undef LOAD

@@ -32,10 +32,24 @@ int NAME(relu_backward)(const REAL *dy, const REAL *y, REAL *dx, long n) {
 
 /* y = a + b, or its ReLU. y may be a or b. */
 int NAME(add)(const REAL *a, const REAL *b, REAL *y, long n, int relu) {
-    PARALLEL_FOR(n)
+    PARALLEL_FOR(2 * n)
     for (long i = 0; i < n; i += LANES) {
         const VEC sum = NAME(load)(a + i, n - i) + NAME(load)(b + i, n - i);
         NAME(store)(y + i, relu ? NAME(rectify)(sum) : sum, n - i);
+    }
+    return 0;
+}
+
+/* y = x, or 0 if x is NULL. The arrays must not overlap. */
+int NAME(assign)(REAL *y, const REAL *x, long n) {
+    PARALLEL_FOR(2 * n)
+    for (long part = 0; part < mpidl_threads; part++) {
+        const long first = n * part / mpidl_threads;
+        const size_t bytes = (size_t)(n * (part + 1) / mpidl_threads - first) * sizeof(REAL);
+        if (x)
+            memcpy(y + first, x + first, bytes);
+        else
+            memset(y + first, 0, bytes);
     }
     return 0;
 }

@@ -2,33 +2,38 @@
  * order i, f, g, o (LSTM) and r, z, n (GRU). */
 
 /* LSTM (Hochreiter and Schmidhuber, 1997): gates (rows, 4 hidden) from pre-activations to
- * activations, in place; c, h (rows, hidden). */
-int NAME(lstm_forward)(REAL *gates, const REAL *c_before, REAL *c, REAL *h, long rows,
-                       long hidden) {
+ * activations, in place; c, h (rows, hidden). Only the units [low, high) are computed. */
+NEVER_INLINE void NAME(lstm_units)(REAL *gates, const REAL *c_before, REAL *c, REAL *h, long rows,
+                                   long hidden, long low, long high) {
     for (long r = 0; r < rows; r++) {
         REAL *i = gates + 4 * r * hidden, *f = i + hidden, *g = f + hidden, *o = g + hidden;
-#pragma omp simd
-        for (long j = 0; j < hidden; j++) {
-            i[j] = NAME(sigmoid)(i[j]);
-            f[j] = NAME(sigmoid)(f[j]);
-            g[j] = NAME(fast_tanh)(g[j]);
-            o[j] = NAME(sigmoid)(o[j]);
-            const REAL state = f[j] * c_before[r * hidden + j] + i[j] * g[j];
-            c[r * hidden + j] = state;
-            h[r * hidden + j] = o[j] * NAME(fast_tanh)(state);
-        }
+        /* Short loops let the processor overlap the long dependency chains of their iterations. */
+#define EACH_UNIT PRAGMA(omp simd) for (long j = low; j < high; j++)
+        EACH_UNIT i[j] = NAME(sigmoid)(i[j]);
+        EACH_UNIT f[j] = NAME(sigmoid)(f[j]);
+        EACH_UNIT g[j] = NAME(fast_tanh)(g[j]);
+        EACH_UNIT o[j] = NAME(sigmoid)(o[j]);
+        EACH_UNIT c[r * hidden + j] = f[j] * c_before[r * hidden + j] + i[j] * g[j];
+        EACH_UNIT h[r * hidden + j] = o[j] * NAME(fast_tanh)(c[r * hidden + j]);
+#undef EACH_UNIT
     }
+}
+
+int NAME(lstm_forward)(REAL *gates, const REAL *c_before, REAL *c, REAL *h, long rows,
+                       long hidden) {
+    NAME(lstm_units)(gates, c_before, c, h, rows, hidden, 0, hidden);
     return 0;
 }
 
 /* In place: gates go from activations to pre-activation gradients, and dc goes from the gradient of
  * c to the gradient of c_before. */
-int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const REAL *dh, REAL *dc,
-                        long rows, long hidden) {
+NEVER_INLINE void NAME(lstm_units_backward)(REAL *gates, const REAL *c_before, const REAL *c,
+                                            const REAL *dh, REAL *dc, long rows, long hidden,
+                                            long low, long high) {
     for (long r = 0; r < rows; r++) {
         REAL *i = gates + 4 * r * hidden, *f = i + hidden, *g = f + hidden, *o = g + hidden;
 #pragma omp simd
-        for (long j = 0; j < hidden; j++) {
+        for (long j = low; j < high; j++) {
             const long at = r * hidden + j;
             const REAL t = NAME(fast_tanh)(c[at]), d = dc[at] + dh[at] * o[j] * (1 - t * t),
                        in = i[j], forget = f[j], new = g[j];
@@ -39,6 +44,11 @@ int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const 
             dc[at] = d * forget;
         }
     }
+}
+
+int NAME(lstm_backward)(REAL *gates, const REAL *c_before, const REAL *c, const REAL *dh, REAL *dc,
+                        long rows, long hidden) {
+    NAME(lstm_units_backward)(gates, c_before, c, dh, dc, rows, hidden, 0, hidden);
     return 0;
 }
 
@@ -92,7 +102,7 @@ int NAME(gru_backward)(REAL *x_gates, REAL *h_gates, const REAL *h_before, REAL 
 /* The recurrent weights as a packed matrix (depth, cols), which every time step multiplies. */
 typedef struct {
     const REAL *panels;
-    long depth, cols;
+    long depth, cols, c_row; /* c_row is the pitch of the product's rows */
 } NAME(packed_weights);
 
 /* Pack w (hidden, gates * hidden), or its transpose. `panels` is NULL if there is no memory. */
@@ -101,11 +111,14 @@ static NAME(packed_weights)
     const long wide = gates * hidden, depth = transposed ? wide : hidden,
                cols = transposed ? hidden : wide;
     const long w_k = transposed ? 1 : wide, w_col = transposed ? wide : 1;
-    REAL *panels = NAME(scratch)(SCRATCH_WEIGHTS, PANELS(cols) * PANEL * depth);
-    for (long j = 0; panels && j < cols; j += PANEL)
-        NAME(pack_panel)
-        (w + j * w_col, w_k, w_col, MIN(PANEL, cols - j), depth, panels + j * depth);
-    return (NAME(packed_weights)){panels, depth, cols};
+    const packing_key key = {w, PACKED_RECURRENT, {hidden, gates, transposed}};
+    const long size = PANELS(cols) * PANEL * depth;
+    int is_packed;
+    REAL *panels = mpidl_find_packed(&key, (size_t)size * sizeof(REAL), &is_packed);
+    if (!panels) panels = NAME(scratch)(SCRATCH_WEIGHTS, size);
+    for (long j = 0; panels && !is_packed && j < cols; j += PANEL) NAME(pack_panel)
+    (w + j * w_col, w_k, w_col, MIN(PANEL, cols - j), depth, panels + j * depth);
+    return (NAME(packed_weights)){panels, depth, cols, cols};
 }
 
 /* c (rows, cols) += a (rows, depth) w. Odd time steps start with the panels that are still cached.
@@ -124,8 +137,8 @@ static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, R
                        size * REAL_BYTES);
         for (long k = 0; k < w->depth; k += DEPTH)
             NAME(panel_product)
-            (a + k, w->depth, 1, w->panels + panel * size + k * PANEL, PANEL, c + j, w->cols, rows,
-             MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, &ahead);
+        (a + k, w->depth, 1, w->panels + panel * size + k * PANEL, PANEL, c + j, w->c_row, rows,
+         MIN(PANEL, w->cols - j), MIN(DEPTH, w->depth - k), 1, &ahead);
     }
 }
 
@@ -135,6 +148,57 @@ static void NAME(add_recurrent)(const NAME(packed_weights) * w, const REAL *a, R
                   count = rows * (THREAD + 1) / THREADS - first; \
                   count; count = 0)
 
+/* With few samples, each thread would spend its time reading all weights. The threads of an LSTM
+ * then split the units instead, and wait for each other in every time step. */
+static int NAME(splits_units)(long rows, long hidden) {
+    const long few = hidden < 512 ? 4 : 8; /* samples per thread */
+    return mpidl_threads > 1 && rows < few * mpidl_threads && hidden % PANEL == 0 &&
+           hidden * hidden >= mpidl_threads << 15;
+}
+
+/* Return the columns [low, high) of packed weights. */
+static NAME(packed_weights) NAME(slice_columns)(NAME(packed_weights) w, long low, long high) {
+    return (NAME(packed_weights)){w.panels + low * w.depth, w.depth, high - low, w.c_row};
+}
+
+#define FIRST_UNIT(thread) (hidden / PANEL * (thread) / THREADS * PANEL)
+
+static int NAME(lstm_by_units)(NAME(packed_weights) w, REAL *gates, REAL *h, REAL *c, long steps,
+                               long rows, long hidden) {
+    long arrivals = 0;
+    PARALLEL {
+        const long low = FIRST_UNIT(THREAD), high = FIRST_UNIT(THREAD + 1), next = rows * hidden;
+        for (long step = 0, at = 0; step < steps; step++, at += next) {
+            for (long gate = 0; gate < 4; gate++) {
+                const long j = (step % 2 ? 3 - gate : gate) * hidden;
+                const NAME(packed_weights) part = NAME(slice_columns)(w, j + low, j + high);
+                NAME(add_recurrent)(&part, h + at, gates + 4 * at + j + low, rows, step, NULL, 0);
+            }
+            NAME(lstm_units)
+            (gates + 4 * at, c + at, c + at + next, h + at + next, rows, hidden, low, high);
+            mpidl_barrier(&arrivals);
+        }
+    }
+    return 0;
+}
+
+static int NAME(lstm_by_units_backward)(NAME(packed_weights) w, REAL *gates, const REAL *c,
+                                        REAL *dh, REAL *dc, long steps, long rows, long hidden) {
+    long arrivals = 0;
+    PARALLEL {
+        const long low = FIRST_UNIT(THREAD), high = FIRST_UNIT(THREAD + 1), next = rows * hidden;
+        const NAME(packed_weights) part = NAME(slice_columns)(w, low, high);
+        for (long step = steps - 1, at = step * next; step >= 0; step--, at -= next) {
+            NAME(lstm_units_backward)
+            (gates + 4 * at, c + at, c + at + next, dh + at, dc, rows, hidden, low, high);
+            if (!step) break;
+            mpidl_barrier(&arrivals);
+            NAME(add_recurrent)(&part, gates + 4 * at, dh + at - next + low, rows, step, NULL, 0);
+        }
+    }
+    return 0;
+}
+
 /* Run an LSTM. gates (steps, rows, 4 hidden) holds the input projections with all biases, and
  * receives the activations. h and c (steps + 1, rows, hidden) start with the initial states. */
 int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps, long states,
@@ -143,6 +207,8 @@ int NAME(lstm_sequence)(REAL *gates, const REAL *w, REAL *h, REAL *c, long steps
     const long next = rows * hidden;
     if (!packed.panels) return MPIDL_NO_MEMORY;
     (void)states;
+    if (NAME(splits_units)(rows, hidden))
+        return NAME(lstm_by_units)(packed, gates, h, c, steps, rows, hidden);
     FOR_MY_SAMPLES(first, count)
         for (long step = 0, at = first * hidden; step < steps; step++, at += next) {
             NAME(add_recurrent)
@@ -162,6 +228,8 @@ int NAME(lstm_sequence_backward)(REAL *gates, const REAL *w, const REAL *c, REAL
     if (!packed.panels) return MPIDL_NO_MEMORY;
     (void)states;
     memset(dc, 0, (size_t)next * sizeof(REAL));
+    if (NAME(splits_units)(rows, hidden))
+        return NAME(lstm_by_units_backward)(packed, gates, c, dh, dc, steps, rows, hidden);
     FOR_MY_SAMPLES(first, count)
         for (long step = steps - 1, at = step * next + first * hidden; step >= 0;
              step--, at -= next) {

@@ -110,12 +110,18 @@ typedef struct {
 #define NO_ACTIVATION ((NAME(activation_t)){-1})
 #define ACTIVATION ((NAME(activation_t)){kind, {(REAL)low, (REAL)high, (REAL)leak}})
 
+/* Return whether the activation is an ordinary ReLU, for which the passes have shorter loops. */
+ALWAYS_INLINE int NAME(is_relu)(NAME(activation_t) act) {
+    return act.kind == ACT_RELU && act.ramp.low == 0 && act.ramp.leak == 0 &&
+           act.ramp.high == (REAL)INFINITY;
+}
+
 /* Add the column sums of dy and of dy * (x - mean) to `totals`. Before that, dy passes in place
  * through the ReLU whose output is y, or through `act`, whose input is x * scale + shift. `vectors`
  * holds mean, scale and shift. */
-static void NAME(column_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *vectors[3],
-                              NAME(activation_t) act, long rows, long pitch, long cols,
-                              double totals[2][COLUMNS]) {
+ALWAYS_INLINE void NAME(add_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *vectors[3],
+                                  NAME(activation_t) act, long rows, long pitch, long cols,
+                                  double totals[2][COLUMNS]) {
     REAL sums[2][COLUMNS];
     for (long c = 0; c < PADDED(cols); c++) sums[0][c] = sums[1][c] = 0;
     for (long first = 0; first < rows; first += STRIP) {
@@ -140,6 +146,19 @@ static void NAME(column_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL
         for (int i = 0; i < 2 && (end % SUM_BLOCK == 0 || end == rows); i++)
             NAME(carry)(sums[i], totals[i], cols);
     }
+}
+
+/* Call add_dots, with constants for the common cases. */
+static void NAME(column_dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *vectors[3],
+                              NAME(activation_t) act, long rows, long pitch, long cols,
+                              double totals[2][COLUMNS]) {
+    const NAME(activation_t) relu = {ACT_RELU, {0, (REAL)INFINITY, 0}};
+    if (act.kind < 0)
+        NAME(add_dots)(dy, x, y, vectors, NO_ACTIVATION, rows, pitch, cols, totals);
+    else if (NAME(is_relu)(act))
+        NAME(add_dots)(dy, x, NULL, vectors, relu, rows, pitch, cols, totals);
+    else
+        NAME(add_dots)(dy, x, NULL, vectors, act, rows, pitch, cols, totals);
 }
 
 static int NAME(dots)(REAL *dy, const REAL *x, const REAL *y, const REAL *given[3],
@@ -192,6 +211,21 @@ int NAME(segment_activate_dots)(REAL *dy, const REAL *x, const REAL *scale, cons
 
 /* --- element-wise passes --- */
 
+/* Compute one row of `combine` that fills whole vectors, with a ReLU or no activation. */
+ALWAYS_INLINE void NAME(combine_row)(const REAL *x, const REAL *other, const REAL *vectors[3],
+                                     int relu, REAL *y, long cols) {
+    const REAL *scale = vectors[0], *shift = vectors[1], *factor = vectors[2];
+    const long lanes = LANES;
+    for (long c = 0; c < cols; c += LANES) {
+        VEC value = LOAD(x, c) * LOAD(scale, c) + LOAD(shift, c);
+        if (other && factor)
+            value += LOAD(other, c) * LOAD(factor, c);
+        else if (other)
+            value += LOAD(other, c);
+        *(VEC *)(y + c) = relu ? NAME(rectify)(value) : value;
+    }
+}
+
 /* y = act(x * scale + shift + other * factor), where `given` holds scale, shift and factor
  * (segments, cols). `other` may be NULL, and a factor of NULL stands for 1. */
 ALWAYS_INLINE void NAME(combine)(const REAL *x, const REAL *other, const REAL *given[3],
@@ -205,6 +239,14 @@ ALWAYS_INLINE void NAME(combine)(const REAL *x, const REAL *other, const REAL *g
         REAL memory[3][COLUMNS];
         const REAL *vectors[3];
         UNROLLED(i, 3) vectors[i] = NAME(repeat)(given[i], segment * cols, cols, fold, memory[i]);
+        if (cols % LANES == 0 && (act.kind < 0 || NAME(is_relu)(act))) {
+            for (long r = part * rows / parts, end = (part + 1) * rows / parts; r < end; r++) {
+                const long at = segment * size + r * cols;
+                NAME(combine_row)
+                (x + at, other ? other + at : NULL, vectors, act.kind >= 0, y + at, cols);
+            }
+            continue;
+        }
         for (long start = part * lines / parts * width; start < (part + 1) * lines / parts * width;
              start += width)
             for (long c = 0, at = segment * size + start, lanes = MIN(width, size - start);

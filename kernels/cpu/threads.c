@@ -1,4 +1,5 @@
 #include "mpidl.h"
+#include <sched.h>
 #include <sys/mman.h>
 
 int mpidl_threads = 1, mpidl_winograd = 1;
@@ -31,6 +32,14 @@ void __wrap_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, un
 }
 #endif
 
+/* Wait for all threads of the team, which share the counter `arrivals`; it starts at 0. OpenMP's
+ * barrier may sleep, and waking up takes longer than a time step of a recurrent layer. */
+void mpidl_barrier(long *arrivals) {
+    const long goal = (__atomic_fetch_add(arrivals, 1, __ATOMIC_ACQ_REL) / THREADS + 1) * THREADS;
+    for (long spins = 0; __atomic_load_n(arrivals, __ATOMIC_ACQUIRE) < goal; spins++)
+        if (spins > 50000) sched_yield(); /* another thread may be waiting for this core */
+}
+
 /* Return reusable scratch memory, or NULL if out of memory. Page faults on fresh memory would cost
  * as much as a small kernel. Each calling thread has a separate set, which only grows. */
 void *mpidl_scratch(int slot, size_t bytes) {
@@ -41,7 +50,7 @@ void *mpidl_scratch(int slot, size_t bytes) {
     if (slots[slot].bytes < bytes) {
         free(slots[slot].memory);
         /* Packed operands are read with large strides, for which small pages miss the TLB. */
-        const size_t page = bytes < 1 << 19 ? 4096 : 2 << 20;
+        const size_t page = bytes < 1 << 18 ? 4096 : 2 << 20;
         slots[slot].bytes = CEIL_DIV(bytes + (bytes >> 3), page) * page;
         slots[slot].memory = aligned_alloc(page, slots[slot].bytes);
         if (!slots[slot].memory) slots[slot].bytes = 0;

@@ -26,8 +26,21 @@
 
 /* Transpose LANES vectors, taken as the rows of a square, in place. */
 ALWAYS_INLINE void NAME(transpose)(VEC *x) {
+#if defined(__AVX2__) && VECTOR_BYTES == 32 && REAL_BYTES == 4
+    /* AVX2 has no general shuffle of two vectors, so SWAP(1) would take three instructions each. */
+    UNROLLED(half, 2) {
+        VEC *y = x + 4 * half;
+        const __m256 a = _mm256_unpacklo_ps(y[0], y[1]), b = _mm256_unpackhi_ps(y[0], y[1]);
+        const __m256 c = _mm256_unpacklo_ps(y[2], y[3]), d = _mm256_unpackhi_ps(y[2], y[3]);
+        y[0] = _mm256_shuffle_ps(a, c, 0x44);
+        y[1] = _mm256_shuffle_ps(a, c, 0xee);
+        y[2] = _mm256_shuffle_ps(b, d, 0x44);
+        y[3] = _mm256_shuffle_ps(b, d, 0xee);
+    }
+#else
     SWAP(1)
     SWAP(2)
+#endif
     SWAP(4)
     SWAP(8)
 }

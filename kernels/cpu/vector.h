@@ -69,6 +69,17 @@ ALWAYS_INLINE void NAME(copy_row)(REAL *to, const REAL *from, long count) {
 #define KEEP_IN_REGISTER(vector) (void)(vector)
 #endif
 
+/* Return sum + x * w. In unrolled AVX2 tiles, which use all registers, GCC would otherwise choose
+ * instructions that overwrite a factor, and then move the sums back. */
+ALWAYS_INLINE VEC NAME(multiply_add)(VEC sum, REAL x, VEC w) {
+#if defined(__AVX2__) && defined(__FMA__) && VECTOR_BYTES == 32 && REAL_BYTES == 4
+    __asm__("vfmadd231ps %2, %1, %0" : "+x"(sum) : "x"(_mm256_set1_ps(x)), "x"(w));
+    return sum;
+#else
+    return sum + x * w;
+#endif
+}
+
 /* Return the sum of all lanes, added in halves. */
 ALWAYS_INLINE REAL NAME(sum_lanes)(VEC x) {
     IVEC lanes;

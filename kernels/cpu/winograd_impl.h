@@ -259,8 +259,12 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
                u_apart = APART(t->depth * PANEL), m_apart = APART(block * PANEL);
     /* Weights that are used once are transformed right before their use, to stay in the cache. */
     const int reuses = blocks > 1;
-    REAL *weights = NAME(scratch)(SCRATCH_WEIGHTS,
-                                  (reuses ? panels * t->chunks : mpidl_threads) * POINTS * u_apart);
+    const long size = (reuses ? panels * t->chunks : mpidl_threads) * POINTS * u_apart;
+    const packing_key key = key_of_weights(t->p, w, PACKED_WINOGRAD);
+    int is_packed = 0;
+    REAL *weights =
+        reuses ? mpidl_find_packed(&key, (size_t)size * sizeof(REAL), &is_packed) : NULL;
+    if (!weights) weights = NAME(scratch)(SCRATCH_WEIGHTS, size);
     int failed = !weights;
 #define TRANSFORM_WEIGHTS(column, chunk, u) \
     NAME(transform_weights)(t, chunk, w + (column) * t->p->w_out, MIN(PANEL, out - (column)), u)
@@ -269,7 +273,7 @@ static int NAME(winograd_group)(const NAME(tiling) * t, const REAL *x, const REA
                  *m = NAME(scratch)(SCRATCH_OUTPUT, POINTS * m_apart);
             NAME(tile) tiles[MOST_TILES];
             if (!v || !m) failed = 1;
-            if (reuses) {
+            if (reuses && !is_packed) {
                 SHARED_FOR for (long i = 0; i < panels * t->chunks; i++)
                     TRANSFORM_WEIGHTS(i / t->chunks * PANEL, NAME(find_chunk)(t, i % t->chunks),
                                       weights + i * POINTS * u_apart);

@@ -13,7 +13,7 @@ from pathlib import Path
 
 SOURCES = Path(__file__).parents[2] / "kernels" / "cpu"
 FAMILIES = "gemm", "columns", "pointwise", "attention"
-PLAIN = "threads", "processor", "bfloat16", "int8"
+PLAIN = "threads", "packed", "processor", "bfloat16", "int8"
 FLAGS = ("-std=gnu11", "-O0", "-ffp-contract=fast", "-fPIC", "-Wno-psabi", "-DMPIDL_MODEL")
 
 # Instructions that `mpidl_allow_dots` leaves to kernels

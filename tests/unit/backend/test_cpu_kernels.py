@@ -95,3 +95,31 @@ def test_the_pool_reuses_memory_only_after_its_last_view_is_gone():
     assert not np.shares_memory(second, view)
     del view
     assert pool.borrow((200, 100), np.float32).ctypes.data == address
+
+
+@pytest.mark.parametrize("kind", ["gelu", "gelu_tanh", "silu", "tanh", "sigmoid"])
+def test_activations_do_not_depend_on_where_threads_split_an_array(kind, rng):
+    ops = NumpyOps()
+    x = 3 * rng.standard_normal(256, np.float32)
+    results = np.empty((2, 2, len(x)), np.float32)
+    for (y, dx), step in zip(results, (1, len(x)), strict=True):
+        for part in (slice(low, low + step) for low in range(0, len(x), step)):
+            ops.act_forward(x[part], y[part], kind)
+            ops.act_backward(x[part], x[part], y[part], dx[part], kind)
+    np.testing.assert_array_equal(*results)
+
+
+@pytest.mark.parametrize(("channels", "kernel", "pad"), [(3, 10, 0), (30, 3, 1), (260, 1, 0)])
+def test_wide_strided_convolutions(channels, kernel, pad, rng):
+    g = ConvGeometry((1, 21, 24), channels, 200, (1, kernel, kernel), (1, 2, 3), (0, pad, pad))
+    x = rng.standard_normal((7, 21, 24, channels))
+    w = rng.standard_normal((kernel, kernel, channels, 200))
+    dy = rng.standard_normal((7, *g.out_size[1:], 200))
+    results = []
+    for ops in (NumpyOps(2), NumpyOps(use_c=False)):
+        y, dx, dw = (np.full_like(array, np.nan) for array in (dy, x, w))
+        ops.conv_forward(x, w, None, y, g)
+        ops.conv_backward_input(dy, w, dx, g)
+        ops.conv_backward_weights(x, dy, dw, None, g)
+        results.append(np.concatenate([y, dx, dw], axis=None))
+    np.testing.assert_allclose(*results, atol=1e-9, equal_nan=False)
