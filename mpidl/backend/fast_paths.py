@@ -78,12 +78,19 @@ class FastPaths(Ops):
         )
 
     def add(self, a: Array, b: Array, out: Array, *, relu: bool) -> None:
-        is_flat = all(
-            x.flags.c_contiguous and x.shape == out.shape and x.dtype == out.dtype
-            for x in (a, b, out)
-        )
+        is_flat = _is_like(a, out) and _is_like(b, out)
         if not (is_flat and self._run_in_c("add", a, b, out, out.size, int(relu))):
             super().add(a, b, out, relu=relu)
+
+    def assign(self, out: Array, source: Array | float) -> None:
+        if isinstance(source, int | float):
+            is_flat = source == 0 and out.flags.c_contiguous
+            array = None
+        else:
+            is_flat = _is_like(source, out) and not np.may_share_memory(source, out)
+            array = source
+        if not (is_flat and self._run_in_c("assign", out, array, out.size)):
+            super().assign(out, source)
 
     def ramp_forward(self, x: Array, out: Array, ramp: Nonlinearity) -> None:
         if not self._run_in_c("ramp_forward", x, out, x.size, *ramp.arguments[1:]):
@@ -112,6 +119,24 @@ class FastPaths(Ops):
             self.matmul(_flat(x), _flat(w), _flat(out), b, relu=relu)
         elif not self._convolve("convolve", g, (x, w, b, out), int(relu)):
             super().conv_forward(x, w, b, out, g, relu=relu)
+
+    def conv_norm_forward(
+        self, x: Array, w: Array, b: Array | None, out: Array, g: ConvGeometry, norm: ChannelNorm
+    ) -> None:
+        # The norm is folded into the matmul's epilogue. Folded weights could become stale.
+        cols = out.shape[-1]
+        vectors = norm.space("vectors", (4, 1, cols), out.dtype)
+        arrays = norm.running_mean, norm.running_var, norm.weight, norm.bias, None, None, vectors
+        self.launch("norm_vectors", *arrays, 1, 1, cols, cols, norm.eps, 0.0)
+        affine = vectors[2], vectors[3]
+        rows = out.size // cols
+        if g.is_product and b is None and norm.activation is None and not self.rounds_operands:
+            sizes = rows, cols, g.in_channels
+            x = np.ascontiguousarray(x)
+            self.launch("gemm_affine", x, w, *affine, norm.addend, out, *sizes, int(norm.relu))
+        else:
+            self.conv_forward(x, w, b, out, g)
+            self._write_output(norm, out.reshape(1, rows, cols), affine, out)
 
     def conv_backward_input(self, dy: Array, w: Array, out: Array, g: ConvGeometry) -> None:
         if g.is_product:
@@ -244,6 +269,12 @@ class FastPaths(Ops):
         self.launch("norm_slopes", *sums, norm.weight, vectors, *gradients, *x.shape, groups)
         if dx is not None:
             self.segment_dx(dy, x, vectors[2], sums[1], sums[0], dx)
+
+
+def _is_like(x: Array, out: Array) -> bool:
+    """Return whether both arrays are contiguous, with the same shape and dtype."""
+    is_contiguous = x.flags.c_contiguous and out.flags.c_contiguous
+    return bool(is_contiguous and x.shape == out.shape and x.dtype == out.dtype)
 
 
 def _stack_strides(x: Array) -> list[int]:

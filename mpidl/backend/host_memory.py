@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import weakref
+from bisect import bisect_left
 from dataclasses import dataclass
+from operator import attrgetter
 from threading import Lock
 
 import numpy as np
@@ -14,6 +16,7 @@ from mpidl.backend.array import HostArray
 
 CACHE_LINE = 64  # NumPy aligns to 16 bytes, so every AVX-512 access would touch two cache lines
 POOLED_BYTES = 64 << 10  # smaller arrays are not worth the search
+_SIZE = attrgetter("memory.size")
 
 
 def allocate_aligned(count: int, dtype: DTypeLike) -> HostArray:
@@ -49,16 +52,33 @@ class HostPool:
         if nbytes < POOLED_BYTES:
             return None
         with self._lock:
-            free = [buffer for buffer in self._buffers if buffer.user() is None]
-            free.sort(key=lambda buffer: buffer.memory.size)
+            # Of equal buffers, the one that was used last is the most likely to be in the cache.
+            free = [buffer for buffer in reversed(self._buffers) if buffer.user() is None]
+            free.sort(key=_SIZE)
             memory = None
             if free:  # take the smallest that fits, or replace the largest
-                chosen = next((each for each in free if each.memory.size >= nbytes), free[-1])
+                chosen = free[min(bisect_left(free, nbytes, key=_SIZE), len(free) - 1)]
                 self._buffers.remove(chosen)
                 memory = chosen.memory
             if memory is None or memory.size < nbytes:
                 memory = allocate_aligned(nbytes, np.uint8)
             # NumPy makes views refer to this array, because its own base is not an array.
-            array = np.frombuffer(memory.data, np.uint8, nbytes)
+            array = np.frombuffer(memory.data, dtype, math.prod(shape))
             self._buffers.append(_Buffer(memory, weakref.ref(array)))
-        return array.view(dtype).reshape(shape)
+        return array.reshape(shape)
+
+    def untracked(self, value: object) -> object:
+        """Return an alias of a borrowed array that keeps its memory allocated, but not reserved.
+
+        Any other value is returned unchanged.
+        """
+        if not isinstance(value, np.ndarray) or value.base is None or not value.size:
+            return value
+        with self._lock:
+            for buffer in self._buffers:
+                if buffer.user() is value.base:
+                    offset = value.ctypes.data - buffer.memory.ctypes.data
+                    return np.ndarray(
+                        value.shape, value.dtype, buffer.memory, offset, value.strides
+                    )
+        return value

@@ -122,13 +122,15 @@ def library_path(level: str) -> Path:
 def load_library() -> tuple[ctypes.CDLL, str] | None:
     """Load the best C library for this processor.
 
-    Unless the user has set OMP_WAIT_POLICY, idle OpenMP threads sleep: spinning would take cores
-    from the other ranks on the node.
+    Unless the user has set OMP_WAIT_POLICY, idle OpenMP threads spin only long enough to bridge the
+    gap between two kernels, and then sleep: longer spinning would take cores from other work.
 
     Returns:
         The library and its instruction-set level, or None if no library can be loaded.
     """
-    os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+    if "OMP_WAIT_POLICY" not in os.environ:
+        os.environ["OMP_WAIT_POLICY"] = "passive"
+        os.environ.setdefault("GOMP_SPINCOUNT", "10000")  # 0.1 to 0.5 ms
     for level in supported_levels():
         try:
             return ctypes.CDLL(str(library_path(level))), level

@@ -7,6 +7,8 @@ implementations in `mpidl.backend.plain`.
 from __future__ import annotations
 
 import ctypes
+import math
+from collections import defaultdict
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
@@ -24,6 +26,7 @@ from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.fast_paths import FastPaths
 from mpidl.backend.host_memory import HostPool, allocate_aligned
+from mpidl.backend.packed import PackedWeights
 from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
@@ -110,9 +113,10 @@ class CallRecorder:
         self._fail = fail
         self._calls: list[tuple[Callable[[], Any], object]] | None = None
         self._thread = 0
+        self._pools: defaultdict[int, HostPool] = defaultdict(HostPool)
 
     def add(
-        self, function: Callable[..., Any], arguments: tuple[Any, ...], arrays: object = None
+        self, function: Callable[..., Any], arguments: tuple[Any, ...], arrays: tuple[Any, ...] = ()
     ) -> None:
         """Append a call that was just made, if this thread is recording.
 
@@ -122,12 +126,18 @@ class CallRecorder:
             arrays: The arrays at these addresses, referenced to keep them alive.
         """
         if self._calls is not None and self._thread == get_ident():
-            self._calls.append((partial(function, *arguments), arrays))
+            untracked = self._pools[self._thread].untracked
+            call = partial(function, *map(untracked, arguments))
+            self._calls.append((call, tuple(map(untracked, arrays))))
 
     @property
-    def is_recording(self) -> bool:
-        """Whether the calls of some thread are being recorded."""
-        return self._calls is not None
+    def pool(self) -> HostPool | None:
+        """The pool of short-lived arrays if this thread is recording, else None.
+
+        A replay overwrites these arrays without borrowing them, so no other code may use the pool.
+        """
+        is_recording = self._calls is not None and self._thread == get_ident()
+        return self._pools[self._thread] if is_recording else None
 
     def record(self, work: Work) -> Work:
         """Run `work` and return a function that replays its kernel calls."""
@@ -176,12 +186,14 @@ class NumpyOps(FastPaths):
     xp: Any = np
     factor_types = (BFLOAT16,)
     records = True
+    column_rows = 256
 
     def __init__(self, threads: int | None = 1, *, use_c: bool = True) -> None:
         loaded = kernels.load_library() if use_c else None
         self.level = loaded[1] if loaded else "none"
         self._library = loaded[0] if loaded else None
         self.has_c_kernels = self.activates_in_norms = loaded is not None
+        self.folds_norms = self.has_c_kernels
         self._column_memory = self.workspace()
         self._pool = HostPool()
         self._bfloat16: Bfloat16Kernel | None = None
@@ -271,8 +283,12 @@ class NumpyOps(FastPaths):
         return allocate_aligned(count, dtype)
 
     def borrow(self, shape: tuple[int, ...], dtype: DTypeLike) -> Array | None:
-        # A recording keeps its arrays alive, so they would never return to the pool.
-        return None if self._recorder.is_recording else self._pool.borrow(shape, dtype)
+        return (self._recorder.pool or self._pool).borrow(shape, dtype)
+
+    def make_weight_cache(self, values: Array, state: Array) -> PackedWeights | None:
+        if self._library is None:
+            return None
+        return PackedWeights(self._library, values, state)
 
     def to_device(self, host: HostArray) -> HostArray:
         return np.ascontiguousarray(host)
@@ -336,17 +352,13 @@ class NumpyOps(FastPaths):
             self.include(_multiply_plainly, a, b, out, bias, relu, accumulate)
 
     def _is_direct(self, g: ConvGeometry) -> bool:
-        columns = self._bfloat16 is not None and self._bfloat16.by_columns
+        if self._bfloat16 is None:
+            return not (self.level == "v3" and _is_wide_and_strided(g))
+        columns = self._bfloat16.by_columns
         return not (columns and min(g.in_channels, g.out_channels) >= FEW_CHANNELS * g.groups)
 
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
-        if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < len(table):
-            raise BackendError(
-                f"ids must be in the range of the table's {len(table)} rows; "
-                f"got ids from {int(ids.min())} to {int(ids.max())}",
-                where="embedding",
-                remedy="set the number of rows of the embedding to the vocabulary size",
-            )
+        self.include(_check_ids, ids, len(table))
         super().embedding_forward(table, ids, out)
 
     def softmax_cross_entropy(
@@ -363,11 +375,30 @@ class NumpyOps(FastPaths):
         super().softmax_cross_entropy(logits, labels, loss, dlogits, hit, scale, smoothing)
 
 
+def _is_wide_and_strided(g: ConvGeometry) -> bool:
+    """Return whether im2col is cheap, and a direct kernel's inputs overflow a small L2 cache."""
+    depth = g.taps * g.in_channels
+    is_wide = g.groups == 1 and g.out_channels >= 192 and depth >= 256
+    is_small = math.prod(g.out_size) * depth <= 4 << 20  # im2col takes at least one whole sample
+    is_mostly_padding = any(p and n < 4 * p for n, p in zip(g.out_size, g.pad, strict=True))
+    return g.stride[-1] > 1 and is_wide and is_small and not is_mostly_padding
+
+
 def _raise_out_of_memory(kernel: str) -> NoReturn:
     raise BackendError(
         f"out of memory in kernel {kernel}",
         remedy=MessageText("lower ", SettingName("train.global_batch")),
     )
+
+
+def _check_ids(ids: Array, rows: int) -> None:
+    if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < rows:
+        raise BackendError(
+            f"ids must be in the range of the table's {rows} rows; "
+            f"got ids from {int(ids.min())} to {int(ids.max())}",
+            where="embedding",
+            remedy="set the number of rows of the embedding to the vocabulary size",
+        )
 
 
 def _check_labels(labels: Array, classes: int) -> None:

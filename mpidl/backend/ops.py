@@ -14,6 +14,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -23,11 +24,12 @@ from mpidl.backend.array import Array
 from mpidl.backend.contract.augment import AugmentOps
 from mpidl.backend.contract.basic import LossOps
 from mpidl.backend.contract.compress import CompressOps
-from mpidl.backend.contract.conv import ConvOps
+from mpidl.backend.contract.conv import ConvGeometry, ConvOps
 from mpidl.backend.contract.int8 import Int8Ops
-from mpidl.backend.contract.normalization import BatchNormOps, GroupNormOps
+from mpidl.backend.contract.normalization import BatchNormOps, ChannelNorm, GroupNormOps
 from mpidl.backend.contract.optim import OptimOps
 from mpidl.backend.contract.sequence import SequenceOps
+from mpidl.backend.packed import PackedWeights
 
 
 @dataclass
@@ -65,6 +67,22 @@ class Workspace:
         array = self.ops.borrow(shape, dtype)
         return self.get(name, shape, dtype) if array is None else array
 
+    @cached_property
+    def transient(self) -> Workspace:
+        """The variant of this workspace for passes that keep nothing for a backward pass."""
+        return _TransientWorkspace(self.ops, self._buffers)
+
+
+class _TransientWorkspace(Workspace):
+    """A workspace in which all large arrays are short-lived."""
+
+    def get(self, name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Array:
+        last = self._views.get(name)
+        if last is not None and last[0] == shape and last[1] == dtype:
+            return last[2]
+        array = self.ops.borrow(shape, dtype)
+        return super().get(name, shape, dtype) if array is None else array
+
 
 class Ops(
     ConvOps,
@@ -92,6 +110,7 @@ class Ops(
         records: Whether the method `record` really records kernel calls, so that they can be
             replayed faster.
         pools: Whether freed memory is reused immediately, in stream order.
+        folds_norms: Whether inference uses `conv_norm_forward`, and reuses activation memory.
         pass_samples: Maximum batch size of an inference-only forward pass.
         pass_bytes: Maximum total size in bytes of the inputs, activations and outputs of an
             inference-only forward pass.
@@ -105,6 +124,7 @@ class Ops(
     captures = False
     records = False
     pools = False
+    folds_norms = False
     pass_samples = 256
     pass_bytes = 128 << 20
 
@@ -120,6 +140,16 @@ class Ops(
         """Return an uninitialized array from the memory pool, or None if it is not pooled."""
         array: Array | None = self.xp.empty(shape, dtype) if self.pools else None
         return array
+
+    def make_weight_cache(self, values: Array, state: Array) -> PackedWeights | None:
+        """Return a cache for the weights in two buffers, or None if kernels do not pack them."""
+        return None
+
+    def conv_norm_forward(
+        self, x: Array, w: Array, b: Array | None, out: Array, g: ConvGeometry, norm: ChannelNorm
+    ) -> None:
+        """Compute a convolution and a batch norm with running statistics; needs `folds_norms`."""
+        raise NotImplementedError
 
     def workspace(self) -> Workspace:
         """Return a new, empty `Workspace`."""

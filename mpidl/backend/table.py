@@ -380,6 +380,14 @@ KERNELS: dict[str, Kernel] = {
         None,
         (C,),
     ),
+    "gemm_affine": Kernel(
+        "gemm",
+        "a:real(rows*k) b:real(k*cols) scale:real(cols) shift:real(cols) addend:real?(rows*cols) "
+        "out:real(rows*cols) rows:size cols:size k:size relu:code",
+        None,
+        (C,),
+    ),
+    "assign": Kernel("pointwise", "out:real(n) x:real?(n) n:size", None, (C,)),
     "gemm_each": Kernel(
         "gemm",
         "a:view a0:size a1:size a2:size b:view b0:size b1:size b2:size out:view c0:size c1:size "

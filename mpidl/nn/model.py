@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
 from typing import Any, Protocol, cast
@@ -12,11 +13,12 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from mpidl.backend import Array, Ops
+from mpidl.backend.packed import PackedWeights
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ShapeError
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.layer import Backward, Layer, Shape, number_layers, run_layers
-from mpidl.nn.layers.containers import FieldBatch, fuse
+from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import ActivationPool, Runtime
 from mpidl.nn.specs import Layout, ParameterSpec
@@ -211,7 +213,9 @@ class Model:
             for layer in self.walk()
         )
         self.capturable = all(layer.capturable for layer in self.walk())
-        self.recordable = not any(ties.shared) and all(layer.recordable for layer in self.walk())
+        self.recordable = all(layer.recordable for layer in self.walk())
+        self._is_pure = part is None and all(map(_is_pure, self.walk()))
+        self._packed: PackedWeights | None = None
 
     def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
         """Record the properties of the full model, of which this rank may hold a part."""
@@ -302,9 +306,7 @@ class Model:
         last = until and next((layer for layer in layers if layer.name == until), None)
         if last:
             layers = layers[: layers.index(last) + 1]
-        x, steps = run_layers(layers, x, train=train, enter=self._enter)
-        if last:
-            steps[-1] = self._last_step(last, steps[-1], x)
+        y, get_steps = self._run_layers(layers, x, train=train)
         if not train:
             current.release()
 
@@ -314,6 +316,7 @@ class Model:
             self.runtime.activations = current.activations
             self._clear_shared(chunk)
             try:
+                steps = get_steps()
                 # layers overwrite the gradient that they receive
                 writable = getattr(dy.flags, "writeable", True)
                 return self._propagate(steps, dy if writable else dy.copy(), ready, start)
@@ -325,7 +328,36 @@ class Model:
                 else:
                     later.append(current.release)
 
-        return x, backward
+        return y, backward
+
+    def _run_layers(
+        self, layers: Sequence[Layer], x: Array, *, train: bool
+    ) -> tuple[Array, Callable[[], list[Backward]]]:
+        """Return the output, and a function that returns the backward function of each layer.
+
+        Inference on a CPU keeps no activations. If a backward pass follows, they are recomputed.
+        """
+        activations = self.runtime.activations
+
+        def run() -> tuple[Array, list[Backward]]:
+            y, steps = run_layers(layers, x, train=train, enter=self._enter)
+            if layers and layers[-1].name == activations.until:
+                steps[-1] = self._last_step(layers[-1], steps[-1], y)
+            return y, steps
+
+        if train or not (self.ops.folds_norms and self._has_local_passes):
+            y, steps = run()
+            return y, lambda: steps
+        activations.is_transient = True
+        try:
+            return infer_layers(layers, x), lambda: run()[1]
+        finally:
+            activations.is_transient = False
+
+    @property
+    def _has_local_passes(self) -> bool:
+        """Whether a pass runs only built-in layers, on parameters that stay in place."""
+        return self._is_pure and not (self.always_collective or self.parameters.gathers_in_passes)
 
     def _enter(self, layer: Layer) -> None:
         """All-gather the parameters of a layer before it runs, if ZeRO stage 3 shards them."""
@@ -352,7 +384,7 @@ class Model:
 
         def clear() -> None:
             for name in names:
-                self.parameters.gradient(name)[...] = 0
+                self.ops.assign(self.parameters.gradient(name), 0)
 
         if later is None:
             clear()
@@ -400,6 +432,30 @@ class Model:
             return given
         converted: Array = xp.ascontiguousarray(given, wanted)
         return converted
+
+
+def constant_weights(model: Model, *, unchanged: bool = False) -> AbstractContextManager[None]:
+    """Return a context in which CPU kernels pack each weight only once for all passes.
+
+    The caller guarantees that no parameter changes within the context. It has no effect on a model
+    with custom layers, which might change their weights in a pass.
+
+    Args:
+        unchanged: No parameter has changed since the model's previous such context either.
+    """
+    if not model._has_local_passes:
+        return nullcontext()
+    buffers = model.parameters.values, model.parameters.state
+    if model._packed is None or not model._packed.covers(*buffers):
+        model._packed = model.ops.make_weight_cache(*buffers)
+    elif not unchanged:
+        model._packed.clear()
+    return nullcontext() if model._packed is None else model._packed.selected()
+
+
+def _is_pure(layer: Layer) -> bool:
+    """Return whether a layer is known to only read its weights, and to be safe to run twice."""
+    return type(layer).__module__.startswith("mpidl.nn.layers.")
 
 
 def declare_layers(

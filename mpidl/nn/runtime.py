@@ -45,6 +45,7 @@ class Activations:
         activated: The output of the latest activation function whose backward the next layer may
             fuse.
         until: Name of the layer at which the forward pass stops, or None to run all layers.
+        is_transient: Whether the current pass keeps nothing for a backward pass.
     """
 
     def __init__(self, ops: Ops) -> None:
@@ -53,13 +54,14 @@ class Activations:
         self.activated: Activated | None = None
         self.until: str | None = None
         self._workspaces: dict[str, Workspace] = {}
+        self.is_transient = False
 
     def workspace(self, name: str) -> Workspace:
         """Return the workspace of a layer, creating it on first use."""
         workspace = self._workspaces.get(name)
         if workspace is None:
             workspace = self._workspaces[name] = self.ops.workspace()
-        return workspace
+        return workspace.transient if self.is_transient else workspace
 
     def offer_fusion(self, output: Array, kind: str, kept: Array) -> Activated:
         """Allow the next layer to fuse an activation function's backward; see `Activated`."""

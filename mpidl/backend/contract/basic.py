@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, NamedTuple, Self
@@ -84,10 +85,17 @@ class PointwiseOps(Launcher):
     """Bias, activations, dropout, softmax, input scaling."""
 
     def add(self, a: Array, b: Array, out: Array, *, relu: bool) -> None:
-        """Compute out = act(a + b), all of one shape; out may be a or b."""
-        self.xp.add(a, b, out=out)
+        """Compute out = act(a + b), with broadcasting; out may be a or b."""
+        self.include(self._add_arrays, a, b, out)
         if relu:
             self.relu_forward(out, out)
+
+    def _add_arrays(self, a: Array, b: Array, out: Array) -> None:
+        self.xp.add(a, b, out=out)
+
+    def assign(self, out: Array, source: Array | float) -> None:
+        """Compute out[...] = source, as a call that `Ops.record` can replay."""
+        self.include(operator.setitem, out, ..., source)
 
     def bias_act(self, y: Array, bias: Array, *, relu: bool) -> None:
         """Compute y (rows, cols) = act(y + bias (cols)), in place."""

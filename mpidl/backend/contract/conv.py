@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -41,7 +42,7 @@ class ConvGeometry:
     dilation: Triple = (1, 1, 1)
     groups: int = 1
 
-    @property
+    @cached_property
     def out_size(self) -> Triple:
         """Size of the output."""
         spans = zip(self.size, self.kernel, self.stride, self.pad, self.dilation, strict=True)
@@ -58,7 +59,7 @@ class ConvGeometry:
         """Number of contiguous memory ranges in the receptive field of one output pixel."""
         return self.taps // (self.kernel[2] if self.dilation[2] == 1 else 1)
 
-    @property
+    @cached_property
     def is_product(self) -> bool:
         """True if this is an ungrouped 1x1 convolution, which is a plain matmul."""
         ones = (1, 1, 1)
@@ -112,9 +113,12 @@ class ConvOps(DenseOps):
 
     Attributes:
         column_bytes: Size limit of the im2col workspace in bytes. One image may exceed it.
+        column_rows: Number of rows for which the workspace may also exceed that limit, so that a
+            matmul amortizes the packing of large weights.
     """
 
     column_bytes = 512 << 10
+    column_rows = 0
 
     @abstractmethod
     def column_space(self, count: int, dtype: Any) -> Array:
@@ -166,11 +170,12 @@ class ConvOps(DenseOps):
         """Overwrite dw and db (co) with the gradients of the weights and bias."""
         flat_dw = dw.reshape(-1, g.out_channels)
         rows = dy.reshape(-1, g.out_channels)
-        self.include(flat_dw.fill, 0)
+        if not len(x):
+            self.include(flat_dw.fill, 0)
         for low, high, group, outputs in self._parts(len(x), g, x.dtype):
             columns = self._columns(x[low:high], g, group)
             part = _rows(rows, low, high, g)[:, outputs]
-            self.matmul(columns.T, part, flat_dw[:, outputs], accumulate=True)
+            self.matmul(columns.T, part, flat_dw[:, outputs], accumulate=low > 0)
         if db is not None:
             self.column_sums(rows, db)
 
@@ -256,7 +261,7 @@ class ConvOps(DenseOps):
         """
         pixels = g.out_size[0] * g.out_size[1] * g.out_size[2]
         each = pixels * g.taps * (g.in_channels // g.groups) * dtype.itemsize
-        step = max(1, self.column_bytes // max(1, each))
+        step = max(1, self.column_bytes // max(1, each), self.column_rows // max(1, pixels))
         width = g.out_channels // g.groups
         for group in range(g.groups):
             for low in range(0, n, step):

@@ -115,6 +115,7 @@ class SelfAttention(Layer):
     """
 
     kind = "self_attention"
+    recordable = True
     capturable = True
     defers_gradients = True
 
@@ -130,6 +131,7 @@ class SelfAttention(Layer):
         self.causal = causal
         self.bias = bias
         self.rate = dropout
+        self.recordable = type(self).recordable and not dropout
         self.attention = Attention()
 
     def output_shape(self, shape: Shape) -> Shape:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
 from math import prod
-from typing import Any, cast
+from typing import Any, TypeGuard, cast
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.errors import DataError, ShapeError
 from mpidl.nn.layer import Backward, Layer, Shape, ShapePreserving, number_layers, run_layers
 from mpidl.nn.layers.activation import Activation, run_ramp
-from mpidl.nn.layers.conv import Conv2D, MaxPool2D
+from mpidl.nn.layers.conv import Conv1D, Conv2D, Conv3D, MaxPool2D
 from mpidl.nn.layers.dense import Dense
 from mpidl.nn.layers.norm import BatchNorm
 from mpidl.nn.parameters import FlatParameters
@@ -49,6 +49,33 @@ def fuse(layers: Sequence[Layer]) -> None:
     for before, layer in pairwise(layers):
         if isinstance(before, Dense) and isinstance(layer, Activation) and layer.feeds_dense:
             before.rectifies = layer.function == "relu" and before.is_linear
+
+
+def _can_fold(layer: Layer, norm: BatchNorm) -> TypeGuard[Conv1D | Conv2D | Conv3D]:
+    is_linear = isinstance(layer, Conv1D | Conv2D | Conv3D) and not layer.has_relu
+    return is_linear and layer.ops is norm.ops  # a quantized layer has its own backend
+
+
+def infer_layers(layers: Sequence[Layer], x: Array) -> Array:
+    """Run built-in layers for inference, with batch norms folded into preceding convolutions.
+
+    Each backward closure is dropped at once, so that later layers reuse the memory that it holds.
+    """
+    pending = list(reversed(layers))
+    while pending:
+        layer = pending.pop()
+        following = pending[-1] if pending else None
+        if isinstance(following, BatchNorm) and _can_fold(layer, following):
+            pending.pop()
+            activates = pending and pending[-1].fusable_function and not following.has_relu
+            x = following.infer_after(
+                layer, x, pending.pop().fusable_function if activates else None
+            )
+        elif following is not None and following.fusable_function is not None:
+            x = run_layers([layer, pending.pop()], x, train=False)[0]
+        else:
+            x = layer.forward(x, train=False)[0]
+    return x
 
 
 class Composite(Layer, base=True):
@@ -128,6 +155,7 @@ class Sequential(Composite):
     """
 
     kind = "sequential"
+    recordable = True
     is_parallel = False
 
     def __init__(self, layers: Sequence[Layer], names: Sequence[str] | None = None) -> None:
@@ -146,7 +174,10 @@ class Sequential(Composite):
         return shape
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        x, steps = run_layers([part for _, part in self.parts], x, train=train)
+        layers = [part for _, part in self.parts]
+        if self.runtime.activations.is_transient:
+            return infer_layers(layers, x), lambda dy: None
+        x, steps = run_layers(layers, x, train=train)
 
         def backward(dy: Array) -> Array | None:
             gradient: Array | None = dy
@@ -177,6 +208,7 @@ class Residual(Composite):
     """
 
     kind = "residual"
+    recordable = True
 
     def __init__(
         self,
@@ -195,6 +227,10 @@ class Residual(Composite):
     @property
     def fusable_function(self) -> Nonlinearity | None:  # type: ignore[override]
         return None if self.has_relu else self.ramp
+
+    def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
+        super().bind(ops, parameters, runtime)
+        self.recordable = type(self).recordable and self.ramp is None
 
     def output_shape(self, shape: Shape) -> Shape:
         shapes = [self._part_shape(name, part, shape) for name, part in self.parts]
@@ -244,7 +280,7 @@ class Residual(Composite):
                 if self.has_relu:
                     self.ops.relu_backward(dy, y, dy)
                 kept = self.workspace.passing("dy", dy.shape, dy.dtype)  # the body may overwrite dy
-                kept[...] = dy
+                self.ops.assign(kept, dy)
             dx = body_back(dy)
             shortcut_dx = other_back(kept) if other_back else kept
             if dx is None or shortcut_dx is None or not self.needs_input_gradient:
@@ -322,6 +358,7 @@ class Identity(ShapePreserving):
     """A layer that returns its input unchanged."""
 
     kind = "identity"
+    recordable = True
     capturable = True
 
     def activation_elements(self, shape: Shape) -> int:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
 from mpidl.backend import Array
 from mpidl.backend.contract.conv import ConvGeometry, PoolGeometry
+from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.errors import ConfigError
 from mpidl.nn.layer import Backward, Layer, Shape
 from mpidl.nn.specs import ParameterSpec
@@ -172,6 +174,7 @@ class GlobalAvgPool(Layer):
 
     kind = "global_avg_pool"
     capturable = True
+    recordable = True
 
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) < 2:
@@ -207,6 +210,16 @@ AXES = {
 def _to_3d(sizes: tuple[int, ...], fill: int) -> Any:
     """Prepend `fill` to the per-axis `sizes` until there are three, for `ConvGeometry`."""
     return (fill,) * (3 - len(sizes)) + sizes
+
+
+@lru_cache(maxsize=1024)
+def _conv_geometry(
+    shape: Shape, channels: int, groups: int, windows: tuple[Shape, ...]
+) -> ConvGeometry:
+    """Return a geometry for `windows`, which are the kernel size, stride, padding and dilation."""
+    kernel, stride, pad, dilation = map(_to_3d, windows, (1, 1, 0, 1))
+    size = _to_3d(shape[:-1], 1)
+    return ConvGeometry(size, shape[-1], channels, kernel, stride, pad, dilation, groups)
 
 
 class _Conv(Layer, base=True):
@@ -258,16 +271,8 @@ class _Conv(Layer, base=True):
 
     def _geometry(self, shape: Shape) -> ConvGeometry:
         """Return the geometry of the convolution in the 3-D form that the general kernels take."""
-        return ConvGeometry(
-            _to_3d(shape[:-1], 1),
-            shape[-1],
-            self.channels,
-            _to_3d(self.kernel_size, 1),
-            _to_3d(self.strides, 1),
-            _to_3d(self.pads, 0),
-            _to_3d(self.dilation, 1),
-            self.groups,
-        )
+        windows = self.kernel_size, self.strides, self.pads, self.dilation
+        return _conv_geometry(tuple(shape), self.channels, self.groups, windows)
 
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) != self.dimensions + 1:
@@ -320,6 +325,12 @@ class _Conv(Layer, base=True):
         """Write act(conv(x, weight) + bias) to `y`. Keyword arguments go to `ops.conv_forward`."""
         g = self._geometry(x.shape[1:])
         self.ops.conv_forward(x, self.value("weight"), bias, y, g, relu=self.has_relu, **more)
+
+    def convolve_and_normalize(self, x: Array, y: Array, norm: ChannelNorm) -> None:
+        """Write norm(conv(x, weight) + bias) to `y`, with the norm's running statistics."""
+        bias = self.value("bias") if self.bias else None
+        g = self._geometry(x.shape[1:])
+        self.ops.conv_norm_forward(x, self.value("weight"), bias, y, g, norm)
 
     def _backward(self, x: Array, dy: Array, dbias: Array | None, dx: Array | None) -> None:
         g = self._geometry(x.shape[1:])

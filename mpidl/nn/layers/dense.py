@@ -153,7 +153,8 @@ class Dense(Layer):
         if not self.activation:
             self.ops.dense_forward(rows, weight, bias, z, relu=self.has_relu)
             return z, None
-        y = self.workspace.get("y", z.shape, z.dtype)
+        is_transient = self.runtime.activations.is_transient
+        y = z if is_transient else self.workspace.get("y", z.shape, z.dtype)
         if self.activation in self.ops.fused_activations:
             self.ops.dense_activated(rows, weight, bias, z, y, self.activation)
         else:

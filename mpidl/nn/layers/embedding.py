@@ -33,13 +33,13 @@ class Positions(Layer, base=True):
             table = table[: -self.extra_positions]
         if self.choose is not None:
             table = self.ops.xp.concatenate([table[block] for block in self.choose(len(table))])
-        self.ops.xp.add(x, table, out=y)
+        self.ops.add(x, table, y, relu=False)
 
     def sum_positions(self, name: str, dy: Array) -> None:
         """Write the gradient of the positional embeddings, given the output gradient."""
         gradient = self.gradient(name)
         if self.extra_positions:
-            gradient[-self.extra_positions :] = 0
+            self.ops.assign(gradient[-self.extra_positions :], 0)
             gradient = gradient[: -self.extra_positions]
         rows = dy.reshape(len(dy), math.prod(dy.shape[1:]))  # -1 would fail on an empty batch
         if self.choose is None:
@@ -67,6 +67,7 @@ class Embedding(Positions):
     """
 
     kind = "embedding"
+    recordable = True
     capturable = True
     takes_ids = True
 
@@ -84,6 +85,7 @@ class Embedding(Positions):
         self.width = width
         self.positions = positions
         self.padding = padding
+        self.recordable = type(self).recordable and padding is None
         self.extra_positions = extra_positions
 
     def output_shape(self, shape: Shape) -> Shape:
@@ -109,7 +111,7 @@ class Embedding(Positions):
             def compute() -> None:
                 dweight = self.gradient("weight")
                 if not self.parameters.is_shared(f"{self.name}.weight"):
-                    dweight[...] = 0
+                    self.ops.assign(dweight, 0)
                 kept = None if self.padding is None else dweight[self.padding].copy()
                 self.ops.embedding_backward(dy, x, dweight)
                 if kept is not None:  # keep the contribution of tied layers
@@ -126,6 +128,7 @@ class PositionalEmbedding(Positions):
     """Learned positional embedding: y (n, t, width) = x + weight (t, width)."""
 
     kind = "positional_embedding"
+    recordable = True
     capturable = True
 
     def output_shape(self, shape: Shape) -> Shape:
@@ -153,6 +156,7 @@ class ClassToken(Layer):
     """Prepends a learned token to each sequence: x (n, t, width) to y (n, t + 1, width)."""
 
     kind = "class_token"
+    recordable = True
     capturable = True
 
     def output_shape(self, shape: Shape) -> Shape:
@@ -166,16 +170,16 @@ class ClassToken(Layer):
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         n, t, width = x.shape
         y = self.workspace.get("y", (n, t + 1, width), x.dtype)
-        y[:, 0] = self.addend("weight")
-        y[:, 1:] = x
+        self.ops.assign(y[:, 0], self.addend("weight"))
+        self.ops.assign(y[:, 1:], x)
 
         def backward(dy: Array) -> Array:
             dy = dy.reshape(y.shape)
             first = self.workspace.passing("first", (n, width), x.dtype)
-            first[...] = dy[:, 0]
+            self.ops.assign(first, dy[:, 0])
             self.ops.column_sums(first, self.gradient("weight"))
             dx = self.workspace.passing("dx", x.shape, x.dtype)
-            dx[...] = dy[:, 1:]
+            self.ops.assign(dx, dy[:, 1:])
             return dx
 
         return y, backward

@@ -9,6 +9,7 @@ from mpidl.backend import Array, accumulator
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.backend.contract.normalization import ChannelNorm, GroupNormPass
 from mpidl.nn.layer import Backward, Layer, Shape, ShapePreserving
+from mpidl.nn.layers.conv import Conv1D, Conv2D, Conv3D
 from mpidl.nn.specs import ParameterSpec
 
 
@@ -71,12 +72,18 @@ class BatchNorm(ShapePreserving):
         can_fuse = self.ops.activates_in_norms and not self.has_relu
         return self._normalize(x, activation, train=train) if can_fuse else None
 
-    def _normalize(
-        self, x: Array, activation: Nonlinearity | None, *, train: bool
-    ) -> tuple[Array, Backward]:
-        flat = x.reshape(1, math.prod(x.shape[:-1]), x.shape[-1])
+    def infer_after(
+        self, conv: Conv1D | Conv2D | Conv3D, x: Array, activation: Nonlinearity | None
+    ) -> Array:
+        """Compute a convolution, this layer and an activation for inference, in one array."""
+        y = self.workspace.get("y", (len(x), *conv.output_shape(x.shape[1:])), x.dtype)
+        conv.convolve_and_normalize(x, y, self._arguments(y, activation))
+        return y
+
+    def _arguments(self, x: Array, activation: Nonlinearity | None) -> ChannelNorm:
         addend, relu = self.adds or (None, self.has_relu)
-        norm = ChannelNorm(
+        shape = 1, math.prod(x.shape[:-1]), x.shape[-1]
+        return ChannelNorm(
             weight=self.value("weight"),
             bias=self.value("bias"),
             running_mean=self.value("running_mean"),
@@ -86,9 +93,15 @@ class BatchNorm(ShapePreserving):
             relu=relu,
             momentum=0.0 if self.runtime.recomputing else self.momentum,
             eps=self.eps,
-            addend=None if addend is None else addend.reshape(flat.shape),
+            addend=None if addend is None else addend.reshape(shape),
             activation=activation,
         )
+
+    def _normalize(
+        self, x: Array, activation: Nonlinearity | None, *, train: bool
+    ) -> tuple[Array, Backward]:
+        flat = x.reshape(1, math.prod(x.shape[:-1]), x.shape[-1])
+        norm = self._arguments(x, activation)
         y = self.workspace.get("y", x.shape, x.dtype)
         self.ops.batch_norm_forward(norm, flat, y, train=train)
 
@@ -97,7 +110,7 @@ class BatchNorm(ShapePreserving):
             gradients = self.gradient("weight"), self.gradient("bias")
             dy = dy.reshape(flat.shape)
             needed, dx = self.needs_input_gradient, dy
-            if needed and addend is not None:
+            if needed and norm.addend is not None:
                 dx = self.workspace.passing("dx", flat.shape, x.dtype)
             self.ops.batch_norm_backward(norm, dy, flat, y, gradients, to_input=needed, dx=dx)
             return dx.reshape(x.shape) if needed else None

@@ -203,6 +203,7 @@ class Pick(Layer):
     """
 
     kind = "pick"
+    recordable = True
     capturable = True
 
     def __init__(self, index: int = 0) -> None:
@@ -218,12 +219,12 @@ class Pick(Layer):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         y = self.workspace.get("y", (x.shape[0], *x.shape[2:]), x.dtype)
-        y[...] = x[:, self.index]
+        self.ops.assign(y, x[:, self.index])
 
         def backward(dy: Array) -> Array:
             dx = self.workspace.passing("dx", x.shape, x.dtype)
-            dx[...] = 0
-            dx[:, self.index] = dy.reshape(y.shape)
+            self.ops.assign(dx, 0)
+            self.ops.assign(dx[:, self.index], dy.reshape(y.shape))
             return dx
 
         return y, backward

@@ -60,16 +60,16 @@ class TreeSum:
 
     def _add_dense(self, start: int, stop: int) -> None:
         gradients = self._message[start:stop]
-        level = 0
-        bits = self._seen
+        ops = self._parameters.ops
         # Each trailing 1 bit is a finished subtree of the same size: merge it, like a carry.
-        while bits & 1:
-            gradients += self._partial[level][start:stop]
-            level += 1
-            bits >>= 1
+        carries = (self._seen ^ (self._seen + 1)).bit_length() - 1
         # Park the subtree until its sibling is finished. The final sum stays in the message.
-        if not self.is_last:
-            self._partial[level][start:stop] = gradients
+        total = gradients if self.is_last else self._partial[carries][start:stop]
+        if not carries and not self.is_last:
+            ops.assign(total, gradients)
+        for level in range(carries):
+            ops.add(gradients, self._partial[level][start:stop], total, relu=False)
+            gradients = total
 
     def advance(self) -> None:
         """Add the sparse gradients along the same tree, and move on to the next micro-batch."""

@@ -171,7 +171,8 @@ class TrainingPasses:
     def _reads(self, x: Array, targets: Array) -> bool:
         """Return whether a pass reads these arrays directly, without a converted copy."""
         dtype = self.model.parameters.compute_dtype
-        wanted = (x, dtype), (targets, self.loss.target_dtype(dtype))
+        x_dtype = "int64" if self.model.takes_ids else dtype
+        wanted = (x, x_dtype), (targets, self.loss.target_dtype(dtype))
         return all(array.dtype == kind and array.flags.c_contiguous for array, kind in wanted)
 
     def _replay(self, x: Array, targets: Array, count: int) -> LossResult:

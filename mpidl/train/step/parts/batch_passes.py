@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from mpidl.comm import phases
 from mpidl.errors import NumericsError
 from mpidl.nn import LossResult
-from mpidl.sync import StepScalars
+from mpidl.nn.model import constant_weights
+from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.parts.failures import StepFailures
@@ -73,7 +75,12 @@ class BatchPasses(ABC):
         batch = next(batches)
         for observer in self.step.observers:
             observer.pass_started()
-        local = self.run_passes(batch, step)
+        # With an asynchronous strategy, other ranks may change the weights between micro-batches.
+        repeats = self.step.micro_batches > 1 and isinstance(
+            self.step.strategy, SynchronousStrategy
+        )
+        with constant_weights(self.step.model) if repeats else nullcontext():
+            local = self.run_passes(batch, step)
         for observer in self.step.observers:
             observer.pass_finished(local)
         if self.step.strategy.averages_locally and not math.isfinite(local.loss):
