@@ -114,6 +114,7 @@ nav:
       - Inference and serving: decisions/inference.md
   - Measurements:
       - Performance: evidence/performance.md
+      - Training steps: evidence/steps.md
       - Asynchronous strategies: evidence/strategies.md
       - Distributed inference: evidence/inference.md
       - Checkpoints of scripts: evidence/checkpoints.md

@@ -48,6 +48,8 @@ bench state-commit 600 mpirun -n 2 python scripts/bench/data/state_commit.py
 bench module-step 3600 bash -c 'steps --kept mlp cnn gpt'
 bench custom-steps 3600 mpirun -n 2 python scripts/bench/custom_steps.py
 bench train-step 3600 bash -c 'steps "" mlp cnn resnet18 gpt'
+bench kernels-train 3600 python scripts/bench/kernels/architectures.py train
+bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench sparse 900 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 600 python scripts/bench/data/shards.py

@@ -40,7 +40,7 @@ from mpidl.optim import Adam
 
 sys.path.append(str(Path(__file__).parents[1] / "step"))
 
-Step = Callable[[], float]
+Step = Callable[[], Any]
 LR = 1e-4
 FORMATS = {4: torch.channels_last, 5: torch.channels_last_3d}
 
@@ -60,8 +60,9 @@ class Contest:
         for part in self.module.modules():
             if isinstance(part, torch.nn.Embedding):
                 self.x = rng.integers(0, part.num_embeddings, family.batch)
+                break
         with torch.no_grad():
-            y = copy.deepcopy(self.module)(_as_tensor(self.x, False))
+            y = copy.deepcopy(self.module)(as_tensor(self.x, False))
         outputs = tuple(y.movedim(1, -1).shape if y.ndim in FORMATS else y.shape)
         self.y: Any = rng.standard_normal(outputs, np.float32)
         if family.classifies:
@@ -102,7 +103,7 @@ class Contest:
     def torch_step(self, configuration: str) -> Step:
         """Return a function that runs one step in PyTorch and returns the loss."""
         module = copy.deepcopy(self.module)
-        x, y = (_as_tensor(array, "channels_last" in configuration) for array in (self.x, self.y))
+        x, y = (as_tensor(array, "channels_last" in configuration) for array in (self.x, self.y))
         for weight in module.parameters() if "channels_last" in configuration else ():
             if weight.ndim == x.ndim:
                 weight.data = weight.data.contiguous(memory_format=FORMATS[x.ndim])
@@ -129,7 +130,7 @@ class Contest:
         return step
 
 
-def _as_tensor(array: Any, channels_last: bool) -> torch.Tensor:
+def as_tensor(array: Any, channels_last: bool) -> torch.Tensor:
     tensor = torch.from_numpy(array)
     if tensor.ndim not in FORMATS:
         return tensor
@@ -149,23 +150,28 @@ def measure(steps: Mapping[str, Step], seconds: float, rounds: int) -> dict[str,
     return {name: statistics.median(values) for name, values in times.items()}
 
 
+def choose_fastest(steps: Mapping[str, Step], expected: tuple[Any, Any], seconds: float) -> str:
+    """Check the first two results of each PyTorch configuration, and return the fastest one."""
+    working = {}
+    for option, step in steps.items():
+        try:
+            results = step(), step()
+        except BackendCompilerFailed:
+            print(f"PyTorch fails in the configuration {option!r}", file=sys.stderr)
+            continue
+        np.testing.assert_allclose(results, expected, rtol=2e-3, atol=1e-4)
+        working[option] = step
+    trial = measure(working, seconds, 3)
+    return min(trial, key=trial.__getitem__)
+
+
 def compare(name: str, threads: int, seconds: float) -> dict[str, Any]:
     """Time one family, after checking that all contenders compute the same losses."""
     torch.compiler.reset()
     contest = Contest(FAMILIES[name], threads)
-    ours, steps = contest.mpidl_step(), {}
-    expected = ours(), ours()
-    for option in contest.configurations():
-        step = contest.torch_step(option)
-        try:
-            losses = step(), step()
-        except BackendCompilerFailed:
-            print(f"{name}: PyTorch fails in the configuration {option!r}", file=sys.stderr)
-            continue
-        np.testing.assert_allclose(losses, expected, rtol=2e-3)
-        steps[option] = step
-    trial = measure(steps, seconds / 4, 3)
-    best = min(trial, key=trial.__getitem__)
+    ours = contest.mpidl_step()
+    steps = {option: contest.torch_step(option) for option in contest.configurations()}
+    best = choose_fastest(steps, (ours(), ours()), seconds / 4)
     times = measure({"mpidl": ours, best: steps[best]}, seconds, 7)
     return {
         "family": name,

@@ -132,30 +132,36 @@ def convnext() -> nn.Module:
     return nn.Sequential(*first, *second, *classifier(192))
 
 
-class CausalAttention(nn.Module):
-    def __init__(self, width: int) -> None:
+class Attention(nn.Module):
+    def __init__(self, width: int, heads: int, causal: bool) -> None:
         super().__init__()
+        self.heads = heads
+        self.causal = causal
         self.qkv, self.out = nn.Linear(width, 3 * width), nn.Linear(width, width)
 
     def forward(self, x: Tensor) -> Tensor:
         n, tokens, width = x.shape
-        q, k, v = self.qkv(x).view(n, tokens, 3, -1, 64).permute(2, 0, 3, 1, 4)
-        y = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+        q, k, v = self.qkv(x).view(n, tokens, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
+        y = F.scaled_dot_product_attention(q, k, v, is_causal=self.causal)
         return self.out(y.transpose(1, 2).reshape(n, tokens, width))
 
 
+def transformer(width: int, depth: int, heads: int, causal: bool) -> nn.Module:
+    layers: list[nn.Module] = []
+    for _ in range(depth):
+        mlp = nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
+        layers += [Skip(nn.LayerNorm(width), Attention(width, heads, causal))]
+        layers += [Skip(nn.LayerNorm(width), *mlp)]
+    return nn.Sequential(*layers, nn.LayerNorm(width))
+
+
 class GPT(nn.Module):
-    def __init__(self, width: int = 256) -> None:
+    def __init__(self, width: int = 256, vocabulary: int = 50_000, context: int = 256) -> None:
         super().__init__()
-        self.tokens = nn.Embedding(50_000, width)
-        self.positions = nn.Parameter(torch.zeros(256, width))
-        layers: list[nn.Module] = []
-        for _ in range(4):
-            mlp = nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
-            layers += [Skip(nn.LayerNorm(width), CausalAttention(width))]
-            layers += [Skip(nn.LayerNorm(width), *mlp)]
-        self.body = nn.Sequential(*layers, nn.LayerNorm(width))
-        self.head = nn.Linear(width, 50_000, bias=False)
+        self.tokens = nn.Embedding(vocabulary, width)
+        self.positions = nn.Parameter(torch.zeros(context, width))
+        self.body = transformer(width, depth=4, heads=4, causal=True)
+        self.head = nn.Linear(width, vocabulary, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.body(self.tokens(x) + self.positions))

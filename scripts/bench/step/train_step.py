@@ -214,14 +214,19 @@ def roofline_ms(model: Model, batch: int) -> float:
         begin = time.perf_counter()
         a @ a
         times.append(time.perf_counter() - begin)
-    flops, shape, first = 0.0, model.input_shape, True
+    return batch * count_flops(model, train=True) * statistics.median(times) / (2 * 1024**3) * 1e3
+
+
+def count_flops(model: Model, *, train: bool) -> float:
+    """Return the nominal FLOPs for one sample, with the backward pass if `train`."""
+    flops, shape, first = 0.0, model.input_shape, not model.takes_ids
     for layer in model.layers:
         own = layer.flops(shape)
         # the first layer needs no gradient of its input
-        flops += own * batch * (2 if first else 3)
+        flops += own * (2 if first else 3) if train else own
         first = first and not own
         shape = layer.output_shape(shape)
-    return flops * statistics.median(times) / (2 * 1024**3) * 1e3
+    return flops
 
 
 def peak_mib(name: str, contender: str, batch: int, way: str) -> float:
