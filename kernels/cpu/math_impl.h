@@ -49,7 +49,8 @@ ALWAYS_INLINE REAL NAME(saturating)(REAL given, float end, const int terms, cons
         above = above * square + p[terms - 2 - i], below = below * square + q[terms - 2 - i];
     /* Rounding errors must not leave [-1, 1], nor keep the function from reaching its limits. */
     const float y = x * above / below;
-    return (fabsf(x) >= end) | (fabsf(y) > 0.9999997f) ? copysignf(1, x) : y; /* keeps a NaN */
+    const int is_saturated = (fabsf(x) >= end) | (fabsf(y) > 0.9999997f); /* not for a NaN */
+    return is_saturated ? copysignf(1, x) : y;
 }
 
 ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {

@@ -110,7 +110,6 @@ class Ops(
         records: Whether the method `record` really records kernel calls, so that they can be
             replayed faster.
         pools: Whether freed memory is reused immediately, in stream order.
-        folds_norms: Whether inference uses `conv_norm_forward`, and reuses activation memory.
         pass_samples: Maximum batch size of an inference-only forward pass.
         pass_bytes: Maximum total size in bytes of the inputs, activations and outputs of an
             inference-only forward pass.
@@ -124,7 +123,7 @@ class Ops(
     captures = False
     records = False
     pools = False
-    folds_norms = False
+    folds_norms = False  # whether inference uses `conv_norm_forward`, and reuses activations
     pass_samples = 256
     pass_bytes = 128 << 20
 

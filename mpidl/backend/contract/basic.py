@@ -258,6 +258,11 @@ class DenseOps(PointwiseOps):
             accumulate: Add to `out`.
             subtract: Subtract from `out`.
         """
+        self.include(self._multiply_stacks, a, b, out, accumulate, subtract)
+
+    def _multiply_stacks(
+        self, a: Array, b: Array, out: Array, accumulate: bool, subtract: bool
+    ) -> None:
         product = self.xp.matmul(a, b)
         if subtract:
             out -= product

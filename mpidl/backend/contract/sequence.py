@@ -209,7 +209,7 @@ class SequenceOps(DenseOps):
             dh: (t, n, hidden) gradients of the outputs, overwritten.
             dc: (n, hidden) scratch memory, in the dtype of c.
         """
-        dc[...] = 0
+        self.assign(dc, 0)
         for step in reversed(range(len(gates))):
             self.lstm_backward(gates[step], c[step], c[step + 1], dh[step], dc)
             if step:

@@ -71,6 +71,7 @@ class Constant(Layer):
     """
 
     kind = "constant"
+    recordable = True
     capturable = True
 
     def __init__(self, shape: Shape, *, values: NDArray[Any] | None = None) -> None:
@@ -98,11 +99,11 @@ class Constant(Layer):
                 )
             values = self._on_device
         y = self.workspace.get("y", (1, *self.shape), self.parameters.compute_dtype)
-        y[...] = values
+        self.ops.assign(y, values)
 
         def backward(dy: Array) -> None:
             if self.values is None:
-                self.gradient("weight")[...] = dy.reshape(self.shape)
+                self.ops.assign(self.gradient("weight"), dy.reshape(self.shape))
 
         return y, backward
 

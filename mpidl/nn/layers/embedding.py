@@ -85,7 +85,6 @@ class Embedding(Positions):
         self.width = width
         self.positions = positions
         self.padding = padding
-        self.recordable = type(self).recordable and padding is None
         self.extra_positions = extra_positions
 
     def output_shape(self, shape: Shape) -> Shape:
@@ -112,10 +111,13 @@ class Embedding(Positions):
                 dweight = self.gradient("weight")
                 if not self.parameters.is_shared(f"{self.name}.weight"):
                     self.ops.assign(dweight, 0)
-                kept = None if self.padding is None else dweight[self.padding].copy()
-                self.ops.embedding_backward(dy, x, dweight)
-                if kept is not None:  # keep the contribution of tied layers
-                    dweight[self.padding] = kept
+                if self.padding is None:
+                    self.ops.embedding_backward(dy, x, dweight)
+                else:  # keep the contribution of tied layers
+                    kept = self.workspace.get("padding", dweight.shape[1:], dweight.dtype)
+                    self.ops.assign(kept, dweight[self.padding])
+                    self.ops.embedding_backward(dy, x, dweight)
+                    self.ops.assign(dweight[self.padding], kept)
                 if self.positions:
                     self.sum_positions("positions", dy)
 

@@ -65,7 +65,7 @@ def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
         whole = space.passing(f"one{index}.", (1, *inner), gradient.dtype)
         sums = space.passing(f"sums{index}.", (math.prod(inner),), accumulator(gradient.dtype))
         space.ops.column_sums(gradient.reshape(n, sums.size), sums)
-        whole[...] = sums.reshape(whole.shape)
+        space.ops.assign(whole, sums.reshape(whole.shape))
         gradient = whole
     if set(shape[1:-1]) == {1} and shape[-1] == inner[-1] and gradient.shape != shape:
         mean = space.passing(f"mean{index}.", (len(gradient), inner[-1]), gradient.dtype)
@@ -81,9 +81,9 @@ def _sum_to(space: Space, gradient: Array, shape: Shape, index: int) -> Array:
 def _add(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
     shape = _broadcast([part.shape for part in parts])
     y = space.get("y", shape, parts[0].dtype)
-    space.ops.xp.add(parts[0], parts[1], out=y)
+    space.ops.add(parts[0], parts[1], y, relu=False)
     for part in parts[2:]:
-        space.ops.xp.add(y, part, out=y)
+        space.ops.add(y, part, y, relu=False)
 
     def split(dy: Array) -> list[Array]:
         dy = dy.reshape(shape)
@@ -92,7 +92,7 @@ def _add(space: Space, parts: Sequence[Array]) -> tuple[Array, Split]:
             dpart = dy
             if part.shape == shape and index:  # copy, since each consumer may overwrite it
                 dpart = space.passing(f"dy{index}.", shape, dy.dtype)
-                dpart[...] = dy
+                space.ops.assign(dpart, dy)
             gradients.append(dpart)
         pairs = enumerate(zip(gradients, parts, strict=True))
         return [_sum_to(space, dpart, part.shape, index) for index, (dpart, part) in pairs]
@@ -207,6 +207,7 @@ JOINS: dict[str, Join] = {
     "matmul": Join(_product_shape, _matmul),
     "multiply": Join(_broadcast, _multiply),
 }
+RECORDABLE = "", "add", "attention", "causal_attention"  # joins that only call the backend
 
 
 class Node(NamedTuple):
@@ -238,11 +239,13 @@ class LayerGraph(Composite):
     """
 
     kind = "layer_graph"
+    recordable = True
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         super().__init__([as_layer(node.layers) if node.layers else Identity() for node in nodes])
         self.nodes = list(nodes)
         self._needed: list[bool] = []
+        self.recordable = type(self).recordable and all(node.join in RECORDABLE for node in nodes)
         for index, node in enumerate(nodes):
             if node.join and node.join not in JOINS:
                 raise ConfigError(f"unknown join {node.join!r}", remedy=nearest(node.join, JOINS))
@@ -263,6 +266,8 @@ class LayerGraph(Composite):
         joined, results = [], [shape]
         for (name, part), node in zip(self.parts, self.nodes, strict=True):
             shapes = [results[index] for index in node.inputs]
+            if node.join == "add" and len(set(shapes)) > 1:
+                self.recordable = False  # `_sum_to` would compute outside the backend
             try:
                 joined.append(JOINS[node.join].shape(shapes) if node.join else shapes[0])
             except ValueError as error:

@@ -44,7 +44,7 @@ class _Recurrent(Layer, base=True):
         """Project the inputs of all time steps to (t, n, gates * units), with one matmul."""
         n, t, width = x.shape
         time_major = self.workspace.get("time_major", (t, n, width), x.dtype)
-        time_major[...] = x.transpose(1, 0, 2)
+        self.ops.assign(time_major, x.transpose(1, 0, 2))
         gates = self.workspace.get("gates", (t, n, self.gates * self.units), x.dtype)
         self.ops.dense_forward(
             time_major.reshape(t * n, width),
@@ -60,15 +60,15 @@ class _Recurrent(Layer, base=True):
         if not self.sequences:
             return h[-1]
         y = self.workspace.get("y", (h.shape[1], h.shape[0] - 1, self.units), h.dtype)
-        y[...] = h[1:].transpose(1, 0, 2)
+        self.ops.assign(y, h[1:].transpose(1, 0, 2))
         return y
 
     def _state_gradients(self, dy: Array, steps: int) -> Array:
         """Convert the output gradient dy to the gradients of all hidden states, (t, n, units)."""
         dy_steps = self.workspace.passing("dy_steps", (steps, dy.shape[0], self.units), dy.dtype)
-        dy_steps[...] = dy.transpose(1, 0, 2) if self.sequences else 0
+        self.ops.assign(dy_steps, dy.transpose(1, 0, 2) if self.sequences else 0)
         if not self.sequences:
-            dy_steps[-1] = dy
+            self.ops.assign(dy_steps[-1], dy)
         return dy_steps
 
     def _state_weights(self, h: Array, dgates: Array) -> None:
@@ -93,7 +93,7 @@ class _Recurrent(Layer, base=True):
         if dx is None:
             return None
         batch_major = self.workspace.passing("batch_major", x.shape, x.dtype)
-        batch_major[...] = dx.reshape(t, n, width).transpose(1, 0, 2)
+        self.ops.assign(batch_major, dx.reshape(t, n, width).transpose(1, 0, 2))
         return batch_major
 
 
@@ -107,6 +107,7 @@ class LSTM(_Recurrent):
     """
 
     kind = "lstm"
+    recordable = True
     gates = 4
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
@@ -114,12 +115,12 @@ class LSTM(_Recurrent):
         accum_dtype, bias = accumulator(x.dtype), None
         if self.bias:  # both biases are added to the same gates
             bias = self.workspace.get("bias", (self.gates * self.units,), accum_dtype)
-            self.ops.xp.add(self.value("x.bias"), self.value("h.bias"), out=bias)
+            self.ops.add(self.value("x.bias"), self.value("h.bias"), bias, relu=False)
         gates = self._input_gates(x, bias)
         h = self.workspace.get("h", (t + 1, n, self.units), x.dtype)
         c = self.workspace.get("c", (t + 1, n, self.units), accum_dtype)
-        h[0] = 0
-        c[0] = 0
+        self.ops.assign(h[0], 0)
+        self.ops.assign(c[0], 0)
         self.ops.lstm_sequence(gates, self.value("h.weight"), h, c)
 
         def backward(dy: Array) -> Array | None:
@@ -129,7 +130,7 @@ class LSTM(_Recurrent):
             self._state_weights(h, gates)
             dx = self._input_gradient(gates, x)
             if self.bias:
-                self.gradient("h.bias")[...] = self.gradient("x.bias")
+                self.ops.assign(self.gradient("h.bias"), self.gradient("x.bias"))
             return dx
 
         return self._output(h), backward
@@ -147,6 +148,7 @@ class GRU(_Recurrent):
     """
 
     kind = "gru"
+    recordable = True
     gates = 3
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
@@ -155,7 +157,7 @@ class GRU(_Recurrent):
         x_gates = self._input_gates(x, x_bias)
         h_gates = self.workspace.get("h_gates", x_gates.shape, x.dtype)
         h = self.workspace.get("h", (t + 1, n, self.units), x.dtype)
-        h[0] = 0
+        self.ops.assign(h[0], 0)
         self.ops.gru_sequence(x_gates, h_gates, self.value("h.weight"), h_bias, h)
 
         def backward(dy: Array) -> Array | None:

@@ -28,6 +28,7 @@ class AlongAxis(Layer):
     """
 
     kind = "along_axis"
+    recordable = True
     capturable = True
 
     def __init__(self, axis: int, matrix: NDArray[Any]) -> None:
@@ -68,9 +69,9 @@ class AlongAxis(Layer):
             self._multiply(source, target, transposed=False)
         else:
             if sum(to.stop - to.start for to, _, _ in self._runs) < len(self.matrix):
-                target[...] = 0
+                self.ops.assign(target, 0)
             for to, origin, step in self._runs:
-                target[:, to] = source[:, origin][:, ::step]
+                self.ops.assign(target[:, to], source[:, origin][:, ::step])
 
         def backward(dy: Array) -> Array:
             dx = self.workspace.passing("dx", x.shape, x.dtype)
@@ -79,12 +80,13 @@ class AlongAxis(Layer):
                 self._multiply(dtarget, dsource, transposed=True)
                 return dx
             if self._uses != {1}:
-                dsource[...] = 0
+                self.ops.assign(dsource, 0)
             for to, origin, step in self._runs:
                 if self._uses <= {0, 1}:
-                    dsource[:, origin] = dtarget[:, to][:, ::step]
+                    self.ops.assign(dsource[:, origin], dtarget[:, to][:, ::step])
                 else:
-                    dsource[:, origin] += dtarget[:, to][:, ::step]
+                    total = dsource[:, origin]
+                    self.ops.add(total, dtarget[:, to][:, ::step], total, relu=False)
             return dx
 
         return y, backward
@@ -170,6 +172,7 @@ class Permute(Layer):
     """
 
     kind = "permute"
+    recordable = True
     capturable = True
 
     def __init__(self, *order: int) -> None:
@@ -185,11 +188,13 @@ class Permute(Layer):
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         turned = x.transpose(0, *(axis + 1 for axis in self.order))
         y = self.workspace.get("y", turned.shape, x.dtype)
-        y[...] = turned
+        self.ops.assign(y, turned)
 
         def backward(dy: Array) -> Array:
             dx = self.workspace.passing("dx", x.shape, x.dtype)
-            dx[...] = dy.reshape(y.shape).transpose(0, *(axis + 1 for axis in self._back))
+            self.ops.assign(
+                dx, dy.reshape(y.shape).transpose(0, *(axis + 1 for axis in self._back))
+            )
             return dx
 
         return y, backward

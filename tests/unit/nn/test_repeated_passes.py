@@ -6,14 +6,16 @@ import numpy as np
 import pytest
 
 from mpidl import nn
-from mpidl.backend import packed
+from mpidl.backend import host_memory, packed
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import BackendError
 from mpidl.models import build_layers
+from mpidl.nn.layers.containers import as_layer
 from mpidl.nn.layers.embedding import ClassToken, PositionalEmbedding
 from mpidl.nn.layers.reshape import Pick
 from mpidl.nn.model import constant_weights
 from mpidl.train.step.passes import TrainingPasses
+from tests.unit.nn.test_layers import LAYERS
 
 
 def resnet():
@@ -40,6 +42,15 @@ def gpt():
 
 def recurrent():
     return [nn.LSTM(352), nn.GRU(20, sequences=False), nn.Dense(5)], (4, 7)
+
+
+def encoder():
+    repeats = np.eye(2)[np.zeros(64, int)]
+    table = [nn.Constant((2, 96)), nn.AlongAxis(0, repeats)]
+    graph = nn.LayerGraph([nn.Node(table), nn.Node((), (0, 1), "add")])
+    mirror = nn.AlongAxis(0, np.eye(64)[[2, 1, *range(64)]])
+    head = [nn.Permute(1, 0), nn.GlobalAvgPool(), nn.Dense(5)]
+    return [nn.Embedding(5, 96, padding=0), graph, mirror, *head], (64,)
 
 
 def build(make, threads=1):
@@ -121,8 +132,8 @@ def test_the_memory_of_inference_does_not_grow_with_depth():
     assert (peak < 6 * x.nbytes) == model.ops.folds_norms
 
 
-@pytest.mark.parametrize("make", [vit, gpt])
-def test_transformers_are_replayed_exactly(make, rng):
+@pytest.mark.parametrize("make", [vit, gpt, encoder, recurrent])
+def test_sequence_models_are_replayed_exactly(make, rng):
     model = build(make)
     plain = build(make)
     replayed = TrainingPasses(model, nn.CrossEntropy(model.ops), graphs=True)
@@ -142,3 +153,25 @@ def test_transformers_are_replayed_exactly(make, rng):
         x[0, 0] = 5
         with pytest.raises(BackendError, match="range"):
             replayed.run(x, y, 3, None)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("use_c", [True, False], ids=["C", "NumPy"])
+def test_every_layer_works_in_pooled_memory_and_in_replays(use_c, rng, monkeypatch):
+    monkeypatch.setattr(host_memory, "POOLED_BYTES", 1)
+    for name, (make, shape) in LAYERS.items():
+        # The first layer has parameters, so that input gradients are compared too.
+        model, plain = (
+            nn.Model([PositionalEmbedding(), as_layer(make())], shape, NumpyOps(use_c=use_c))
+            for _ in range(2)
+        )
+        plain.ops.folds_norms = False
+        passes = [TrainingPasses(m, nn.MSELoss(m.ops), graphs=m is model) for m in (model, plain)]
+        x = draw(model, rng)
+        y = np.ones((len(x), *model.output_shape), np.float32)
+        for _ in range(3):
+            x[...] = draw(model, rng)
+            assert len({each.run(x, y, 3, None).total for each in passes}) == 1, name
+            assert np.array_equal(model.parameters.gradients, plain.parameters.gradients), name
+            perturb(rng, model, plain)
+        assert np.array_equal(model.forward(x)[0], plain.forward(x)[0]), name
