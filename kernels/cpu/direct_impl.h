@@ -107,20 +107,12 @@ ALWAYS_INLINE void NAME(direct_tile)(const int rows, const int vectors, const co
                 const REAL *w = panel + ((i * axis[2].taps + j) * axis[3].taps + k) * p->in * PANEL;
                 long at = i * axis[1].dilation * pitch[1] + j * axis[2].dilation * pitch[2] +
                           k * axis[3].dilation * pitch[3];
-                const REAL *end = w + run * p->in * PANEL;
-#define ADD_PRODUCTS                                                               \
-    {                                                                              \
-        VEC weights[TILE_VECTORS];                                                 \
-        UNROLLED(v, vectors) weights[v] = *(const VEC *)(w + v * LANES);           \
-        UNROLLED(r, rows)                                                          \
-            UNROLLED(v, vectors)                                                   \
-                acc[r][v] = NAME(multiply_add)(acc[r][v], row[r][at], weights[v]); \
-        w += PANEL, at++;                                                          \
-    }
-                while (ROUND > 1 && vectors > 1 && end - w >= ROUND * PANEL)
-                    UNROLLED(step, ROUND) ADD_PRODUCTS
-                while (w < end) ADD_PRODUCTS
-#undef ADD_PRODUCTS
+                for (const REAL *end = w + run * p->in * PANEL; w < end; w += PANEL, at++) {
+                    VEC weights[TILE_VECTORS];
+                    UNROLLED(v, vectors) weights[v] = *(const VEC *)(w + v * LANES);
+                    UNROLLED(r, rows)
+                        UNROLLED(v, vectors) acc[r][v] += row[r][at] * weights[v];
+                }
             }
     UNROLLED(r, rows)
         if (r < count)

@@ -40,13 +40,27 @@ int NAME(add)(const REAL *a, const REAL *b, REAL *y, long n, int relu) {
     return 0;
 }
 
+/* Like `assign`, for arrays that exceed the cache: the stores do not load their lines first. */
+static void NAME(stream)(REAL *y, const REAL *x, long n) {
+    long i = 0;
+#if defined(__AVX2__)
+    for (; i < n && (uintptr_t)(y + i) % CACHE_LINE; i++) y[i] = x ? x[i] : 0;
+    for (; i + 32 / REAL_BYTES <= n; i += 32 / REAL_BYTES)
+        _mm256_stream_ps((float *)(y + i), x ? _mm256_loadu_ps((float *)(x + i)) : (__m256){0});
+    _mm_sfence();
+#endif
+    for (; i < n; i++) y[i] = x ? x[i] : 0;
+}
+
 /* y = x, or 0 if x is NULL. The arrays must not overlap. */
 int NAME(assign)(REAL *y, const REAL *x, long n) {
     PARALLEL_FOR(2 * n)
     for (long part = 0; part < mpidl_threads; part++) {
         const long first = n * part / mpidl_threads;
         const size_t bytes = (size_t)(n * (part + 1) / mpidl_threads - first) * sizeof(REAL);
-        if (x)
+        if (n * REAL_BYTES >= 16 << 20)
+            NAME(stream)(y + first, x ? x + first : NULL, (long)bytes / REAL_BYTES);
+        else if (x)
             memcpy(y + first, x + first, bytes);
         else
             memset(y + first, 0, bytes);

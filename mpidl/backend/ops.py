@@ -31,6 +31,8 @@ from mpidl.backend.contract.optim import OptimOps
 from mpidl.backend.contract.sequence import SequenceOps
 from mpidl.backend.packed import PackedWeights
 
+TRANSIENT_ELEMENTS = 1 << 16  # pooling smaller activations would add to the latency of inference
+
 
 @dataclass
 class Workspace:
@@ -80,7 +82,7 @@ class _TransientWorkspace(Workspace):
         last = self._views.get(name)
         if last is not None and last[0] == shape and last[1] == dtype:
             return last[2]
-        array = self.ops.borrow(shape, dtype)
+        array = self.ops.borrow(shape, dtype) if math.prod(shape) >= TRANSIENT_ELEMENTS else None
         return super().get(name, shape, dtype) if array is None else array
 
 

@@ -65,7 +65,7 @@ def infer_layers(layers: Sequence[Layer], x: Array) -> Array:
     while pending:
         layer = pending.pop()
         following = pending[-1] if pending else None
-        if isinstance(following, BatchNorm) and _can_fold(layer, following):
+        if type(following) is BatchNorm and _can_fold(layer, following):
             pending.pop()
             activates = pending and pending[-1].fusable_function and not following.has_relu
             x = following.infer_after(

@@ -123,3 +123,12 @@ def test_wide_strided_convolutions(channels, kernel, pad, rng):
         ops.conv_backward_weights(x, dy, dw, None, g)
         results.append(np.concatenate([y, dx, dw], axis=None))
     np.testing.assert_allclose(*results, atol=1e-9, equal_nan=False)
+
+
+@pytest.mark.parametrize("count", [5, (4 << 20) + 5])
+def test_assign_writes_exactly_its_array(count):
+    ops = NumpyOps(3)
+    memory = np.full(count + 2, -1, np.float32)
+    for source in (np.arange(count, dtype=np.float32), 0):
+        ops.assign(memory[1:-1], source)
+        assert (memory[1:-1] == source).all() and memory[0] == memory[-1] == -1

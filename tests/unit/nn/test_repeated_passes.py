@@ -159,6 +159,7 @@ def test_sequence_models_are_replayed_exactly(make, rng):
 @pytest.mark.parametrize("use_c", [True, False], ids=["C", "NumPy"])
 def test_every_layer_works_in_pooled_memory_and_in_replays(use_c, rng, monkeypatch):
     monkeypatch.setattr(host_memory, "POOLED_BYTES", 1)
+    monkeypatch.setattr("mpidl.backend.ops.TRANSIENT_ELEMENTS", 1)
     for name, (make, shape) in LAYERS.items():
         # The first layer has parameters, so that input gradients are compared too.
         model, plain = (
