@@ -3,9 +3,10 @@
  * independent of the packing, the thread count and the number of rows: each element is summed over
  * k in ascending order, and long sums are split at fixed positions to limit rounding errors. */
 #include "transpose.h"
-#define DEPTH 256 /* of a block: a tile of A or a panel of B of this depth stays in the L1 cache \
-                   */
-#define FEW 8     /* packing does not pay off for this few uses */
+#define DEPTH                                                                                \
+    256       /* of a block: a tile of A or a panel of B of this depth stays in the L1 cache \
+               */
+#define FEW 8 /* packing does not pay off for this few uses */
 /* A block has WIDTH columns of B, which stay in the L2 cache, and at most CHUNK rows of A. Its rows
  * are multiplied with all its panels in bands of BAND rows. */
 #if VECTOR_BYTES == 64 /* a panel of B stays in the L1 cache, and the tiles of A pass by */
@@ -181,7 +182,7 @@ ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const int vectors, const NAME
     UNROLLED(r, rows) \
         UNROLLED(v, vectors)
 #define USED (v < vectors - 1 ? LANES : lanes)
-        if (p->accumulate) EACH_VECTOR acc[r][v] += NAME(load)(c + r * c_row + v * LANES, USED);
+    if (p->accumulate) EACH_VECTOR acc[r][v] += NAME(load)(c + r * c_row + v * LANES, USED);
     if (p->scale)
         UNROLLED(v, vectors) {
             const VEC scale = NAME(load)(p->scale + v * LANES, USED);
@@ -329,9 +330,8 @@ static void NAME(pack_b)(const NAME(gemm_t) * g, NAME(gemm_block) x, REAL *packe
                 UNROLLED(v, TILE_VECTORS)
                     *(VEC *)(packed + j * x.depth + k * PANEL + v * LANES) =
                         *(const VEC *)(b + k * b_k + j + v * LANES);
-    for (long j = whole; j < x.cols; j += PANEL)
-        NAME(pack_panel)
-        (b + j * g->b_col, b_k, g->b_col, MIN(PANEL, x.cols - j), x.depth, packed + j * x.depth);
+    for (long j = whole; j < x.cols; j += PANEL) NAME(pack_panel)
+    (b + j * g->b_col, b_k, g->b_col, MIN(PANEL, x.cols - j), x.depth, packed + j * x.depth);
 }
 
 /* Return the offset of a block in `cached_b`. */
@@ -390,9 +390,8 @@ static void NAME(multiply_block)(const NAME(gemm_t) * g, NAME(gemm_block) x, REA
             else if (g->c_col == 1 && keep_a)
                 NAME(even_tiles)(&p, a, c, rows);
             else
-                for (long t = 0; t < rows; t += TILE_ROWS)
-                    NAME(strided_tile)
-                    (g, &p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
+                for (long t = 0; t < rows; t += TILE_ROWS) NAME(strided_tile)
+            (g, &p, a + t * a_tile, c + t * g->c_row, MIN(TILE_ROWS, rows - t));
         }
     }
 }
@@ -404,7 +403,7 @@ static void NAME(expect_b)(const NAME(gemm_t) * g, NAME(gemm_block) x, lookahead
                    x.cols * x.depth * REAL_BYTES);
     else
         NAME(expect_matrix)
-        (ahead, g->b + x.k * g->b_k + x.j * g->b_col, x.depth, g->b_k, x.cols, g->b_col);
+    (ahead, g->b + x.k * g->b_k + x.j * g->b_col, x.depth, g->b_k, x.cols, g->b_col);
 }
 
 /* Compute the rows [i0, i1) and columns [j0, j1) of C on the calling thread. While one block is

@@ -148,7 +148,7 @@ def main() -> None:
     parser.add_argument("--threads", type=int, nargs="+", default=[1, 2])
     parser.add_argument("--seconds", type=float, default=6, help="time to measure each row")
     parser.add_argument("--eager", action="store_true", help="skip torch.compile, to save minutes")
-    args = parser.parse_args()
+    args = parser.parse_intermixed_args()
     init()  # first, because it resets the thread counts
     keep_memory()
     rows = []
