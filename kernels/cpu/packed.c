@@ -1,7 +1,7 @@
 /* A cache of packed weights, for callers that run several passes with the same weights.
  *
  * The caller owns the memory, and guarantees that the weights do not change until it clears the
- * cache; see mpidl/backend/packed.py. A cache serves only the thread that has selected it. When it
+ * cache; see PackedWeights in Python. A cache serves only the thread that has selected it. When it
  * is full, kernels pack the remaining weights in every call, with bitwise identical results. */
 #include "mpidl.h"
 

@@ -1,10 +1,13 @@
-"""Host memory for the CPU kernels: aligned arrays, and a pool for short-lived ones."""
+"""Host memory for the CPU kernels: aligned arrays, a pool of short-lived ones, packed weights."""
 
 from __future__ import annotations
 
+import ctypes
 import math
 import weakref
 from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import attrgetter
 from threading import Lock
@@ -16,6 +19,10 @@ from mpidl.backend.array import HostArray
 
 CACHE_LINE = 64  # NumPy aligns to 16 bytes, so every AVX-512 access would touch two cache lines
 POOLED_BYTES = 64 << 10  # smaller arrays are not worth the search
+# More packed weights would not stay in the last-level cache, and would save little time.
+PACKED_BYTES = 32 << 20
+TABLE_BYTES = 64 << 10  # at least the size of `packed_cache` in kernels/cpu/packed.c
+COPIES = 8  # each weight has two layouts, and Winograd's transform enlarges it four times
 _SIZE = attrgetter("memory.size")
 
 
@@ -82,3 +89,41 @@ class HostPool:
                         value.shape, value.dtype, buffer.memory, offset, value.strides
                     )
         return value
+
+
+class PackedWeights:
+    """A cache of packed copies of the weights in two flat buffers, for one thread at a time.
+
+    The cache cannot notice changes, because any view can write to the buffers. Kernels therefore
+    use it only within `selected`, and its owner must call `clear` after the weights have changed.
+    """
+
+    def __init__(self, library: ctypes.CDLL, values: HostArray, state: HostArray) -> None:
+        self._library = library
+        self._buffers = values, state
+        nbytes = min(COPIES * (values.nbytes + state.nbytes), PACKED_BYTES)
+        self._memory = allocate_aligned(TABLE_BYTES + nbytes, np.uint8)
+        self._ranges = [
+            ctypes.c_void_p(number)
+            for array in (self._memory, *self._buffers)
+            for number in (array.ctypes.data, array.nbytes)
+        ]
+        library.mpidl_select_packed.restype = ctypes.c_void_p
+        self.clear()
+
+    def covers(self, values: HostArray, state: HostArray) -> bool:
+        """Return whether the cache was created for these buffers."""
+        return values is self._buffers[0] and state is self._buffers[1]
+
+    def clear(self) -> None:
+        """Discard all packed copies."""
+        self._library.mpidl_clear_packed(*self._ranges)
+
+    @contextmanager
+    def selected(self) -> Iterator[None]:
+        """Let the kernels that this thread calls read and fill the cache."""
+        previous = self._library.mpidl_select_packed(self._ranges[0])
+        try:
+            yield
+        finally:
+            self._library.mpidl_select_packed(ctypes.c_void_p(previous))

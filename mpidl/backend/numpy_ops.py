@@ -25,8 +25,7 @@ from mpidl.backend.array import Array, HostArray
 from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.fast_paths import FastPaths
-from mpidl.backend.host_memory import HostPool, allocate_aligned
-from mpidl.backend.packed import PackedWeights
+from mpidl.backend.host_memory import HostPool, PackedWeights, allocate_aligned
 from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
@@ -132,7 +131,7 @@ class CallRecorder:
 
     @property
     def pool(self) -> HostPool | None:
-        """The pool of short-lived arrays if this thread is recording, else None.
+        """Return the pool of short-lived arrays if this thread is recording, else None.
 
         A replay overwrites these arrays without borrowing them, so no other code may use the pool.
         """

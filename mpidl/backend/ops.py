@@ -29,7 +29,7 @@ from mpidl.backend.contract.int8 import Int8Ops
 from mpidl.backend.contract.normalization import BatchNormOps, ChannelNorm, GroupNormOps
 from mpidl.backend.contract.optim import OptimOps
 from mpidl.backend.contract.sequence import SequenceOps
-from mpidl.backend.packed import PackedWeights
+from mpidl.backend.host_memory import PackedWeights
 
 TRANSIENT_ELEMENTS = 1 << 16  # pooling smaller activations would add to the latency of inference
 
@@ -71,7 +71,7 @@ class Workspace:
 
     @cached_property
     def transient(self) -> Workspace:
-        """The variant of this workspace for passes that keep nothing for a backward pass."""
+        """Return the variant of this workspace for passes that keep nothing for a backward pass."""
         return _TransientWorkspace(self.ops, self._buffers)
 
 

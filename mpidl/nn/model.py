@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from mpidl.backend import Array, Ops
-from mpidl.backend.packed import PackedWeights
+from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ShapeError
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
@@ -356,7 +356,7 @@ class Model:
 
     @property
     def _has_local_passes(self) -> bool:
-        """Whether a pass runs only built-in layers, on parameters that stay in place."""
+        """Return whether a pass runs only built-in layers, on parameters that stay in place."""
         return self._is_pure and not (self.always_collective or self.parameters.gathers_in_passes)
 
     def _enter(self, layer: Layer) -> None:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mpidl import nn
-from mpidl.backend import host_memory, packed
+from mpidl.backend import host_memory
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import BackendError
 from mpidl.models import build_layers
@@ -79,9 +79,9 @@ def run(model, x, train):
 
 
 @pytest.mark.parametrize("make", [resnet, vit, gpt, recurrent])
-@pytest.mark.parametrize(("threads", "room"), [(1, 200_000), (3, packed.MOST_BYTES)])
+@pytest.mark.parametrize(("threads", "room"), [(1, 200_000), (3, host_memory.PACKED_BYTES)])
 def test_packed_weights_are_exact_and_never_stale(make, threads, room, rng, monkeypatch):
-    monkeypatch.setattr(packed, "MOST_BYTES", room)
+    monkeypatch.setattr(host_memory, "PACKED_BYTES", room)
     model = build(make, threads)
     plain = build(make)
     x = draw(model, rng)
