@@ -28,6 +28,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.source import check_divided
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn.layers.embedding import Embedding
+from mpidl.nn.model import constant_weights
 from mpidl.parallel.layers.sharded import DividedVocabulary
 from mpidl.pretrained.processor import Processor
 from mpidl.serving.protocol.messages import (
@@ -280,7 +281,8 @@ class ServedModel:
         start = time.perf_counter_ns()
         names = [spec.name for spec in self.about.inputs]
         passed = Passed(self.predictor, dict(zip(names, inputs, strict=True)))
-        with np.errstate(all="ignore"):  # reported below
+        packed = constant_weights(self.predictor.model, unchanged=True)  # reloads make new models
+        with packed, np.errstate(all="ignore"):  # reported below
             columns = compute(self.outputs, passed)
         arrays = []
         for spec in self.about.outputs:
