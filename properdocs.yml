@@ -115,9 +115,13 @@ nav:
   - Measurements:
       - Performance: evidence/performance.md
       - Training steps: evidence/steps.md
-      - Asynchronous strategies: evidence/strategies.md
-      - Distributed inference: evidence/inference.md
-      - Checkpoints of scripts: evidence/checkpoints.md
+      - Data loading: evidence/data.md
+      - Communication: evidence/communication.md
+      - Strategies: evidence/strategies.md
+      - Model parallelism and memory: evidence/parallelism.md
+      - Checkpoints: evidence/checkpoints.md
+      - Inference and serving: evidence/inference.md
+      - Cost of encryption: evidence/encryption.md
       - Accuracy of mpidl plan: evidence/cost-model.md
       - Reliability: evidence/reliability.md
   - Architecture: architecture.md

@@ -119,8 +119,9 @@ def test_the_manual_is_short() -> None:
     assert sum(len(text.split()) for text in texts) <= MAX_WORDS
 
 
-def test_the_performance_page_is_short_and_has_all_its_tables() -> None:
-    text = (ROOT / "docs/evidence/performance.md").read_text()
+@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/evidence/*.md")), ids=lambda p: p.name)
+def test_evidence_pages_are_short_and_have_all_their_tables(page: Path) -> None:
+    text = page.read_text()
     assert len(text.splitlines()) <= 300
     tables = BENCH_TABLE.findall(text)
     assert [name for name, table in tables if "|" not in table] == []

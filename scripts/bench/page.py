@@ -3,7 +3,7 @@
     python scripts/bench/page.py runs/bench
 
 `make bench` leaves a file NAME.txt for each benchmark there. Its table takes the place between
-`<!-- begin bench NAME -->` and the end marker, with the machine and the day.
+`<!-- begin bench NAME -->` and the end marker, with the machine, the day and the command.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def update(page: str, texts: dict[str, str], machine: str) -> str:
     def replace(match: re.Match[str]) -> str:
         if match[2] not in tables:
             return match[0]
-        return f"{match[1]}\n{tables[match[2]]}\n\n{machine}.\n\n{match[3]}"
+        source = f"{machine}. `make bench NAMES={match[2]}`"
+        return f"{match[1]}\n{tables[match[2]]}\n\n{source}\n\n{match[3]}"
 
     return PLACE.sub(replace, page)
 

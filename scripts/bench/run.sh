@@ -67,6 +67,15 @@ fi
 bench async-accuracy 3600 bash -c 'for ranks in 8 16; do
     mpirun -n "$ranks" python scripts/bench/strategies/accuracy.py || exit
 done'
+bench averaging-accuracy 900 mpirun -n 4 python scripts/bench/strategies/accuracy.py \
+    --strategies allreduce local_sgd gossip
+bench checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py write
+bench compression 900 mpirun -n 2 python scripts/bench/collectives/compression.py
+bench tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py
+bench bubble 100 mpirun -n 4 python scripts/bench/step/bubble.py
+bench serve 900 python scripts/bench/serving/serve.py
+bench sealing 900 python scripts/bench/security/sealing.py
+bench secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
 
 extra loader 600 python scripts/bench/data/loader.py
 extra large-dataset 600 python scripts/bench/scale/large_dataset.py
@@ -79,17 +88,16 @@ extra zero 900 bash -c 'for ranks in 2 8 16; do
 done'
 extra asynchronous 100 mpirun -n 2 python scripts/bench/collectives/asynchronous.py
 extra torch-backend 300 mpirun -n 2 python scripts/bench/collectives/torch_backend.py
-extra compression 900 mpirun -n 2 python scripts/bench/collectives/compression.py
 extra pace-node 600 mpirun -n 4 python scripts/bench/strategies/pace.py throughput
 extra pace-mpich 600 env MPICH=.venv/mpi/mpich@5.0.2 scripts/bench/strategies/hosts.sh throughput
 extra uneven 600 mpirun -n 2 python scripts/bench/step/uneven.py examples/fashion-mnist/mlp.toml \
     --slower 3
-extra checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py
+extra checkpoint-costs 600 mpirun -n 2 python scripts/bench/data/checkpoint.py steps memory
 extra recorder 300 mpirun -n 2 python scripts/bench/step/recorder.py
 extra recovery 300 python scripts/bench/step/recovery.py examples/fashion-mnist/mlp.toml
-if [[ $wanted =~ \ (network-bound|staging)\  ]]; then
+if { wants network-bound || wants staging; } && scripts/netns/cluster.sh possible; then
     scripts/netns/cluster.sh up 4 200
-    extra network-bound 600 scripts/netns/cluster.sh run 4 \
+    bench network-bound 600 scripts/netns/cluster.sh run 4 \
         python scripts/bench/collectives/network_bound.py
     extra staging 300 scripts/netns/cluster.sh run 4 \
         python scripts/bench/data/staging.py data/fashion-mnist/train
@@ -97,8 +105,6 @@ if [[ $wanted =~ \ (network-bound|staging)\  ]]; then
 fi
 extra nodes-latency 600 scripts/bench/collectives/between_nodes.sh latency
 extra rank-agreement 600 python scripts/bench/step/rank_agreement.py
-extra tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py
-extra bubble 100 mpirun -n 4 python scripts/bench/step/bubble.py
 extra divided-memory 300 python scripts/bench/step/divided_memory.py
 extra split 900 mpirun -n 4 python scripts/bench/step/split.py
 extra trace 600 mpirun -n 2 python scripts/bench/step/trace.py
@@ -115,11 +121,9 @@ extra converted 3600 python scripts/bench/serving/converted.py
 extra quantize 1800 python scripts/bench/serving/quantize.py runs/fashion-cnn # after `make train`
 extra predict 600 mpirun -n 2 python scripts/bench/serving/predict.py
 extra generate 600 python scripts/bench/serving/generate.py
-extra serve 900 python scripts/bench/serving/serve.py
-extra sealing 900 python scripts/bench/security/sealing.py
-extra secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
 extra signing 900 python scripts/bench/security/signing.py
 python scripts/bench/page.py "$printed"
+python scripts/bench/plots.py
 if [ "${#missing[@]}" != 0 ]; then
     printf 'no figures are written of %s\n' "${missing[@]}"
     exit 1

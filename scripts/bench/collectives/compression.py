@@ -39,7 +39,6 @@ def train(name: str, epochs: int, context: Context) -> dict[str, object]:
         "accuracy": f"{100 * result.quality.metrics['accuracy']:.1f} %",
         "loss": result.quality.loss,
         "compression ratio": uncompressed / sent if sent else 1.0,
-        "seconds": result.seconds,
     }
 
 

@@ -1,21 +1,17 @@
-"""Sealed files compared with plain ones: python scripts/bench/security/sealing.py
+"""Encrypted files compared with plain ones: python scripts/bench/security/sealing.py
 
-Contenders alternate in one run; medians over rounds, and the sealed speed as a share of the plain
+Contenders alternate in one run; medians over rounds, and the encrypted speed relative to the plain
 one. Files are in the page cache for both:
   loader ...      Loader over a sharded data set, shuffled, batches of 128, opened anew in each
                   round: small samples (784 bytes) and large ones (147 KiB), at once and through
                   windows of 8 MiB as data larger than memory are
-  h5py ...        the same data set by h5py alone, whole and in slices of 32 rows
-  verified start  opening a data set with its SHA-256, as a run does once
   checkpoint ...  ckpt.save of parameters and two buffers, forced to disk; ckpt.read of it
-  seal, unseal    the commands' copies of the largest shard
 """
 
 from __future__ import annotations
 
 import argparse
 import datetime
-import json
 import os
 import statistics
 import tempfile
@@ -35,8 +31,7 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.loading.sampler import window_steps
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
-from mpidl.data.storage.hdf5 import open_file
-from mpidl.security.sealing import files as sealing
+from mpidl.observe.table import markdown_table
 from mpidl.security.sealing import keys as sealing_keys
 
 WINDOW = 8 << 20  # bytes
@@ -85,21 +80,6 @@ def load(folder: Path, epoch: int, *, window: bool) -> int:
     return count
 
 
-def by_h5py(folder: Path, rows: int) -> int:
-    count = 0
-    for path in sorted(folder.glob("*.h5")):
-        with open_file(path) as file:
-            image = file["image"]
-            for low in range(0, len(image), rows):
-                count += image[low : low + rows].nbytes
-    return count
-
-
-def verified(folder: Path) -> int:
-    Reader(folder).close()
-    return sum(path.stat().st_size for path in folder.glob("*.h5"))
-
-
 def save(folder: Path, buffers: ckpt.Buffers, names: tuple[str, ...]) -> int:
     meta = ckpt.Meta(ckpt.VERSION, 1, 0, 0, {}, {}, {}, {}, None)
     ckpt.save(folder, meta, buffers, init(), keep=1, best=False, seal_for=names)
@@ -112,16 +92,6 @@ def restore(folder: Path) -> int:
     )
 
 
-def copy(source: Path, target: Path, envelope: sealing_keys.SealingKey) -> int:
-    sealing.seal_file(source, target, envelope)
-    return source.stat().st_size
-
-
-def open_up(source: Path, target: Path) -> int:
-    sealing.unseal_file(source, target)
-    return source.stat().st_size
-
-
 def contenders(
     root: Path, megabytes: int, checkpoint: int
 ) -> dict[str, dict[str, Callable[[int], int]]]:
@@ -132,16 +102,10 @@ def contenders(
         make(folder, (megabytes << 20) // int(np.prod(shape)), shape)
         for kind in KINDS:
             own = folder / kind
-            for words, window in (("", False), (" windows", True)):
-                found.setdefault(f"loader {name}{words}", {})[kind] = (
+            for words, window in (("", False), (", in windows", True)):
+                found.setdefault(f"loader, {name} samples{words}", {})[kind] = (
                     lambda epoch, own=own, window=window: load(own, epoch, window=window)
                 )
-            for words, rows in ((" whole", 1 << 40), (" slices", 32)):
-                if name == "large" or words == " whole":
-                    found.setdefault(f"h5py {name}{words}", {})[kind] = (
-                        lambda epoch, own=own, rows=rows: by_h5py(own, rows)
-                    )
-            found.setdefault(f"verified start {name}", {})[kind] = lambda e, own=own: verified(own)
     count = (checkpoint << 20) // 12
     values = np.random.default_rng(1).normal(size=count).astype(np.float32)
     buffers = {"parameters": values, "optimizer.m": values * 2, "optimizer.v": values * 3}
@@ -161,7 +125,7 @@ def main() -> None:
     parser.add_argument("--checkpoint", type=int, default=192, help="MiB")
     parser.add_argument("--only", default="", help="contenders whose name begins so")
     args = parser.parse_args()
-    results = {}
+    rows = []
     with tempfile.TemporaryDirectory() as name:
         root = Path(name)
         make_identity(root / "keys", "bench")
@@ -177,14 +141,15 @@ def main() -> None:
                     size = kinds[kind](number)
                     times[kind].append(time.perf_counter() - start)
             speeds = {k: size / statistics.median(t[1:]) / 1e6 for k, t in times.items()}
-            share = speeds["sealed"] / speeds["plain"]
-            results[what] = speeds | {"share": share}
-            print(
-                f"{what:24} plain {speeds['plain']:7,.0f} MB/s  sealed {speeds['sealed']:7,.0f} "
-                f"MB/s  {share:6.1%}",
-                flush=True,
+            rows.append(
+                {
+                    "operation": what,
+                    "plain, MB/s": speeds["plain"],
+                    "encrypted, MB/s": speeds["sealed"],
+                    "ratio": f"{speeds['sealed'] / speeds['plain']:.2f}",
+                }
             )
-    print(json.dumps(results))
+    print(markdown_table(rows))
 
 
 if __name__ == "__main__":

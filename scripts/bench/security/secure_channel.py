@@ -24,6 +24,7 @@ from cryptography.x509.oid import NameOID
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import objects
 from mpidl.comm.context import Context, init
+from mpidl.observe.table import markdown_table
 from mpidl.security.channel import encrypted_ranks
 from mpidl.security.channel.encrypted_ranks import EncryptedRanks
 from mpidl.security.channel.handshake import Credentials
@@ -111,8 +112,16 @@ def main() -> None:
     context = init()
     found = measure(context, args.scope, args.mib, args.repeats)
     if context.is_root:
-        shown = (f"{k} {v:.4g}" if isinstance(v, float) else f"{k} {v}" for k, v in found.items())
-        print(json.dumps(found) if args.json else "  ".join(shown))
+        units = {f"ring all-reduce of {args.mib:g} MiB, ms": "ms", "message of 4 KiB, µs": "us"}
+        rows = [
+            {
+                "operation": name,
+                "plain": found[f"plain_{unit}"],
+                "encrypted": found[f"secure_{unit}"],
+            }
+            for name, unit in units.items()
+        ]
+        print(json.dumps(found) if args.json else markdown_table(rows))
 
 
 if __name__ == "__main__":

@@ -31,9 +31,19 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.observe.table import markdown_table
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 METHOD = "/inference.GRPCInferenceService/ModelInfer"
+LABELS = {
+    "batched": "mpidl, gRPC",
+    "single": "mpidl, gRPC, without batching",
+    "onnx": "ONNX Runtime behind grpcio",
+    "json": "mpidl, REST with JSON",
+    "p99": "mpidl, gRPC, random arrivals at 70 % load",
+    "floor": "constant response, the same arrivals",
+}
 MODELS = """
 [models.batched]
 path = "{run}"
@@ -204,11 +214,16 @@ def report(found: dict[str, list[Any]], batch: float) -> None:
         name: {key: statistics.median(one[key] for one in all_) for key in ("rate", "p50", "p99")}
         for name, all_ in found.items()
     }
-    for name, one in middle.items():
-        print(
-            f"{name:8} {one['rate']:8.0f} requests/s, p50 {one['p50'] * 1e3:6.2f} ms, "
-            f"p99 {one['p99'] * 1e3:6.2f} ms"
-        )
+    rows = [
+        {
+            "server": LABELS[name],
+            "requests/s": round(one["rate"]),
+            "median, ms": 1e3 * one["p50"],
+            "p99, ms": 1e3 * one["p99"],
+        }
+        for name, one in middle.items()
+    ]
+    print(markdown_table(rows))
     print(f"a batch takes {batch * 1e3:.2f} ms")
     for other in ("single", "onnx", "json"):
         pairs = zip(found["batched"], found[other], strict=True)

@@ -130,7 +130,7 @@ def main() -> None:
     alone = replace(context, comm=mpi.load().COMM_SELF, rank=0, size=1)
     division = Division.of(ParallelConfig(tensor=context.size), context)
     whole = build(args, alone)
-    steps = {} if args.no_peer else {"torch": torch_stepper(whole, context)}
+    steps = {} if args.no_peer else {"PyTorch DTensor": torch_stepper(whole, context)}
     steps["tensor parallel"] = stepper(build(args, context, division), context, division)
     steps["one rank"] = stepper(whole, alone) if context.is_root else lambda x, y: 0.0
     rng = np.random.default_rng(0)

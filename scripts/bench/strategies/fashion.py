@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 DATA = (Path(__file__).parents[3] / "data" / "fashion-mnist").resolve()
+SYNCHRONOUS = ("allreduce", "local_sgd", "gossip")
 ASYNCHRONOUS = (
     "async_gossip",
     "hogwild",

@@ -16,7 +16,7 @@ import time
 from typing import Any
 
 import numpy as np
-from fashion import ASYNCHRONOUS, DATA, sections
+from fashion import ASYNCHRONOUS, DATA, SYNCHRONOUS, sections
 
 import mpidl
 from mpidl.nn import Dense, Flatten, Layer
@@ -109,7 +109,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", choices=["throughput", "time"])
     parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
-    parser.add_argument("--strategies", nargs="+", default=["allreduce", *ASYNCHRONOUS])
+    parser.add_argument("--strategies", nargs="+", default=[*SYNCHRONOUS, *ASYNCHRONOUS])
     args = parser.parse_args()
     rows: list[dict[str, Any]] = []
     for strategy in args.strategies:
