@@ -15,7 +15,7 @@ from threading import Lock
 import numpy as np
 from numpy.typing import DTypeLike
 
-from mpidl.backend.array import HostArray
+from mpidl.backend.array import Array, HostArray
 
 CACHE_LINE = 64  # NumPy aligns to 16 bytes, so every AVX-512 access would touch two cache lines
 POOLED_BYTES = 64 << 10  # smaller arrays are not worth the search
@@ -111,7 +111,7 @@ class PackedWeights:
         library.mpidl_select_packed.restype = ctypes.c_void_p
         self.clear()
 
-    def covers(self, values: HostArray, state: HostArray) -> bool:
+    def covers(self, values: Array, state: Array) -> bool:
         """Return whether the cache was created for these buffers."""
         return values is self._buffers[0] and state is self._buffers[1]
 

@@ -287,7 +287,7 @@ class NumpyOps(FastPaths):
     def make_weight_cache(self, values: Array, state: Array) -> PackedWeights | None:
         if self._library is None:
             return None
-        return PackedWeights(self._library, values, state)
+        return PackedWeights(self._library, np.asanyarray(values), np.asanyarray(state))
 
     def to_device(self, host: HostArray) -> HostArray:
         return np.ascontiguousarray(host)

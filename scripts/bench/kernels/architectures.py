@@ -33,8 +33,6 @@ from mpidl.optim import Adam
 from mpidl.sync import AllReduce
 from mpidl.train.step.engine import MicroBatch, StepBatch, StepOptions, TrainingStep
 
-SGEMM = 1024  # rows, columns and depth of the plain matmul
-SGEMM_CALLS = 3  # in each round
 LEVELS = {"v4": "AVX512", "v3": "AVX2"}
 
 
@@ -92,19 +90,9 @@ def onnx_inference(contest: Contest) -> Step:
     return lambda: session.run(None, {"x": x.numpy()})[0]
 
 
-def plain_matmuls(contest: Contest) -> dict[str, Step]:
-    """Return each contender's plain sgemm."""
-    a, b, c = torch.randn(3, SGEMM, SGEMM)
-    arrays = a.numpy(), b.numpy(), c.numpy()
-    return {
-        "mpidl sgemm": lambda: [contest.ops.matmul(*arrays) for _ in range(SGEMM_CALLS)],
-        "PyTorch sgemm": lambda: [torch.mm(a, b, out=c) for _ in range(SGEMM_CALLS)],
-    }
-
-
 def compare(name: str, threads: int, args: argparse.Namespace) -> dict[str, Any]:
     """Time one model, after checking that all contenders compute the same results."""
-    from train_step import count_flops
+    from train_step import count_flops, plain_matmuls, sgemm_rates
 
     torch.compiler.reset()
     contest = Contest(ARCHITECTURES[name], threads)
@@ -121,9 +109,9 @@ def compare(name: str, threads: int, args: argparse.Namespace) -> dict[str, Any]
     if not trains:
         steps["ONNX Runtime"] = onnx_inference(contest)
         np.testing.assert_allclose(steps["ONNX Runtime"](), expected[0], rtol=2e-3, atol=1e-4)
-    matmuls = plain_matmuls(contest)
+    matmuls = plain_matmuls(contest.ops)
     times = measure(steps | matmuls, args.seconds, 7)
-    rates = {f"{key}, GFLOP/s": SGEMM_CALLS * 2e-6 * SGEMM**3 / times[key] for key in matmuls}
+    rates = sgemm_rates({key: times[key] for key in matmuls})
     rate = 1e-6 * len(contest.x) * count_flops(contest.model, train=trains) / times["mpidl"]
     level = vars(contest.ops)["level"]
     sets = dict.fromkeys([LEVELS.get(level, level), torch.backends.cpu.get_cpu_capability()])

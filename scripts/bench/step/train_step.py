@@ -26,10 +26,11 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import mpidl  # noqa: F401  (MPI before anything else)
-from mpidl.backend import create_ops
+from mpidl.backend import Ops, create_ops
 from mpidl.comm.context import Context, init
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Model
@@ -39,6 +40,8 @@ from mpidl.sync import AllReduce
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
 
 MOMENTUM = 0.9
+SGEMM = 1024  # rows, columns and depth of the plain matmul
+SGEMM_CALLS = 3  # in each round
 CONTEXT, VOCABULARY = 128, 256
 # input shape, classes, options, samples a rank, learning rate (low enough that rounding is not
 # blown up within 50 steps)
@@ -201,20 +204,22 @@ def make_text(rng: Any, successor: Any, batch: int) -> tuple[Any, Any]:
     return text[:, :-1].copy(), text[:, 1:].copy()
 
 
-def roofline_ms(model: Model, batch: int) -> float:
-    """Milliseconds of the step's multiply-adds at the speed of this machine's sgemm, measured now.
+def plain_matmuls(ops: Ops | None) -> dict[str, Step]:
+    """Return each contender's plain sgemm. Without `ops`, mpidl uses PyTorch's, as modules do."""
+    import torch
 
-    Multiply-adds are counted as direct convolutions and products need them.
-    """
-    import numpy as np
+    a, b, c = torch.randn(3, SGEMM, SGEMM)
+    peer = partial(torch.mm, a, b, out=c)
+    ours = peer if ops is None else partial(ops.matmul, a.numpy(), b.numpy(), c.numpy())
+    return {
+        "mpidl sgemm": lambda *batch: [ours() for _ in range(SGEMM_CALLS)],
+        "PyTorch sgemm": lambda *batch: [peer() for _ in range(SGEMM_CALLS)],
+    }
 
-    a = np.ones((1024, 1024), np.float32)
-    times = []
-    for _ in range(7):
-        begin = time.perf_counter()
-        a @ a
-        times.append(time.perf_counter() - begin)
-    return batch * count_flops(model, train=True) * statistics.median(times) / (2 * 1024**3) * 1e3
+
+def sgemm_rates(times: dict[str, float]) -> dict[str, float]:
+    """Convert the milliseconds of `plain_matmuls` to table cells."""
+    return {f"{key}, GFLOP/s": SGEMM_CALLS * 2e-6 * SGEMM**3 / ms for key, ms in times.items()}
 
 
 def count_flops(model: Model, *, train: bool) -> float:
@@ -278,7 +283,7 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("--peer", choices=["torch"], default="torch")
     parser.add_argument(
-        "--seconds", type=float, default=45, help="how long to measure, at least five rounds"
+        "--seconds", type=float, default=12, help="how long to measure, at least five rounds"
     )
     parser.add_argument(
         "--quick", action="store_true", help="compare few losses, and measure no memory"
@@ -346,6 +351,7 @@ def summarize(result: dict[str, Any]) -> dict[str, object]:
         "fastest DDP configuration": result["peer_configuration"],
         "speedup": result["ratio"],
         "fraction of sgemm": result["roofline_fraction"],
+        **result["sgemm"],
         "peak MiB": result["peak_mib"],
         "PyTorch peak MiB": result["peer_peak_mib"],
         "loss gap": result["loss_gap"],
@@ -362,6 +368,7 @@ def main() -> None:
     memory = measure_memory(args, batch, context)
     batches = make_batches(args.model, batch, context.rank)
     model, lr = build(args.model, context), MODELS[args.model][4]
+    flops = batch * count_flops(model, train=True)
     configuration = "eager" if args.quick else choose_configuration(context, model, batches)
     peer = torch_stepper(context, model, lr, configuration)  # before ours changes the parameters
     if args.way != "layers":
@@ -372,6 +379,9 @@ def main() -> None:
     times = measure_times(contenders, batches, context, args.seconds, steps)
     ratios = [theirs / own for own, theirs in zip(times["ours"], times["peer"], strict=True)]
     ours = statistics.median(times["ours"])
+    matmuls = plain_matmuls(None if args.way == "kept" else model.ops)
+    rounds = measure_times(matmuls, batches, context, args.seconds / 6, 1)
+    rates = sgemm_rates({key: statistics.median(values) for key, values in rounds.items()})
     result = {
         "model": args.model,
         "ranks": context.size,
@@ -382,7 +392,8 @@ def main() -> None:
         "peer_configuration": configuration,
         "ratio": statistics.median(ratios),
         "rounds": len(ratios),
-        "roofline_fraction": roofline_ms(model, batch) / ours,
+        "roofline_fraction": 1e-6 * flops / ours / max(rates.values()),
+        "sgemm": rates,
         "peak_mib": memory["ours"],
         "peer_peak_mib": memory["peer"],
         "loss_gap": gap,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 import torch
@@ -17,7 +17,7 @@ from torch import Tensor
 from mpidl.nn.torch.sharded import pager
 from mpidl.patches import private
 
-Packed = Tensor | Callable[[], Tensor]
+Packed: TypeAlias = Tensor | Callable[[], Tensor]
 # By the storage of an unmodified cast: the weight, and the dtype to which it was cast
 _sources: WeakKeyDictionary[torch.UntypedStorage, tuple[Tensor, torch.dtype]] = WeakKeyDictionary()
 
