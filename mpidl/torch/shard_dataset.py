@@ -35,7 +35,8 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         folder: A dataset of `mpidl shard` or `mpidl index`.
         fields: The fields to read. The default is all features, then labels, then other fields.
         transform: A function that is applied to the first field of each sample.
-        channels_first: Return images of up to 16 channels as (c, h, w).
+        channels_first: Return images of up to 16 channels as (c, h, w). A forecast of
+            `mpidl index` always keeps the axis order of its files.
 
     Attributes:
         fields: The field names, in the order of a sample's tensors.
@@ -64,7 +65,7 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
                 raise ConfigError(f"has no field {name!r}", file=folder, column=name, remedy=remedy)
         self._reader.select(self.fields)
         self.transform = transform
-        self._channels_first = channels_first
+        self._channels_first = channels_first and may_hold_images(self._reader)
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -101,6 +102,11 @@ def read_indices(reader: Reader, indices: Indices) -> Arrays:
     arrays = reader.read(pieces, place=place, threads=torch.get_num_threads())
     check_values(reader, arrays, pieces, place)
     return arrays
+
+
+def may_hold_images(reader: Reader) -> bool:
+    """Return False for a forecast that is read in place, whose last axis is not channels."""
+    return not (reader.manifest.in_place and reader.manifest.windows)
 
 
 def to_tensors(array: NDArray[Any] | Ragged, channels_first: bool) -> Tensor | list[Tensor]:

@@ -26,7 +26,7 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.torch.shard_dataset import read_indices, to_tensors
+from mpidl.torch.shard_dataset import may_hold_images, read_indices, to_tensors
 
 WHERE = "mpidl.torch.Shards"
 
@@ -97,7 +97,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         # What else defines the order. A state has "blocks" since 0.5.0, and "window" since 0.6.0.
         self._order = {"blocks": 1, "window": window or 0}
         self._window = window or 0
-        self._channels_first = channels_first
+        self._channels_first = channels_first and may_hold_images(self._reader)
         self._steps = self._build_sampler().steps
         self._loader: Loader | None = None
         self._process = os.getpid()

@@ -16,10 +16,11 @@ def test_a_forecast_in_place(terminal, index, script):
     pytest.importorskip("torch")
     for number, steps in enumerate(np.arange(8200, dtype="i2").reshape(2, -1, 1, 1)):
         with h5py.File(terminal.folder / f"era5-{number}.nc", "w") as file:
-            file["t2m"] = np.tile(steps, (2, 20))
+            file["t2m"] = np.tile(steps, (3, 8))  # a short last axis must not be taken for channels
             file["t2m"].attrs["scale_factor"] = 0.5
     assert "7,993 samples" in terminal.run(index)
-    terminal.python(script, "assert (batch['t2m'] - batch['t2m_past'][:, 1] == 3).all()")
+    check = "assert (batch['t2m'] - batch['t2m_past'][:, 1] == 3).all()"
+    terminal.python(script, f"{check} and past.shape[1:] == (2, 3, 8)")
     terminal.prepare(
         "init data --out run.toml",
         "train run.toml --set train.epochs=1 --set train.output=runs/run",
