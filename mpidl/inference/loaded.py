@@ -29,7 +29,7 @@ from mpidl.inference.code_choice import check_trained_layout, choose_config, unt
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource, SourceKind, locate_model
 from mpidl.log import logger
-from mpidl.modeling.build import build_for_data, check_same_parameters
+from mpidl.modeling.build import check_same_parameters, rebuild_for_data
 from mpidl.modeling.chat_template import was_trained_with_template
 from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.frozen import as_saved
@@ -69,7 +69,7 @@ class Replicated:
         """Build the model of a run, without its weights."""
         if task.spec.task == CUSTOM:
             return build_step_model(config.model, ops, config.train.precision)
-        return build_for_data(config.model, task, ops)
+        return rebuild_for_data(config, task, ops)
 
     def open_module(
         self, source: ModelSource, options: ModelOptions, config: ModelConfig, ops: Ops
@@ -282,7 +282,7 @@ class LoadedRun(LoadedModel):
         self.placement.check_rebuilding("take another grid size than that of the training data")
         with as_saved(self.meta):
             model, trained = (
-                build_for_data(self.config.model, task, self.ops),
+                rebuild_for_data(self.config, task, self.ops),
                 self.model.parameters,
             )
         check_same_parameters(self.model, model)

@@ -27,7 +27,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
 from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays, Field
-from mpidl.errors import ConfigError, ShapeError
+from mpidl.errors import ConfigError, DryRunError, ShapeError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.custom_loss import load_parameters, parameter_layers
 from mpidl.modeling.python_state import align_construction, load_loss_state, load_python_state
@@ -159,6 +159,22 @@ def build_for_data(
                 task.spec = task.spec.taken_as(model.field_dtypes)
             return model
     raise task.refuse_model(config.name, model.ends.output_shape)
+
+
+def rebuild_for_data(config: Config, task: Task, ops: Ops, loss: LossConfig | None = None) -> Model:
+    """Build a run's model in float32, or in the run's precision if the module needs that.
+
+    Some kernels, such as FlashAttention, accept only 16-bit inputs.
+    """
+    precision = config.train.precision
+    try:
+        return build_for_data(config.model, task, ops, loss=loss)
+    except DryRunError:
+        if precision == "float32":
+            raise
+    model = build_for_data(config.model, task, ops, precision, loss=loss)
+    logger.info(f"the module fails in float32, so it runs in {precision} (train.precision)")
+    return model
 
 
 def build_model(config: ModelConfig, shape: Shape, outputs: int, ops: Ops) -> Model:

@@ -16,7 +16,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.config import Config
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
-from mpidl.modeling.build import build_for_data
+from mpidl.modeling.build import rebuild_for_data
 from mpidl.modeling.python_state import changed_attributes, modules_of
 from mpidl.models.defaults import shorten
 from mpidl.nn import Model
@@ -126,7 +126,7 @@ def _construct(config: Config, task: Task) -> Model:
 
         model = build_step_model(config.model, NumpyOps())
     else:
-        model = build_for_data(config.model, copy.copy(task), NumpyOps(), loss=config.loss)
+        model = rebuild_for_data(config, copy.copy(task), NumpyOps(), loss=config.loss)
     model.parameters.initialize(config.train.seed)
     return model
 

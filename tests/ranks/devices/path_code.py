@@ -36,6 +36,13 @@ class Demanding(nn.Module):
         return self.rest(hidden)
 
 
+class HalfOnly(Deep):
+    def forward(self, x):
+        logits = super().forward(x)
+        assert logits.dtype == torch.bfloat16
+        return logits
+
+
 class ChangingCasts(Deep):
     """Modifies one cast of a weight, keeps another across steps, and uses a part of a third."""
 

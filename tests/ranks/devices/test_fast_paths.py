@@ -60,6 +60,15 @@ def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     assert len(history.steps) == 2
 
 
+@pytest.mark.full
+def test_a_module_that_needs_bfloat16_predicts(context, shared_path):
+    path, _ = train(context, shared_path, TORCH, model("HalfOnly") | {"train": BFLOAT16}, steps=2)
+    predictor = mpidl.Predictor(path, context, backend=TORCH)
+    (feature,) = predictor.spec.features
+    outputs = predictor.outputs({feature.name: np.ones((5, *feature.shape), np.float32)})
+    assert outputs.shape == (5, 3) and np.isfinite(outputs).all()
+
+
 def update(ops, name, layers, dtype, options):
     """Take steps with two groups and a skipped parameter. Return the buffers and a step's cost."""
     shapes = {f"{kind}{i}": (5, 3)[: 1 + (kind == "w")] for i in range(layers) for kind in "wb"}
