@@ -25,7 +25,7 @@ from mpidl.pretrained.folder import (
     remote_code_error,
     unsupported_model,
 )
-from mpidl.pretrained.packing import pack_texts, supports_packing
+from mpidl.pretrained.packing import packing, supports_packing
 from mpidl.pretrained.processor import IGNORED, IMAGE_FILES, ModelKind, Processor
 from mpidl.pretrained.sentence import MODULES, EmbeddingRecipe, read_recipe
 
@@ -226,8 +226,7 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
     @property
     def packs_texts(self) -> bool:
         """Whether `predict_inputs` removes the padding of a batch."""
-        pools_tokens = self.head is not None and "pooler" not in self.head.describe()
-        return pools_tokens and supports_packing(self.model)
+        return supports_packing(self.model)
 
     def run_model(self, inputs: Mapping[str, Any], **options: Any) -> Any:
         """Return the outputs of the transformers model for a batch without labels."""
@@ -248,9 +247,8 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
             labels = inputs.pop("labels")
             return _score_tokens(self.run_model(inputs, use_cache=False).logits, labels)
         if self.packs_texts and not inputs["attention_mask"].all():
-            packed, places = pack_texts(self.model, inputs)
-            outputs = self.run_model(packed)
-            outputs.last_hidden_state = outputs.last_hidden_state.flatten(0, 1)[places]
+            with packing(self.model, inputs) as packed:
+                outputs = self.run_model(packed)
         else:
             outputs = self.run_model(inputs)
         if self.head is not None:

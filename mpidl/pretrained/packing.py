@@ -7,14 +7,26 @@ keeps its own positions, and a block-diagonal mask limits attention to the text 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn import Module
 
 # In these classes of transformers 5, tokens interact only through attention with the given mask.
-_ENCODERS = ("BertModel", "RobertaModel", "XLMRobertaModel", "DistilBertModel", "MPNetModel")
+_ENCODERS = (
+    "Bert",
+    "Roberta",
+    "XLMRoberta",
+    "Camembert",
+    "DistilBert",
+    "MPNet",
+    "Albert",
+    "Electra",
+)
 _MAX_ROWS = 24  # that are tried, besides a row for each text
 
 
@@ -23,7 +35,7 @@ def supports_packing(model: Module) -> bool:
     transformers = sys.modules["transformers"]
     name = type(model).__name__
     return bool(
-        name in _ENCODERS
+        name.removesuffix("Model").removesuffix("ForSequenceClassification") in _ENCODERS
         and type(model) is getattr(transformers, name)
         and transformers.__version__.startswith("5.")
         and not getattr(model.config, "is_decoder", False)
@@ -48,7 +60,23 @@ def _arrange(lengths: list[int], features: int) -> tuple[int, int, list[tuple[in
     return min(choices)[1:]
 
 
-def pack_texts(model: Module, inputs: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], Tensor]:
+@contextmanager
+def packing(model: Module, inputs: Mapping[str, Tensor]) -> Iterator[dict[str, Tensor]]:
+    """Yield packed inputs, which the model unpacks again before its pooler and its head."""
+    base = model.base_model
+    packed, places = _pack_texts(base, inputs)
+    thread = threading.get_ident()
+
+    def unpack(module: Module, arguments: object, outputs: Any) -> None:
+        if threading.get_ident() == thread:  # another thread may run the same model
+            outputs.last_hidden_state = outputs.last_hidden_state.flatten(0, 1)[places]
+
+    layers = base.encoder if hasattr(base, "encoder") else base.transformer
+    with layers.register_forward_hook(unpack):
+        yield packed
+
+
+def _pack_texts(model: Module, inputs: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], Tensor]:
     """Pack a batch that is padded on the right.
 
     Returns:
