@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import create_ops
 from mpidl.data.records.files import RecordFiles
-from mpidl.data.records.record import FileRecord, encode_id
+from mpidl.data.records.record import FileRecord, count_bytes, encode_id
 from mpidl.data.records.template import RecordTemplate, show_content
 from mpidl.data.sources.image_decoding import ImageReader
 from mpidl.errors import ConfigError, DataError, MpidlError
@@ -42,6 +42,8 @@ SORTED_BATCHES = 4  # in a chunk that has little padding
 TOKEN_BYTES = 4  # of typical text
 MOST_EXAMPLES = 128  # per chunk of a language model, which is much slower than an encoder
 RECORD_BATCHES = 4  # per chunk of other records
+KEPT_BYTES = 128 << 20  # of unfinished chunks, so that a resumed job need not rewind its input
+_OBJECT_BYTES = 600  # of a record in memory, besides its strings
 
 
 class RecordInput(NamedTuple):
@@ -76,6 +78,8 @@ class RecordWork(ChunkWork):
         self._repeats = repeats
         self._keys = {KEY if key == SAMPLE else key: key for key in files.keys}  # by column
         self._is_former = False  # whether mpidl 0.5.0 has begun the job
+        self._kept: dict[range, list[RecordInput]] = {}
+        self._kept_bytes = 0
 
     def _begin_layout(self, limits: ChunkLimits, **options: Any) -> PredictionLayout:
         """Return a layout that has only the columns that identify a record."""
@@ -117,7 +121,15 @@ class RecordWork(ChunkWork):
         except DataError as error:
             return error
 
+    def keep(self, rows: range) -> None:
+        if not self._files.can_seek and self._kept_bytes < KEPT_BYTES:
+            inputs = self._kept[rows] = self.read(rows)
+            self._kept_bytes += sum(count_bytes([i.record.fields, i.fields]) for i in inputs)
+            self._kept_bytes += len(inputs) * _OBJECT_BYTES
+
     def read(self, rows: range) -> list[RecordInput]:
+        if rows in self._kept:
+            return self._kept.pop(rows)
         first = rows.start // self._repeats
         records = self._files.read(first, rows[-1] // self._repeats + 1)
         pairs = [(record, self._select(record)) for record in records]
@@ -265,8 +277,8 @@ class RecordPrediction(RecordWork):
         fields = super()._fields(item)
         if self._matched and item.record.file in self._matched and not self._is_former:
             names = self._file_classes[item.record.file]
-            if type(label := fields.get(LABEL)) is int and 0 <= label < len(names):
-                fields[LABEL] = names[label]
+            if type(label := fields.get(LABEL, -1)) in (int, float) and label in range(len(names)):
+                fields[LABEL] = names[int(label)]
         return fields
 
     def _show(self, item: RecordInput, prepared: Any) -> Iterator[str]:
@@ -287,7 +299,8 @@ class RecordPrediction(RecordWork):
             yield from dict.fromkeys(lines)
         else:
             label = str(self._fields(item)[LABEL])
-            names = list(map(str, range(len(known)))) if label.isdecimal() else [label]
+            is_index = label not in known and label.removesuffix(".0").isdecimal()
+            names = list(map(str, range(len(known)))) if is_index else [label]
             yield describe_classes(names, known, show_content)
 
     def _count(self, prepared: Any) -> TokenCounts:
@@ -346,7 +359,9 @@ class _ClassMetrics:
 
     def find_class(self, label: Any) -> int:
         """Return the index of a class that is given by its name, or else by its index."""
-        for spelling in (str(label), str(label).strip().casefold()):
+        plain = str(label).strip().casefold()
+        # pandas writes integers as floats if their column once had a missing value.
+        for spelling in (str(label), plain, plain.removesuffix(".0")):
             if spelling in self._numbers:
                 return self._numbers[spelling]
         what = f"the class {label!r:.80} is unknown to the model"

@@ -134,7 +134,10 @@ def check_inputs_unchanged(
 
     digests = context.on_root(read_digests, f"reading {store.path}", list[tuple[int, bytes]])
     with context.fail_together("comparing the inputs of finished chunks"):
+        unfinished = deque(store.pending.tolist())
         for chunk, digest in digests[context.rank :: context.size]:
+            while unfinished and unfinished[0] < chunk:
+                work.keep(range(*store.layout.rows(unfinished.popleft())))
             phases.note_progress()
             rows = range(*store.layout.rows(chunk))
             if work.digest(rows, work.read(rows)) != digest:

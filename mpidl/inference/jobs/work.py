@@ -89,6 +89,9 @@ class ChunkWork(ABC):
     def read(self, rows: range) -> Any:
         """Return the inputs of some samples. A bad record must not raise an error here."""
 
+    def keep(self, rows: range) -> None:
+        """Announce that `read` will skip these samples now, and may return to them later."""
+
     @abstractmethod
     def compute(self, rows: range, inputs: Any) -> Iterator[Computed | Failed]:
         """Yield each sample of `rows` once, in any order. The job may stop between two items."""

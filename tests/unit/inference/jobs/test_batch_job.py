@@ -1,6 +1,7 @@
 """Records through the batch job: formats, ids, bad records, and changed input on resuming."""
 
 import csv
+import gzip
 import json
 import os
 import shutil
@@ -11,7 +12,9 @@ import pyarrow as arrow
 import pytest
 from pyarrow import parquet
 
+from mpidl.data.records.reader import TextCursor
 from mpidl.data.storage.hdf5 import open_file
+from mpidl.inference.jobs.sharded import ChunkCounter
 from mpidl.storage import is_sealed, read_bytes
 from tests.unit.security.sealing.conftest import keys as keys
 
@@ -125,6 +128,30 @@ def test_resuming_rejects_a_change_of_finished_input_only(command, kind):
     assert 141 not in computed()
     with np.load("out.npz") as file:
         assert (2 * file["half"]).tolist() == values
+
+
+def test_resuming_does_not_rewind_for_an_unfinished_chunk(command, monkeypatch):
+    lines = (json.dumps({"x": n}) for n in range(600))
+    Path("in.jsonl.gz").write_bytes(gzip.compress("\n".join(lines).encode()))
+    line = "predict net.py:Echo in.jsonl.gz --batch-size 50 --out out.npz"
+    Path("fail-at-590").touch()
+    with monkeypatch.context() as patch:  # as if other ranks had died with the chunks 6 and 8
+        claims = iter([range(6), range(7, 8), range(9, 12)])
+        patch.setattr(ChunkCounter, "take", lambda *_: next(claims))
+        command(line, fails=True)
+    Path("fail-at-590").unlink()
+    offsets = []
+    blocks = TextCursor.blocks
+
+    def record(cursor, offset, stop):
+        offsets.append(offset)
+        return blocks(cursor, offset, stop)
+
+    monkeypatch.setattr(TextCursor, "blocks", record)
+    command(line)
+    assert offsets == sorted(offsets)
+    with np.load("out.npz") as file:
+        assert (2 * file["half"]).tolist() == list(range(600))
 
 
 @pytest.mark.full

@@ -36,6 +36,9 @@ def test_classifier_predicts_and_evaluates_a_csv_file(command):
     loss = torch.nn.functional.cross_entropy(logits, torch.tensor(labels)).item()
     assert result["loss"] == pytest.approx(loss, abs=1e-5)
     assert result["accuracy"] == np.mean(logits.argmax(1).numpy() == labels)
+    pairs = zip(texts, labels, strict=True)
+    write_jsonl("floats.jsonl", [{"text": text, "label": float(n)} for text, n in pairs])
+    assert command("evaluate base --data floats.jsonl")["loss"] == pytest.approx(loss, abs=1e-5)
 
 
 def test_truncation_resumes_a_job_that_a_long_text_has_stopped(command, monkeypatch):
