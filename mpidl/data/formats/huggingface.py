@@ -23,7 +23,8 @@ from mpidl.comm.context import Context, together
 from mpidl.data.records.binary import ColumnFeature, read_column_features
 from mpidl.data.records.files import RecordFiles, split_names
 from mpidl.data.records.record import record_kind
-from mpidl.data.records.table import MESSAGES, RecordTable
+from mpidl.data.records.streamed import StreamedTable
+from mpidl.data.records.table import MESSAGES, RecordTable, flatten_fields
 from mpidl.data.records.template import (
     INPUTS,
     RecordTemplate,
@@ -104,8 +105,8 @@ def _peek(paths: Sequence[Path], options: Mapping[str, Any] | None = None) -> St
     """Return a table that has the columns of the files, without reading all their rows."""
     if paths[0].is_dir() or record_kind(paths[0]) in ("arrow", ""):
         return ArrowTable(paths, peek=True)
-    with RecordFiles(paths[:1], None, options) as files:
-        return RecordTable([record for record in files.head if not record.problem][:1])
+    with RecordFiles(paths[:1], None, options, head_records=1) as files:
+        return RecordTable(files.head)
 
 
 def _find_preset(table: StoredTable, roles: Roles) -> tuple[str, ...]:
@@ -115,6 +116,13 @@ def _find_preset(table: StoredTable, roles: Roles) -> tuple[str, ...]:
     kinds = [table.schema.field(path).type for path in paths]
     is_table = any(map(is_number_type, kinds)) or any(roles.plan.column(p).kind for p in paths)
     return () if is_table or roles.features or roles.labels else preset
+
+
+def find_csv_preset(path: Path, roles: Roles, options: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the template of a CSV file that has a well-known layout; () for a table."""
+    with suppress(DataError):  # the table reader reports it
+        return _find_preset(_peek([path], options), roles)
+    return ()
 
 
 def choose_format(path: Path, roles: Roles) -> str | None:
@@ -169,7 +177,6 @@ def open_records(
     where = name_files(paths)
     named = {*roles.plan.columns, *roles.labels, *roles.features}
     reading = {**reading, "label": roles.labels, "features": roles.features}
-    notes: list[str] = []
     table: StoredTable
     with together(context, f"opening {where}"):
         texts, template, is_columnar = _choose_texts(paths, roles, reading)
@@ -177,12 +184,13 @@ def open_records(
             table = ArrowTable(paths, named=named)
     if not is_columnar:
         with RecordFiles(paths, context, reading, named) as files:
-            if record_kind(paths[0]) not in ("json", "arrow"):  # completes the detection
-                notes = files.scan().notes()
             with together(context, f"opening {where}"):
                 template = files.check_template(template, INPUTS)
                 texts += [name for name in template.texts if name != "label"]
-                table = _collect(files, roles, texts, template)
+                for name in texts:
+                    if name not in template.texts and not has_field(files.head, name):
+                        raise files.lacks(name, "--text")
+            table = _collect(files, roles, texts, template, context)
     with together(context, f"opening {where}"):
         table.share = (0, 1) if context is None else (context.rank, context.size)
         records = _Records(table, roles, options, texts, where)
@@ -193,7 +201,7 @@ def open_records(
     }
     with together(context, f"opening {where}"):
         source = records.source(sizes, template)
-        return replace(source, notes=(*notes, *source.notes))
+        return replace(source, notes=(*table.notes, *source.notes))
 
 
 def _choose_texts(
@@ -219,18 +227,42 @@ def _choose_texts(
 
 
 def _collect(
-    files: RecordFiles, roles: Roles, texts: list[str], template: RecordTemplate
+    files: RecordFiles,
+    roles: Roles,
+    texts: list[str],
+    template: RecordTemplate,
+    context: Context | None,
 ) -> StoredTable:
-    """Read all records into a table."""
-    for name in texts:
-        if name not in template.texts and not has_field(files.head, name):
-            raise files.lacks(name, "--text")
+    """Return the records as a table, which is in memory unless its inputs are texts. Collective."""
     plans = {name: roles.plan.column(name) for name in files.names}
     trained = [name for name, plan in plans.items() if plan.why == _WHY and plan.role == "feature"]
     required = [*texts, *(name for name in trained if name in (*files.text_names, MESSAGES))]
     required += [MESSAGES] if MESSAGES in roles.features else []
     ids = [name for name, plan in plans.items() if is_id(name, plan)]
-    table = RecordTable(files, required, ids, template)
+    inputs = {*roles.features, *(n for n, p in roles.plan.columns.items() if p.role == "feature")}
+    if not (required or inputs) and TEXT_COLUMN in files.text_names:
+        required = [TEXT_COLUMN]
+
+    def is_held(name: str) -> bool:
+        plan = roles.plan.column(name)
+        is_label = name in roles.labels or plan.role == "label" or name.lower() in LABEL_NAMES
+        return is_label or is_id(name, plan) or bool(files.class_names(name))
+
+    cells = (cell for record in files.head for cell in flatten_fields(record.fields))
+    needs_arrow = any(  # for images, or for labels of a type that JSON lacks
+        isinstance(value, bytes | dict)
+        or (not isinstance(value, str | int | float | list | None) and is_held(name))
+        for name, value in cells
+    )
+    table: StoredTable
+    if required and inputs <= set(required) and not needs_arrow:
+        table = StreamedTable(files, context, required, ids, template, is_held)
+    else:
+        is_detected = record_kind(files.paths[0]) in ("json", "arrow")
+        notes = [] if is_detected else files.scan().notes()
+        with together(context, f"reading {files.where}"):
+            table = RecordTable(files, required, ids, template)
+        table.notes = tuple(notes)
     features = {
         name: ColumnFeature("ClassLabel", classes)
         for name in table.names
@@ -414,7 +446,7 @@ class _Records:
 
     def _describe(self, used: Sequence[str], template: RecordTemplate) -> tuple[str, ...]:
         """Return notes on the columns that are read and skipped, and on the first sample."""
-        read = {*used, *(path.partition("[")[0] for path in template.paths)}
+        read = {*used, *(path.partition("[")[0] for path in (*used, *template.paths))}
         unused = [name for name in self._table.names if name not in read]
         unused = [name for name in unused if self._roles.plan.column(name).kind != "drop"]
         skipped = f"skipped columns: {list_names(unused)} (--feature, --text or --label reads one)"
@@ -483,6 +515,8 @@ def _measure_texts(
     Raises:
         DataError: The column does not hold a string in every row.
     """
+    if isinstance(table, StreamedTable):
+        return table.measure(name)
     lengths, are_open = [np.empty(0, np.int64)], [np.empty(0, np.bool_)]
     with together(context, f"reading the lengths of {name!r}"):
         for start, batch in table.pieces([name]):
@@ -537,10 +571,10 @@ class ColumnStream:
                 raise DataError(what, file=where, column=name, option="--text", remedy=remedy)
             if isinstance(table, ArrowTable):
                 table = ArrowTable(paths)
-            else:
-                with RecordFiles(paths) as files:
-                    table = RecordTable(files, [name], only_texts=True)
-            table.share = (0, 1) if context is None else (context.rank, context.size)
+        if not isinstance(table, ArrowTable):
+            with RecordFiles(paths, context) as files:
+                table = StreamedTable(files, context, [name])
+        table.share = (0, 1) if context is None else (context.rank, context.size)
         lengths, are_open = _measure_texts(table, name, where, context)
         return cls(table, name, np.concatenate([[0], np.cumsum(lengths + are_open)]), are_open)
 

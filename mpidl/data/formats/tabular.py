@@ -26,7 +26,7 @@ from mpidl.data.tables.folders import (
 )
 from mpidl.data.tables.importer import TableImporter
 from mpidl.data.tables.source import TableFile
-from mpidl.data.tables.text.content import WORKBOOKS, is_workbook
+from mpidl.data.tables.text.content import WORKBOOKS, is_workbook, open_bytes
 from mpidl.data.tables.text.dialect import DELIMITER, SEPARATORS, parse_separator
 from mpidl.errors import DataError, MpidlError
 from mpidl.options import Place, Section
@@ -119,6 +119,8 @@ class CsvImporter(TableImporter):
             if options.sheet and not any(map(is_workbook, paths)):
                 what, remedy = "is not a workbook, so it has no sheets", "omit --sheet"
                 raise DataError(what, file=paths[0], option="--sheet", remedy=remedy)
+            if not (options.text or options.template or roles.known):
+                options = cls._with_preset(paths[0], roles, options)
         if options.text or options.template or roles.plan.columns:
             from mpidl.data.formats.huggingface import is_record_plan, open_records
 
@@ -130,6 +132,19 @@ class CsvImporter(TableImporter):
         if not dialect or "features" not in source.metadata:
             return source
         return source.with_metadata({"features": {"reference": dialect}})
+
+    @staticmethod
+    def _with_preset(path: Path, roles: Roles, options: Options) -> Options:
+        """Add the template for Alpaca records, which batch jobs also detect."""
+        if roles.labels or roles.features or not path.is_file() or is_workbook(path):
+            return options
+        head = open_bytes(path).head(1024)
+        if b"instruction" not in head or b"output" not in head:  # spares tables the detection
+            return options
+        from mpidl.data.formats.huggingface import find_csv_preset
+
+        preset = find_csv_preset(path, roles, structs.asdict(options))
+        return structs.replace(options, template=preset) if preset else options
 
     @classmethod
     def table(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import gzip
+import io
 import json
 import os
 from collections import Counter
@@ -18,7 +20,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.records.binary import ColumnarFormat, ColumnarReader, ImageList, detect_columnar
 from mpidl.data.records.delimited import CsvFormat, detect_csv
-from mpidl.data.records.index import FILE, NUMBER, OFFSET, WEIGHT, RecordScanner, Weigh
+from mpidl.data.records.index import FILE, NUMBER, OFFSET, WEIGHT, RecordScanner, Summarize, Weigh
 from mpidl.data.records.json_text import LineFormat, detect_lines
 from mpidl.data.records.reader import END, FileReader
 from mpidl.data.records.record import (
@@ -124,6 +126,7 @@ class RecordFiles:
         paths: Files and folders, or a reader of records in memory.
         options: The `RECORD_OPTIONS`, and "plan", "label" and "features" as for `open_source`.
         expected: Fields that the files probably have, which helps to find a header.
+        head_records: The maximum length of `head`.
 
     Attributes:
         head: The first records.
@@ -143,6 +146,7 @@ class RecordFiles:
         context: Context | None = None,
         options: Mapping[str, Any] | None = None,
         expected: Collection[str] = (),
+        head_records: int = HEAD_RECORDS,
     ) -> None:
         options = options or {}
         self.where = name_files([paths.path] if isinstance(paths, FileReader) else paths)
@@ -152,11 +156,14 @@ class RecordFiles:
         self._activity = f"reading {self.where}"
         self._marks = np.zeros((5, 1), np.int64)
         self._recent: tuple[int, list[FileRecord]] = (0, [])  # from the last read, and its start
+        self._summaries = b""
+        self._head_records = head_records
         self._current: FileReader | None = None
         if isinstance(paths, FileReader):
             self._readers = [paths]
         else:
             self._readers = self._open_readers(paths, options, expected)
+        self.paths = [reader.path for reader in self._readers]
         self.head = self._share_head()
         with together(context, self._activity):
             self._find_fields(options.get("plan", OPEN))
@@ -187,7 +194,7 @@ class RecordFiles:
             for _, _, record in self._switch(reader).entries(*reader.start):
                 head.append(record)
                 size += count_bytes(record.fields)
-                if len(head) == HEAD_RECORDS or (size > HEAD_BYTES and len(head) >= 8):
+                if len(head) == self._head_records or (size > HEAD_BYTES and len(head) >= 8):
                     return head
         return head
 
@@ -216,6 +223,11 @@ class RecordFiles:
         values = {name: value for name, value in pairs if value is not None and is_unicode(name)}
         if not values:
             self.head[0].checked()
+        is_by_column = all(isinstance(v, dict) and "".join(v).isdecimal() for v in values.values())
+        if values and is_by_column and len(self.head) == 1 < self._head_records:
+            what = "holds one object per column, but must hold one object per record"
+            remedy = "in pandas, write it with to_json(FILE, orient='records')"
+            raise DataError(what, file=self.where, remedy=remedy)
         self.names = [name for name in values if plan.column(name).kind != "drop"]
         self.text_names = [name for name in self.names if isinstance(values[name], str)]
         named = [
@@ -259,10 +271,10 @@ class RecordFiles:
             if isinstance(reader, ColumnarReader):
                 reader.columns = None if paths is None else {*paths, *roots, *self.keys}
 
-    def scan(self, weigh: Weigh = lambda record: 1) -> Self:
-        """Index the records, given a function that returns the cost of one. Collective."""
+    def scan(self, weigh: Weigh = lambda record: 1, summarize: Summarize | None = None) -> Self:
+        """Index the records; see `RecordScanner` for the arguments. Collective."""
         while True:
-            index = RecordScanner(self._readers, self.keys, weigh).scan(self._context)
+            index = RecordScanner(self._readers, self.keys, weigh, summarize).scan(self._context)
             for reader, seen in zip(self._readers, index.seen, strict=True):
                 reader.seen = Counter(seen)
             revised = [reader.revise() for reader in self._readers]
@@ -270,8 +282,14 @@ class RecordFiles:
                 break
             self.head = self._share_head()
         self._marks = index.marks
+        self._summaries = index.summaries
         self.id_dtypes = {key: summary.dtype for key, summary in index.ids.items()}
         return self
+
+    def summaries(self) -> Iterator[str]:
+        """Yield the line that the `summarize` function of `scan` has returned for each record."""
+        with gzip.open(io.BytesIO(self._summaries), "rt", encoding="utf-8") as file:
+            yield from file
 
     def notes(self) -> list[str]:
         """Return notes on how the files are read. Call it directly after `scan`."""

@@ -7,6 +7,7 @@ was inside a quoted cell, rank 0 scans that segment again.
 
 from __future__ import annotations
 
+import zlib
 from array import array
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -29,6 +30,8 @@ MARKS = 1 << 17  # with more records, only every 2nd, 4th, ... record is indexed
 MAX_STRIDE = 32
 NUMBER, FILE, OFFSET, LINE, WEIGHT = range(5)  # the rows of `RecordIndex.marks`
 Weigh = Callable[[FileRecord], int]
+Summarize = Callable[[FileRecord], str]
+_GZIP = 31  # selects zlib's format whose streams can be concatenated
 _ACTIVITY = "scanning the records"
 
 
@@ -55,11 +58,13 @@ class RecordIndex(msgspec.Struct):
     Attributes:
         data: The bytes of `marks`.
         seen: `FileReader.seen` for each whole file.
+        summaries: A line for each record, compressed with gzip; empty unless requested.
     """
 
     data: bytes
     ids: dict[str, IdSummary]
     seen: list[dict[str, int]]
+    summaries: bytes
 
     @property
     def marks(self) -> NDArray[np.int64]:
@@ -88,6 +93,7 @@ class _SegmentScan(msgspec.Struct):
     marks: bytes = b""
     ids: dict[str, IdSummary] = {}
     seen: dict[str, int] = {}
+    summaries: bytes = b""
 
 
 class RecordScanner:
@@ -96,12 +102,20 @@ class RecordScanner:
     Args:
         keys: The id fields.
         weigh: Returns the cost of a record, in bytes.
+        summarize: Returns a line of text about a record, which all ranks receive.
     """
 
-    def __init__(self, readers: Sequence[FileReader], keys: Sequence[str], weigh: Weigh) -> None:
+    def __init__(
+        self,
+        readers: Sequence[FileReader],
+        keys: Sequence[str],
+        weigh: Weigh,
+        summarize: Summarize | None,
+    ) -> None:
         self._readers = readers
         self._keys = keys
         self._weigh = weigh
+        self._summarize = summarize
         self._segments = []
         total = max(1, sum(reader.size for reader in readers))
         for file, reader in enumerate(readers):
@@ -146,6 +160,8 @@ class RecordScanner:
         scan = _SegmentScan(start, ids={key: IdSummary() for key in self._keys})
         marks = array("q")
         stride = 1
+        summaries = bytearray()
+        compressor = zlib.compressobj(1, wbits=_GZIP)
         for offset, line, record in reader.entries(start, first_line, segment.stop):
             if scan.records % stride == 0:
                 marks.extend((scan.records, segment.file, offset, line - first_line, scan.weight))
@@ -154,6 +170,8 @@ class RecordScanner:
                     stride *= 2
             scan.records += 1
             scan.weight += self._weigh(record)
+            if self._summarize:
+                summaries += compressor.compress(f"{self._summarize(record)}\n".encode())
             for key, summary in () if record.problem else scan.ids.items():
                 value = record.fields.get(key)
                 if (size := len(encode_id(value))) <= ID_BYTES:
@@ -162,6 +180,8 @@ class RecordScanner:
         scan.lines = reader.position[1] - first_line
         scan.marks = marks.tobytes()
         scan.seen = dict(reader.seen)
+        if self._summarize:
+            scan.summaries = bytes(summaries + compressor.flush())
         if segment.stop == END:
             reader.close()
         return scan
@@ -170,6 +190,7 @@ class RecordScanner:
         ids = {key: IdSummary() for key in self._keys}
         seen = [Counter[str]() for _ in self._readers]
         parts = []
+        summaries = []
         records = weight = offset = line = 0
         for segment, scan in zip(self._segments, scans, strict=True):
             if segment.start == self._readers[segment.file].start[0]:
@@ -178,6 +199,7 @@ class RecordScanner:
                 scan = self._scan(segment, offset, line)
             marks = np.frombuffer(scan.marks, np.int64).reshape(-1, 5)
             parts.append(marks + np.array([records, 0, 0, line, weight]))
+            summaries.append(scan.summaries)
             records += scan.records
             weight += scan.weight
             line += scan.lines
@@ -186,4 +208,5 @@ class RecordScanner:
             for key, summary in scan.ids.items():
                 ids[key].add(summary.size, summary.is_integer)
         parts.append(np.array([[records, len(self._readers), 0, 0, weight]]))
-        return RecordIndex(np.concatenate(parts).T.tobytes(), ids, [dict(each) for each in seen])
+        data = np.concatenate(parts).T.tobytes()
+        return RecordIndex(data, ids, [dict(each) for each in seen], b"".join(summaries))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pyarrow as arrow
@@ -17,7 +18,7 @@ from mpidl.pretrained.processor import read_messages
 
 MESSAGES = "messages"
 _BLOCK = 4096  # texts that are held as Python strings
-_MAX_COLUMNS = 1000  # the keys of a nested object may be data, and differ in every record
+MAX_COLUMNS = 1000  # the keys of a nested object may be data, and differ in every record
 
 
 class RecordTable(HeldTable):
@@ -27,7 +28,7 @@ class RecordTable(HeldTable):
         texts: The columns that must have a string in every record. Messages become JSON text.
         ids: The columns that become numbers only if that preserves their text, unlike for "007".
         template: Adds its inputs as columns.
-        only_texts: Omit all other columns.
+        paths: Further files of the records. If any file lacks types, numbers are parsed from text.
 
     Raises:
         DataError: A record is malformed, or lacks a required value.
@@ -40,21 +41,21 @@ class RecordTable(HeldTable):
         ids: Collection[str] = (),
         template: RecordTemplate | None = None,
         *,
-        only_texts: bool = False,
+        paths: Collection[Path] = (),
     ) -> None:
         blocks: dict[str, list[Any]] = {name: [[]] for name in texts}
         columns: dict[str, list[Any]] = {}
-        files = set()
+        files = set(paths)
         self.total = 0
         for record in records:
             fields = record.checked() | template.render(record) if template else record.checked()
             files.add(record.file)
             for name, parts in blocks.items():
-                parts[-1].append(_read_text(record, name, look_up(fields, name)))
+                parts[-1].append(read_text_field(record, name, look_up(fields, name)))
                 if len(parts[-1]) == _BLOCK:
                     parts[-1:] = [arrow.array(parts[-1], arrow.large_string()), []]
-            for name, value in () if only_texts else _flatten(fields):
-                has_room = not self.total or len(columns) < _MAX_COLUMNS
+            for name, value in flatten_fields(fields):
+                has_room = not self.total or len(columns) < MAX_COLUMNS
                 if name not in blocks and (name in columns or has_room):
                     cells = columns.setdefault(name, [])
                     cells[self.total :] = [*[None] * (self.total - len(cells)), value]
@@ -71,10 +72,11 @@ class RecordTable(HeldTable):
         self.schema = self._table.schema
 
 
-def _flatten(fields: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_fields(fields: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the columns of a record, with names such as "meta.site" for nested keys."""
     for name, value in fields.items():
         if isinstance(value, dict) and not isinstance(value.get("bytes"), bytes):  # not an image
-            yield from _flatten(value, f"{prefix}{name}.")
+            yield from flatten_fields(value, f"{prefix}{name}.")
         else:
             yield prefix + name, value
 
@@ -83,7 +85,8 @@ def _spell(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
 
 
-def _read_text(record: FileRecord, name: str, value: Any) -> str:
+def read_text_field(record: FileRecord, name: str, value: Any) -> str:
+    """Return the value of a text column as it is stored, or raise `DataError`."""
     if value is None:
         raise record.error(f"has no value for the field {name!r}", column=name)
     if name == MESSAGES:

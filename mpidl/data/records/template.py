@@ -220,6 +220,6 @@ def missing_field(name: str, names: Sequence[str], where: str, option: str) -> D
     what = f"has no field {name!r}; its fields are {list_names(names) or 'none'}"
     remedy = (
         f"name a field with {option}, or join fields as in --template '{{title}}: {{turns[0]}}'; "
-        "with --no-header, the columns of a CSV file are column1, column2, ..."
+        "with --no-header, the columns of a CSV file are column1, column2 and so on"
     )
     return DataError(what, file=where, column=name, option=option, remedy=remedy)

@@ -5,7 +5,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.data.records import index
+from mpidl.cli.main import main
+from mpidl.data import Reader
+from mpidl.data.records import index, reader, streamed
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.record import count_bytes
 from tests.unit.data.records.test_files import FILES, draw_rows
@@ -30,3 +32,35 @@ def test_parallel_scan_equals_a_serial_one(context, tmp_path, monkeypatch, name)
         records = [files.read(number, number + 1)[0] for number in range(len(files))]
         assert records == list(alone)
     assert [record.checked() for record in records] == rows
+
+
+@pytest.mark.ranks(1, 3)
+@pytest.mark.quick("plain.csv")
+@pytest.mark.parametrize("name", ["plain.csv", "array.json", "packed.jsonl.gz"])
+def test_ranks_share_the_reading_for_shard(context, tmp_path, monkeypatch, name):
+    monkeypatch.setattr(index, "SEGMENT_BYTES", 50_000)
+    monkeypatch.setattr(streamed, "BLOCK_BYTES", 5000)
+    rows = [{"id": n, "text": f"ü{n} " * 40, "label": n // 1000} for n in range(3000)]
+    monkeypatch.chdir(context.bcast_object(tmp_path, Path))
+    context.on_root(lambda: Path(name).write_bytes(FILES[name](rows)), "writing", int)
+    sizes = []
+    read_up_to = reader.read_up_to
+
+    def count(file, size):
+        sizes.append(len(data := read_up_to(file, size)))
+        return data
+
+    monkeypatch.setattr(reader, "read_up_to", count)
+    assert main(f"shard {name} --text text --split 0.8,0.2 --shards 3 --out data".split()) == 0
+    totals = context.allgather_object(sum(sizes), int)
+    if name.endswith(".gz"):
+        assert max(totals) < 2.5 * len(FILES["plain.jsonl"](rows))
+    else:
+        assert sum(totals) < 2.5 * Path(name).stat().st_size
+    stored = []
+    for split in "train", "test":
+        with Reader(f"data/{split}") as dataset:
+            arrays = dataset.read([(0, len(dataset))])
+            texts = dataset.fields["text"].decode(arrays["text"])
+            stored += zip(arrays["id"], texts, arrays["label"], strict=True)
+    assert sorted(stored) == [tuple(row.values()) for row in rows]

@@ -194,7 +194,7 @@ def test_labeled_text_is_a_string_field(tmp_path: Path, name: str) -> None:
     source = open_source([path], text="q,a")
     assert source.fields["a"].decode(source.read(0, 12)["a"]) == TEXTS[::-1]
     write(path, {"text": ["a", None], "label": [0, 1]})
-    with raises(DataError, match="row 1", column="text"):
+    with raises(DataError, match="line 2" if name == "a.jsonl" else "row 1", column="text"):
         open_source([path])
 
 

@@ -64,3 +64,11 @@ def test_a_bad_record_is_named(first, bad, capsys):
     Path("a.jsonl").write_text(f"{json.dumps(first)}\n\n{bad}\n")
     assert main(["shard", "a.jsonl", "--text", ",".join(first), "--out", "data"]) != 0
     assert has_line(capsys.readouterr().err, "a.jsonl", "line 3")
+
+
+def test_alpaca_is_detected_in_csv_unless_it_has_numbers():
+    Path("a.csv").write_text("instruction,input,output\nAdd,1 and 2,three\nGreet,,hello\n")
+    expected = {"prompt": ["Add\n\n1 and 2", "Greet"], "completion": ["three", "hello"]}
+    assert shard("a.csv")[0] == expected
+    Path("a.csv").write_text("instruction,input,output\n1.5,2,3\n4,7,1\n")
+    assert "features" in shard("a.csv")[1]

@@ -214,3 +214,10 @@ def test_every_other_range_is_read_in_one_pass(tmp_path, monkeypatch, name):
         for low in range(0, 3990, 6):
             assert [record.fields for record in files.read(low, low + 3)] == rows[low : low + 3]
         assert count_read_bytes() - before < 1.2 * size
+
+
+def test_default_json_of_pandas_is_explained(tmp_path):
+    (path := tmp_path / "a.json").write_text('{"text": {"0": "a", "1": "b"}}')
+    with raises(DataError, file=path) as caught:
+        RecordFiles([path])
+    assert "orient" in caught.value.remedy
