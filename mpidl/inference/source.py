@@ -141,6 +141,9 @@ def _locate(path: Path, options: ModelOptions) -> ModelSource:
     try:
         file = ckpt.find(path)
     except CheckpointError as error:
+        is_run = (path / "checkpoints").is_dir() or (path / "metrics.jsonl").is_file()
+        if is_run and not any(file.suffix in (".safetensors", ".bin") for file in path.iterdir()):
+            raise  # a run also has a config.json
         is_folder = (path / CONFIG).is_file() or (path / ADAPTER).is_file()
         is_local = path.suffix == ckpt.SUFFIX or Path(*path.parts[:1]).exists()
         if not is_folder and (is_local or not MODEL.fullmatch(str(path))):

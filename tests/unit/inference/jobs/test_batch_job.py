@@ -100,6 +100,14 @@ def test_bad_first_sample_of_a_dataset_is_skipped(command):
         assert (2 * file["half"]).tolist() == file["sample"].tolist() == [2, 3, 4, 6]
 
 
+def test_run_without_a_checkpoint_is_not_taken_for_a_hub_model(command):
+    Path("run/checkpoints").mkdir(parents=True)
+    Path("run/config.json").write_text("{}")
+    write_jsonl("in.jsonl", make_rows())
+    error = command("predict run in.jsonl --out out.jsonl", fails=True)
+    assert "checkpoint" in error and "safetensors" not in error
+
+
 def write_input(kind, values):
     """Write the values, and keep the file's size and time. Return the data argument."""
     path = Path(f"in.{kind}")
