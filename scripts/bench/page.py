@@ -48,7 +48,7 @@ def update(page: str, texts: dict[str, str], machine: str) -> str:
     def replace(match: re.Match[str]) -> str:
         if match[2] not in tables:
             return match[0]
-        source = f"{machine}. `make bench NAMES={match[2]}`"
+        source = f"{machine}.\n`make bench NAMES={match[2]}`"
         return f"{match[1]}\n{tables[match[2]]}\n\n{source}\n\n{match[3]}"
 
     return PLACE.sub(replace, page)
