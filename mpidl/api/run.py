@@ -16,10 +16,10 @@ from mpidl.api.progress import notebook, python_errors
 from mpidl.api.saved import About, copy_run, copy_run_once, look_at, read_records, wait_for_copy
 from mpidl.api.settings import FitSettings
 from mpidl.api.training import Records
-from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm import launcher
 from mpidl.comm.context import current, single_rank
 from mpidl.errors import ConfigError
+from mpidl.fault.lock import check_unlocked
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot
 from mpidl.paths import expand_path

@@ -16,9 +16,9 @@ from mpidl import sharedfs
 from mpidl.api.settings import Tree, essential, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
-from mpidl.checkpoint.lock.file import POLL_SECONDS, RunLockError, acquire_lock
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
+from mpidl.fault.lock import POLL_SECONDS, RunLockError, acquire_lock
 from mpidl.files import partial_path, publish, write_file
 from mpidl.observe.metrics import read_metrics
 from mpidl.storage import is_sealed, signature_path

@@ -12,11 +12,11 @@ from typing import Any
 from mpidl import checkpoint as ckpt
 from mpidl.api.progress import progress_observers
 from mpidl.api.settings import Tree, build, write_settings
-from mpidl.checkpoint.lock.file import check_unlocked
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
 from mpidl.errors import ConfigError
+from mpidl.fault.lock import check_unlocked
 from mpidl.files import write_file
 from mpidl.log import current_writer, logger
 from mpidl.observe.metrics import read_metrics

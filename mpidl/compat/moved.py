@@ -61,6 +61,7 @@ mpidl.backend.tables.segment mpidl.backend.layer_table
 mpidl.backend.tables.sequence mpidl.backend.layer_table
 mpidl.checkpoint.code mpidl.checkpoint.origin
 mpidl.checkpoint.file.blocks mpidl.checkpoint.file.layout
+mpidl.checkpoint.lock.file mpidl.fault.lock
 mpidl.checkpoint.progress mpidl.checkpoint.restarts
 mpidl.checkpoint.snapshot.placement mpidl.checkpoint.snapshot.run_arrays
 mpidl.checkpoint.snapshot.selection mpidl.checkpoint.snapshot.pieces

@@ -83,9 +83,9 @@ def _flight(folder: Path) -> Target:
     return Target([content], by_file(folder / f"other{flight.SUFFIX}", flight.read))
 
 
-@target("lock of a run directory", "mpidl.checkpoint.lock.file")
+@target("lock of a run directory", "mpidl.fault.lock")
 def _lock(folder: Path) -> Target:
-    from mpidl.checkpoint.lock.file import LockHolder
+    from mpidl.fault.lock import LockHolder
 
     def read(content: bytes) -> None:
         if (holder := LockHolder.parse(content)) is not None:

@@ -21,13 +21,13 @@ from mpidl.backend import Array
 from mpidl.checkpoint.file.format import NAN_FILE, SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
 from mpidl.checkpoint.file.layout import add_metadata, lay_out, verify_parts, write_pieces
-from mpidl.checkpoint.lock.file import RunLockError, verify_lock
 from mpidl.checkpoint.restarts import note_saved
 from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot, select
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.errors import CheckpointError, MpidlError, SecurityError
+from mpidl.fault.lock import RunLockError, verify_lock
 from mpidl.files import partial_path, publish
 from mpidl.messages import MessageText
 from mpidl.optim import RunState

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from mpidl.checkpoint.lock.file import LockFile, RunLockError, acquire_lock
 from mpidl.comm.context import Context
 from mpidl.errors import DataError
+from mpidl.fault.lock import LockFile, RunLockError, acquire_lock
 from mpidl.files import writing
 
 

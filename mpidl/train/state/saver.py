@@ -20,7 +20,6 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import VERSION, version_for
-from mpidl.checkpoint.lock.file import has_lost_lock, verify_lock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
@@ -32,6 +31,7 @@ from mpidl.data.loading.label_mix import warn_if_sorted
 from mpidl.data.loading.sampler import Order
 from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
 from mpidl.errors import ConfigError, MpidlError, NumericsError, PlatformError, UnreadableError
+from mpidl.fault.lock import has_lost_lock, verify_lock
 from mpidl.files import sync, write_file
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, SettingName

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import mpidl as mpidl_package
-from mpidl.checkpoint.lock.file import acquire_lock
 from mpidl.cli.predict import STOPPED
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
+from mpidl.fault.lock import acquire_lock
 from tests.jobs.conftest import blobs, write, write_run
 from tests.jobs.helpers import finish, mpidl, start, wait_until
 from tests.jobs.training.test_train import children_of

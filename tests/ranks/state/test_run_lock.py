@@ -9,11 +9,11 @@ import pytest
 
 import mpidl
 from mpidl import fleet
-from mpidl.checkpoint.lock import file
-from mpidl.checkpoint.lock.file import LOCK_NAME, RunLockError
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.cli.main import main
+from mpidl.fault import lock as lock_file
 from mpidl.fault.flight import JOBS_KEPT
+from mpidl.fault.lock import LOCK_NAME, RunLockError
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import Observer
 from tests.ranks.strategies.test_fleet_saving import make, train
@@ -103,7 +103,7 @@ class Takeover(Observer):
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode, monkeypatch):
-    monkeypatch.setattr(file, "HEARTBEAT_SECONDS", 600.0)  # else rank 0 may notice it alone
+    monkeypatch.setattr(lock_file, "HEARTBEAT_SECONDS", 600.0)  # else rank 0 may notice it alone
     settings = ["train.epochs=3", f"checkpoint.mode={mode}"]
     takeover = Takeover(run.path)
     config = mpidl.load_config(run.path / "run.toml", settings)
@@ -118,7 +118,7 @@ def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode, monke
 
 def test_a_job_that_was_suspended_writes_no_metrics(run, context, monkeypatch):
     if context.is_root:  # the error is raised on rank 0 alone, which aborts a larger job
-        monkeypatch.setattr(file, "STALE_SECONDS", 0.0)
+        monkeypatch.setattr(lock_file, "STALE_SECONDS", 0.0)
         settings = ["train.epochs=3", "train.global_batch=8"]
         config, alone = mpidl.load_config(run.path / "run.toml", settings), context.alone()
         takeover = Takeover(run.path)

@@ -17,33 +17,33 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from mpidl.checkpoint.lock import file
-from mpidl.checkpoint.lock.file import (
+from mpidl.checkpoint.lock.job import RunLock
+from mpidl.fault import lock as lock_file
+from mpidl.fault.lock import (
     LOCK_NAME,
     LockHolder,
     RunLockError,
     acquire_lock,
     check_unlocked,
 )
-from mpidl.checkpoint.lock.job import RunLock
 from tests.unit.checkpoint.other_job import local_holder, remote_holder, snapshot, write_lock
 
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.setattr(file, "POLL_SECONDS", 0.005)
+    monkeypatch.setattr(lock_file, "POLL_SECONDS", 0.005)
     return tmp_path / "run"
 
 
 @pytest.fixture
 def short_timeout(monkeypatch):
-    monkeypatch.setattr(file, "STALE_SECONDS", 0.1)
+    monkeypatch.setattr(lock_file, "STALE_SECONDS", 0.1)
 
 
 @pytest.fixture
 def no_waiting(monkeypatch):
     """Fail if a process waits for a heartbeat."""
-    monkeypatch.setattr(file, "POLL_SECONDS", None)
+    monkeypatch.setattr(lock_file, "POLL_SECONDS", None)
 
 
 def read_holder(directory):
@@ -107,16 +107,16 @@ def test_a_heartbeat_from_another_node_blocks(run, monkeypatch, has_flock):
         monkeypatch.setattr(fcntl, "flock", unsupported)
     with remote_holder(run), pytest.raises(RunLockError, match=r"job 4711.* not-"):
         acquire_lock(run, "second")
-    monkeypatch.setattr(file, "STALE_SECONDS", 0.1)
+    monkeypatch.setattr(lock_file, "STALE_SECONDS", 0.1)
     assert_taken_over(run)
 
 
 def test_the_holder_writes_heartbeats(run, monkeypatch):
-    monkeypatch.setattr(file, "HEARTBEAT_SECONDS", 0.01)
+    monkeypatch.setattr(lock_file, "HEARTBEAT_SECONDS", 0.01)
     lock = acquire_lock(run, "first")
     monkeypatch.setattr(LockHolder, "is_active", lambda self, directory: None)
     with pytest.raises(RunLockError):
-        file.LockFile(run, "second")
+        lock_file.LockFile(run, "second")
     lock.release()
 
 
@@ -161,7 +161,7 @@ def test_exactly_one_of_several_simultaneous_jobs_wins(run, is_stale):
     def compete(directory, number):
         together.wait()
         try:
-            return file._claim(directory, f"job {number}")
+            return lock_file._claim(directory, f"job {number}")
         except RunLockError:
             return None
 
@@ -189,7 +189,7 @@ def test_a_missing_lock_file_is_a_loss_only_after_a_long_silence(run, monkeypatc
     lock.verify()
     assert read_holder(run).launch == "first"
     (run / LOCK_NAME).unlink()  # as by a successor that has come and gone
-    monkeypatch.setattr(file, "STALE_SECONDS", 0.0)
+    monkeypatch.setattr(lock_file, "STALE_SECONDS", 0.0)
     with pytest.raises(RunLockError):
         lock.verify(cached=True)
     lock.release()
@@ -212,7 +212,7 @@ def manual_collection():
 
 def test_collecting_a_lock_does_not_wait_for_an_acquisition(run, monkeypatch, manual_collection):
     # `Thread.start` waits for the heartbeat thread, in which a collection may run first.
-    collector, claim = threading.Thread(target=gc.collect, daemon=True), file._claim
+    collector, claim = threading.Thread(target=gc.collect, daemon=True), lock_file._claim
 
     def claim_after_collection(*arguments):
         collector.start()
@@ -221,7 +221,7 @@ def test_collecting_a_lock_does_not_wait_for_an_acquisition(run, monkeypatch, ma
         return claim(*arguments)
 
     drop_locked(run / "dropped")
-    monkeypatch.setattr(file, "_claim", claim_after_collection)
+    monkeypatch.setattr(lock_file, "_claim", claim_after_collection)
     assert_taken_over(run / "next")
     assert not (run / "dropped").exists()
 
