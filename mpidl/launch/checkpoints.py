@@ -5,6 +5,7 @@ A file is a new checkpoint if its size or modification time has changed, so no c
 
 from __future__ import annotations
 
+import atexit
 import glob
 import hashlib
 import os
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
+from mpidl.fault.lock import LockFile, RunLockError, acquire_lock
 from mpidl.files import write_file
 from mpidl.launch import identity
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile
@@ -74,8 +76,41 @@ def _record_paths(patterns: Sequence[str]) -> tuple[Path, Path]:
     )
     folder = Path(*(_ESCAPED.sub(r"\1", part) for part in literal))
     rest = "/".join(pattern.parts[len(folder.parts) :])  # tasks of a sweep may share the folder
-    name = f".{hashlib.sha256(os.fsencode(rest)).hexdigest()[:8]}{identity.NAME}"
+    name = f".{_hash_name(rest)[:8]}{identity.NAME}"
     return folder.parent / f".{folder.name}{name}", folder / name
+
+
+def lock_checkpoints(settings: ScriptLaunch, run: Path) -> None:
+    """Keep other jobs from writing a script's checkpoints until this process ends.
+
+    The lock is next to the run directory, since a script may require that its folder is new.
+
+    Raises:
+        ConfigError: Another job is running with the same pattern.
+    """
+    if not settings.checkpoints or settings.notice:  # a batch script of 0.5.0 takes no lock
+        return
+    pattern = min(map(os.path.realpath, _make_absolute(settings.checkpoints)))
+    folder = run.parent / f".checkpoints-{_hash_name(pattern)}.lock"
+    # The next attempt of a submitted job takes the lock over at once, also on another node.
+    owner = _hash_name(settings.notes) if settings.notes else os.urandom(8).hex()
+    try:
+        with suppress(OSError):  # only the run directory itself must be writable
+            atexit.register(_unlock, acquire_lock(folder, owner))
+    except RunLockError as error:
+        raise ConfigError(
+            f"{pattern}: {error.what}", option="--checkpoints", remedy=error.remedy
+        ) from error
+
+
+def _unlock(lock: LockFile) -> None:
+    lock.release()
+    with suppress(OSError):  # a killed job may have created the folder
+        lock.directory.rmdir()
+
+
+def _hash_name(name: str) -> str:
+    return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
 
 
 def find_earlier_run(settings: ScriptLaunch) -> RunRecord:

@@ -18,7 +18,7 @@ from mpidl.comm.nodes import software
 from mpidl.environment import BIND, SAVED
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
 from mpidl.fault.flight import NodeSlot
-from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
+from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments, lock_checkpoints
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
@@ -136,6 +136,7 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
         nodes = tuple(map({host: node for node, host in enumerate(counts)}.__getitem__, hosts))
     run = settings.create_run_dir()
     restarts = count_jobs(run)  # rejects a newer format before anything is written
+    lock_checkpoints(settings, run)
     checkpoints = CheckpointTracker(run)
     code = find_script_code(settings.script, is_module=settings.is_module)
     command = identify_process((settings.script, *settings.arguments), code)

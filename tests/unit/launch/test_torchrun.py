@@ -150,3 +150,26 @@ def test_workers_survive_stop_signals_and_end_with_their_rank(method, capfd):
     Path("train.py").write_text(WORKERS.format(method))
     assert main(["launch", "train.py"]) == 0
     assert "Traceback" not in capfd.readouterr().err
+
+
+WRITES = """
+import os, sys, time
+assert not os.path.exists("out")
+if not sys.argv[1:]:
+    open("ready", "w").close()
+    time.sleep(600)
+"""
+
+
+@pytest.mark.full
+def test_two_jobs_never_write_the_same_checkpoints(capfd):
+    Path("train.py").write_text(WRITES)
+    second = ["launch", "--checkpoints=./out/a/*.pt", "train.py", "--short"]
+    with launched("--checkpoints=out/a/*.pt", stdout=subprocess.PIPE) as process:
+        wait_until(Path("ready").exists, process.poll)
+        assert main(second) == 1 and "locked" in capfd.readouterr().err
+        assert main(["launch", "--checkpoints=out/b/*.pt", "train.py", "--short"]) == 0
+        process.kill()
+        process.communicate(timeout=LIMIT)
+    assert main(second) == 0
+    assert not list(Path("mpidl-runs").glob(".*"))
