@@ -130,6 +130,17 @@ class ExistingCheckpoints(OptionGroup, frozen=True):
     resume: bool = False
     overwrite: bool = False
 
+    def require_patterns(self, patterns: Sequence[str]) -> None:
+        """Raise ConfigError if an option is given without the files that it applies to."""
+        if (self.resume or self.overwrite) and not patterns:
+            raise ConfigError(
+                "this option applies only to the files of --checkpoints",
+                option="--resume" if self.resume else "--overwrite",
+                remedy="add --checkpoints PATTERN, or remove it. State and the callbacks always "
+                "resume; give them another folder to start over",
+                agreed=True,
+            )
+
 
 def _matching(pattern: str, expected: str) -> Callable[[str], str]:
     def read(text: str) -> str:
@@ -262,6 +273,7 @@ class LaunchCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Become a rank if a launcher has started each rank, or else start the ranks."""
         self.restart.check_restart()
+        self.existing.require_patterns(self.restart.checkpoints)
         settings = self._settings()
         started = launcher.read_count(launcher.COUNT_VARIABLES, 0)
         if not self._is_rank(started):

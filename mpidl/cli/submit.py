@@ -113,6 +113,7 @@ class SubmitCommand(Command, frozen=True):
         with route_notes(notes.setdefault):
             is_batch = options.config in BATCH_COMMANDS
             if self.module or (not is_batch and is_program(options.config)):
+                self.existing.require_patterns(self.restart.checkpoints)
                 plan = plan_program(options, _load_profile(self), _launch_options(self))
                 _check_existing(self, options)
             elif given := _launch_options(self):
