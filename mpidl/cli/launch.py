@@ -283,6 +283,8 @@ class LaunchCommand(Command, frozen=True):
                 "--max-restarts has no effect if mpirun or srun starts each rank; start one "
                 "launcher per node, or use mpidl submit"
             )
+        if self.nnodes == started > 1 and not self.job_notes:
+            settings = self._address_first_rank(settings)
         # A new interpreter has not loaded NumPy, whose threads depend on the script's environment.
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
         command = settings.rank_command()
@@ -300,6 +302,34 @@ class LaunchCommand(Command, frozen=True):
         # With one rank per node both readings agree. A rank keeps MPI, and a launcher can restart.
         has_rendezvous = self.rdzv_endpoint or self.node_rank is not None
         return not (self.max_restarts and has_rendezvous and self.nnodes == started)
+
+    def _apply_endpoint(self, settings: ScriptLaunch) -> ScriptLaunch:
+        """Return the settings with the address of rank 0 that the rendezvous options imply."""
+        match = re.fullmatch(_ENDPOINT, self.rdzv_endpoint)
+        if match is None or self.standalone:
+            return settings
+        if self.rdzv_backend != "static":  # the endpoint need not be node 0, and its port is in use
+            return msgspec.structs.replace(
+                settings, master_addr=self.local_addr, master_port=0, is_standalone=True
+            )
+        return msgspec.structs.replace(
+            settings, master_addr=match[1].strip("[]"), master_port=int(match[2] or 0)
+        )
+
+    def _address_first_rank(self, settings: ScriptLaunch) -> ScriptLaunch:
+        """Apply the rendezvous options if mpirun or srun has started one rank on each node."""
+        if self.rdzv_endpoint and self.rdzv_backend != "static":
+            address = self.local_addr or self.master_addr
+            return msgspec.structs.replace(settings, master_addr=address)
+        settings = self._apply_endpoint(settings)
+        if not self.node_rank or launcher.rank():
+            return settings
+        # The given address belongs to another node, on which no store would listen.
+        logger.warning(
+            f"mpirun or srun has started rank 0 with --node-rank {self.node_rank}; the ranks keep "
+            "their MPI order, and MASTER_ADDR is this node"
+        )
+        return msgspec.structs.replace(settings, master_addr=self.local_addr, is_standalone=True)
 
     def _start_ranks(self, settings: ScriptLaunch, started: int) -> JsonObject:
         from mpidl.launch.supervisor.local import run_locally
@@ -322,16 +352,8 @@ class LaunchCommand(Command, frozen=True):
                 )
             node_rank = 0
         endpoint = self.rdzv_endpoint or f"{self.master_addr}:{self.master_port}"
-        if not is_static:  # the endpoint need not be node 0, and its port is in use
-            settings = msgspec.structs.replace(
-                settings, master_addr=self.local_addr, master_port=0, is_standalone=True
-            )
-        elif match := re.fullmatch(_ENDPOINT, self.rdzv_endpoint):
-            settings = msgspec.structs.replace(
-                settings, master_addr=match[1].strip("[]"), master_port=int(match[2] or 0)
-            )
         rendezvous = NodeRendezvous(node_rank, endpoint)
-        status, run = run_locally(settings, rendezvous, self.shutdown_timeout)
+        status, run = run_locally(self._apply_endpoint(settings), rendezvous, self.shutdown_timeout)
         return {"status": status, "run": str(run)}
 
     def _settings(self) -> ScriptLaunch:

@@ -80,7 +80,7 @@ def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
         rank = launcher.rank() if size > 1 else 0
     if settings.notes:
         os.environ[SAVED.name] = f"{settings.notes}.saved"
-    name = settings.job_name or name_job(repr(settings))
+    name = settings.job_name or name_job(repr(_without_address(settings)))
     parent, decide = Path(settings.run_dir or RUNS).absolute(), partial(_decide, settings)
     answer = meet(parent, name, rank, size, decide, partial(_agree_with_root, rank))
     plan = JobPlan.decode(answer)
@@ -93,6 +93,11 @@ def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
     if not settings.is_plain_job:  # another number of threads would change its results
         _share_cores(plan.slot(rank).total, is_job=bool(settings.notes))
     return rank, plan
+
+
+def _without_address(settings: ScriptLaunch) -> ScriptLaunch:
+    """Return the settings without those that may differ between nodes."""
+    return msgspec.structs.replace(settings, master_addr="", is_standalone=False)
 
 
 def _agree_with_root(rank: int, answer: bytes) -> None:

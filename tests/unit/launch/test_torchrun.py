@@ -4,12 +4,14 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from mpidl.cli.main import main, parse
+from mpidl.launch.settings import ScriptLaunch
 from tests.jobs.helpers import LIMIT, environment, require, wait_until
 
 
@@ -36,6 +38,28 @@ def test_variables_and_abbreviations_are_options(monkeypatch):
     assert (command.nproc_per_node, command.standalone, command.module) == (3, True, False)
     assert parse(["launch", "--nproc", "2", "train.py"])[1].nproc_per_node == 2
     assert parse(["check", "--rdzv_id", "7", "train.py"])[1].script.nproc_per_node == 3
+
+
+@pytest.mark.parametrize(
+    ("options", "address", "port"),
+    [
+        ("--rdzv-endpoint n1-ib:29400", "n1-ib", 29400),
+        ("--rdzv-endpoint n1-ib:29400 --standalone", "", 0),
+        ("--rdzv-endpoint n2:29400 --rdzv-backend c10d --local-addr n1-ib", "n1-ib", 0),
+        ("--master-addr n1-ib --node-rank 0", "n1-ib", 0),
+        ("--master-addr n2-ib --node-rank 1", "", 0),
+    ],
+)
+def test_one_rank_per_node_uses_the_rendezvous_options(options, address, port, monkeypatch):
+    Path("train.py").touch()
+    with monkeypatch.context() as patch, pytest.raises(SystemExit) as started:
+        patch.setenv("OMPI_COMM_WORLD_SIZE", "2")
+        patch.setenv("OMPI_COMM_WORLD_RANK", "0")
+        patch.setattr(signal, "signal", lambda *_: None)
+        patch.setattr(os, "execv", lambda _, command: sys.exit(command[-1]))
+        parse(["launch", "--nnodes=2", *options.split(), "train.py"])[1].run()
+    settings = ScriptLaunch.decode(started.value.code)
+    assert (settings.master_addr, settings.master_port) == (address, port)
 
 
 def test_a_command_on_path_with_logs_per_rank(tmp_path, monkeypatch, capfd):
