@@ -154,7 +154,12 @@ def _open_logs(settings: ScriptLaunch, rank: int, plan: JobPlan) -> RankLogs:
     if settings.logs.log_dir not in ("", os.devnull):
         folder = Path(settings.logs.log_dir, f"{settings.run_id or 'none'}_{run.name}", place)
         error_file = folder.absolute() / "error.json"
-        create_shared_folder(error_file.parent)
+        try:
+            create_shared_folder(error_file.parent)
+        except OSError as error:
+            what = f"cannot be written: {os_words(error)}"
+            remedy = "pass a directory that all nodes can write to"
+            raise MpidlError(what, option="--log-dir", remedy=remedy) from error
     if settings.has_variables:
         os.environ["TORCHELASTIC_ERROR_FILE"] = str(error_file)
     return RankLogs(settings.logs, folder.absolute(), plan.slot(rank).number, settings.role)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import os
 import re
+import subprocess
 import sys
 import threading
 import time
@@ -21,6 +22,15 @@ from mpidl.launch.settings import LogSettings
 STREAMS = {1: "stdout.log", 2: "stderr.log"}  # each descriptor is also its bit in a selection
 POLL_SECONDS = 0.1
 BLOCK = 1 << 16
+# Waits in the background for the end of stdin, then prints the rest of descriptor 2 with prefix $0
+_PRINT_REST = """
+exec 3<&0 4<&2 2>/dev/null
+trap '' TERM INT HUP USR1
+{
+    read -r line <&3
+    while IFS= read -r line || [ -n "$line" ]; do printf '%s%s\\n' "$0" "$line"; done <&4
+} &
+"""
 
 
 def _selects(selection: str, local_rank: int, stream: int) -> bool:
@@ -45,6 +55,24 @@ class _Tee:
         self._lock = threading.Lock()  # held while copying
         threading.Thread(target=self._follow, name="mpidl-tee", daemon=True).start()
         atexit.register(self.copy)
+        self._copy_after_exit()
+
+    def _copy_after_exit(self) -> None:
+        """Start a shell that prints what remains after a crash, such as the error of NCCL.
+
+        It shares the file's position, and waits on a pipe that only the end of the rank closes.
+        """
+        reader, _ = os.pipe()
+        with suppress(OSError):
+            subprocess.run(
+                ["/bin/sh", "-c", _PRINT_REST, self._prefix],
+                stdin=reader,
+                stdout=self._console,
+                stderr=self._file,
+                start_new_session=True,
+                check=False,
+            )
+        os.close(reader)
 
     def _follow(self) -> None:
         while True:

@@ -197,3 +197,17 @@ def test_two_jobs_never_write_the_same_checkpoints(capfd):
         process.communicate(timeout=LIMIT)
     assert main(second) == 0
     assert not list(Path("mpidl-runs").glob(".*"))
+
+
+@pytest.mark.full
+def test_tee_prints_the_last_lines_of_a_killed_rank():
+    Path("train.py").write_text("import os\nos.write(1, b' 5%\\nend\\n')\nos.kill(os.getpid(), 9)")
+    with launched("--tee 3", stdout=subprocess.PIPE) as process:
+        assert process.communicate(timeout=LIMIT)[0] == b"[default0]: 5%\n[default0]:end\n"
+
+
+@pytest.mark.full
+def test_an_unwritable_log_directory_is_named(capfd):
+    Path("train.py").touch()
+    assert main(["launch", "--log-dir=train.py/logs", "train.py"]) == 1
+    assert "--log-dir" in capfd.readouterr().err
