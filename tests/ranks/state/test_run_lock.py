@@ -140,7 +140,7 @@ def test_a_new_rank_0_inherits_the_lock(folder, context):
     if not context.is_root:
         lock.acquire(survivors)  # although the former rank 0 still looks alive
     context.barrier()
-    assert file.has_lost_lock(folder) == context.is_root
+    assert lock_file.has_lost_lock(folder) == context.is_root
     context.barrier()
     lock.release()
 

@@ -178,7 +178,7 @@ def test_a_job_that_lost_its_lock_leaves_the_new_lock_alone(run):
     lock = acquire_lock(run, "first")
     successor = write_lock(run)
     with pytest.raises(RunLockError, match="job 4711"):
-        file.verify_lock(run / "checkpoints" / "step-00000001.h5")
+        lock_file.verify_lock(run / "checkpoints" / "step-00000001.h5")
     lock.release()
     assert read_holder(run) == successor
 
@@ -239,8 +239,8 @@ def test_a_lock_may_be_collected_at_any_call(run, manual_collection, operation):
         "acquire": lambda: acquire_lock(run, "next"),
         "acquire parent": lambda: acquire_lock(run.parent, "next"),
         "check": lambda: check_unlocked(run),
-        "verify": lambda: file.verify_lock(run / "step.h5"),
-        "has lost": lambda: file.has_lost_lock(run),
+        "verify": lambda: lock_file.verify_lock(run / "step.h5"),
+        "has lost": lambda: lock_file.has_lost_lock(run),
     }[operation]
     for position in itertools.count():
         events = itertools.count()
