@@ -199,9 +199,17 @@ def test_two_jobs_never_write_the_same_checkpoints(capfd):
     assert not list(Path("mpidl-runs").glob(".*"))
 
 
+KILLED = r"""
+import os, sys
+sys.modules["mpidl.launch.process.logs"]._Tee.copy = lambda self: None  # the thread comes too late
+os.write(1, b" 5%\nend\n")
+os.kill(os.getpid(), 9)
+"""
+
+
 @pytest.mark.full
 def test_tee_prints_the_last_lines_of_a_killed_rank():
-    Path("train.py").write_text("import os\nos.write(1, b' 5%\\nend\\n')\nos.kill(os.getpid(), 9)")
+    Path("train.py").write_text(KILLED)
     with launched("--tee 3", stdout=subprocess.PIPE) as process:
         assert process.communicate(timeout=LIMIT)[0] == b"[default0]: 5%\n[default0]:end\n"
 
