@@ -114,7 +114,7 @@ class Stacks:
     def has_deferred_sigterm(self) -> bool:
         """Whether SIGTERM has caused a dump."""
         with self._lock:
-            return self._file.tell() != self._requested_end
+            return not self._file.closed and self._file.tell() != self._requested_end
 
     def _leave_sigterm(self) -> None:
         """Stop dumping on SIGTERM, and keep the handler that the program has installed since."""

@@ -280,7 +280,10 @@ class ScriptObserver:
         """Exit silently after the rank that has ended the job, unless the launcher is faster."""
         if reason.status == STOPPED:
             self.recorder.end("stopped")
-        time.sleep(2 * GRACE + 2 * self._delay)
+        deadline = time.monotonic() + 2 * GRACE + 2 * self._delay
+        while time.monotonic() < deadline and not self.recorder.stacks.has_deferred_sigterm:
+            time.sleep(POLL / 10)
+        time.sleep(POLL)  # the signal may be from a preemption, before that rank has exited
         os._exit(reason.status)
 
     def wait_until_saved(self, seconds: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,6 +20,7 @@ from mpidl.launch.meeting import meet
 from mpidl.launch.observer import ScriptObserver, begin_job
 from mpidl.report.facts import read_facts
 from mpidl.sharedfs import kinds
+from tests.jobs.helpers import LIMIT
 from tests.raising import raises
 
 torch = pytest.importorskip("torch")
@@ -180,3 +182,21 @@ def test_a_run_directory_on_a_local_disk_is_reported_early(
     (ranks / "0.token.n1").touch()  # rank 0 shares the directory, and waits for another rank
     with raises(PlatformError, match="has waited"):
         meet(tmp_path, "train.py", 1, 2, lambda hosts: b"")
+
+
+FOLLOWS = """
+import pathlib, signal
+from mpidl.launch import ending, observer
+observer.GRACE = 1e6
+job, _ = observer.begin_job(pathlib.Path.cwd(), {"name": "train.py"})
+rank = observer.ScriptObserver(job, 1, 2)
+rank.recorder.stacks.defer_sigterm()
+signal.raise_signal(signal.SIGTERM)
+rank.follow(ending.JobEnding(75, 0))
+"""
+
+
+@pytest.mark.full
+def test_a_deferred_sigterm_ends_a_rank_whose_job_has_ended(tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-c", FOLLOWS], cwd=tmp_path, timeout=LIMIT)
+    assert done.returncode == 75
