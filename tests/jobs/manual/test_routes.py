@@ -23,6 +23,7 @@ def accuracy(terminal, name):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(600)
 @needs_torch
 @checks("README.md", commands="mpidl launch")
 def test_script(terminal, slurm, commands):
@@ -34,6 +35,7 @@ def test_script(terminal, slurm, commands):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.timeout(600)
 @needs_torch
 @checks("README.md", shown="FAILED")
 def test_script_with_a_bug(terminal, shown):
