@@ -38,6 +38,8 @@ _REMEDIES = {
     "ranks": "save the generators of each rank, and give each rank its own state back",
     "batch": "build the data from a fixed seed, restore the position in it, and derive the order "
     f"from the epoch, as sampler.set_epoch(epoch) does; or {_POSITION}",
+    "prefetch": "on each rank, save {roots} in the checkpoint, and restore it after the first "
+    "batch is fetched; with State, pass variables=lambda: ({roots},) to state.loop",
     "weights": "save {root} in the checkpoint and restore it; with State, add ema={root}",
     "buffer": "save and restore the whole state_dict(), with {name} as a persistent buffer",
     "scaler": "save {owner}.state_dict(), and restore it: {owner}.load_state_dict(...); with "
@@ -49,6 +51,7 @@ _REMEDIES = {
     ),
     "unknown": "look for state outside the loop",
     "generator": _GENERATOR,
+    "evaluation": "skip the evaluation and the checkpoint in the first iteration after a restart",
 }
 _WITH_STATE = {
     "start": "give State or the callback the same folder in every run, without a timestamp",
@@ -73,7 +76,7 @@ CALLBACKS = {
 _IN_CALLBACK = (
     "keep {name} in a buffer of the module, or in a callback that saves and restores its state"
 )
-_OWN_STATE = ("weights", "sum", "saved", "variable", "counter")
+_OWN_STATE = ("prefetch", "weights", "sum", "saved", "variable", "counter")
 _GETTERS = {
     "torch": "torch.get_rng_state()",
     "torch.cuda": "torch.cuda.get_rng_state()",

@@ -63,6 +63,8 @@ class Continuation:
             rises = len(numbers) == len(values) and all(a <= b for a, b in pairwise(numbers))
             is_moved = self.pairs[0][1][kind].get(name) != values[0]
             return not offset and rises and numbers[-1] - numbers[0] > 2 and is_moved
+        if kind == "saved":  # a save before the first step holds a repeated evaluation's results
+            return offset > 0
         if kind not in (*COPY_KINDS, "sum", "variable"):
             return True
         if self.pairs[offset][0][kind][name] in self.pairs[offset][0]["batch"].values():
@@ -168,7 +170,7 @@ class Continuation:
             f"a prefetched batch or similar data is lost: the variable {', '.join(names[:3])} held "
             "it when the checkpoint was written"
         )
-        return [self._cause(_Clue(0, "variable", names), text)]
+        return [self._cause(_Clue(0, "variable", names), text)._replace(kind="prefetch")]
 
     def guess_cause(self) -> RestartCause:
         """Return anything that differs before the diverging step, if nothing looks relevant."""

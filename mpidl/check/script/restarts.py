@@ -145,7 +145,7 @@ class _Comparison:
         for rank, each in enumerate(self.ranks):
             for cause in each.find_causes(each.find_clues(offset)) if each.pairs else ():
                 # DDP overwrites the buffers of the other ranks.
-                if not (rank and by_kind and cause.kind in ("buffer", *LOOP_KINDS)):
+                if not (rank and by_kind and cause.kind in ("buffer", "prefetch", *LOOP_KINDS)):
                     text = f"on rank {rank}, {cause.text}" if rank else cause.text
                     by_kind.setdefault(cause.kind, cause._replace(text=text))
         later = [] if by_kind.keys() & {"rate", "steps", "sum"} else first.find_later_rate()
@@ -200,6 +200,19 @@ def _find_sample_faults(comparison: _Comparison, generators: list[str]) -> list[
     return causes
 
 
+def _find_repeated_save(comparison: _Comparison) -> list[RestartCause]:
+    """Detect a loop that saves at its top, where restoring the generators may not be enough."""
+    saved = comparison.reference.checkpoints.get(comparison.start, [])
+    writes = comparison.restarted.select("write", "other write")
+    if not any(event.step == 0 and event.path in saved for event in writes):
+        return []
+    text = (
+        "the restart writes its checkpoint again before the first step, so it also repeats any "
+        "evaluation before that checkpoint, which may draw random numbers"
+    )
+    return [RestartCause("evaluation", text)]
+
+
 def _grade(
     comparison: _Comparison, how: str, experiment: Callable[[RandomPlan], JobRecords] | None
 ) -> CheckResult:
@@ -220,13 +233,18 @@ def _grade(
         if job.root and not job.failure:
             causes = _Comparison(reference, job, start, comparison.tolerance).causes
     if faults := _find_sample_faults(comparison, generators):
-        causes = [c for c in causes if c.kind not in ("batch", "unknown", *LOOP_KINDS)] + faults
+        effects = {"batch", "unknown", *LOOP_KINDS}
+        if all(fault.kind != "replay" for fault in faults):  # which the experiment has removed
+            effects.add("prefetch")
+        causes = [cause for cause in causes if cause.kind not in effects] + faults
     is_wrong = bool(causes)
     # A new order advances the generators, even if they were restored.
     if not is_wrong or (generators and not {c.kind for c in causes} & {"order", "replay", "steps"}):
         source = f"generator {', '.join(generators[:4])}" if generators else "in the loader"
         text = f"the restart draws fresh random numbers ({source}), which is harmless"
         causes = [*causes, RestartCause("generator" if generators else "order", text, generators)]
+    if generators:
+        causes = [*causes, *_find_repeated_save(comparison)]
     cause, remedy = explain_causes(causes, reference.root[0].traits)
     difference = comparison.difference
     if is_wrong:

@@ -108,6 +108,21 @@ def test_fresh_random_numbers_are_graded_by_their_harm(check, command, grade, te
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("repairs", "grade", "terms"),
+    [
+        ([], "wrong", ["get_rng_state", "save upcoming", "skip the evaluation"]),
+        (["generator", "batch"], "equivalent", ["skip the evaluation"]),
+        (["generator", "batch", "skip"], "exact", []),
+    ],
+)
+def test_advice_repairs_a_loop_that_evaluates_and_saves_at_its_top(check, repairs, grade, terms):
+    result = check("--nproc-per-node", "1", "evaluated.py", *repairs)[1]["kill"]
+    assert result["grade"] == grade and "score" not in result["remedy"], result
+    assert all(term in result["remedy"] for term in terms), result
+
+
+@pytest.mark.exhaustive
 def test_finished_run_of_the_user_is_hidden_and_kept(check):
     subprocess.run([sys.executable, "one_process.py"], check=True)
     status, checks = check("--nproc-per-node", "1", "one_process.py")
