@@ -86,9 +86,14 @@ class WriteGuard:
                     continue
                 if descriptor and (number := arguments[descriptor]) not in (None, -1):
                     name = Path(os.path.realpath(f"/proc/self/fd/{number}"), os.fsdecode(name))
-                if event != "os.mkdir" or not os.path.lexists(name):
+                if event != "os.mkdir" or not self._is_harmless_directory(name):
                     is_new = event in ("os.rename", "os.link") and position == 1
                     self._check(name, follows=table is _CHANGES_TARGET, writes=is_new)
+
+    def _is_harmless_directory(self, name: Any) -> bool:
+        """Return whether a directory exists, or is the parent of a cache, as ~/.config is."""
+        real = os.path.realpath(os.fsdecode(name))
+        return os.path.lexists(name) or any(path.is_relative_to(real) for path in self._writable)
 
     def guarded(
         self, writer: Any, position: int, keyword: str, suffix: str = "", *, has_mode: bool = False

@@ -325,6 +325,8 @@ class ScriptTrial:
 def find_caches() -> list[str]:
     """Return the user's cache directories, to which trials may write."""
     caches = [Path(name).expanduser() for name in _CACHES]
+    if settings := os.environ.get("XDG_CONFIG_HOME"):
+        caches.append(Path(settings, "matplotlib"))
     for name, parts in _CACHE_PARTS.items():
         if value := os.environ.get(name):
             root = Path(value).expanduser()
@@ -369,5 +371,6 @@ def _outside_error(event: TrialEvent) -> ConfigError:
         where=event.place,
         file=event.path,
         remedy=f"in the arguments, give this output a relative path or the placeholder "
-        f"{PLACEHOLDER}, as in --out {PLACEHOLDER}/out",
+        f"{PLACEHOLDER}, as in --out {PLACEHOLDER}/out. If a library stores its settings there on "
+        "first use, import it once before the check",
     )

@@ -92,6 +92,21 @@ def test_no_write_reaches_the_files_of_the_user(tmp_path, project, folder):
     assert contents(project.parent) == before
 
 
+@pytest.mark.parametrize("has_variable", [False, True])
+def test_a_new_account_may_create_the_parents_of_a_cache(tmp_path, monkeypatch, has_variable):
+    settings = tmp_path / ("settings" if has_variable else ".config")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(settings) if has_variable else "")
+    (records := tmp_path / "records").mkdir()
+    plan = TrialPlan(str(tmp_path / "mirror"), str(records), find_caches(), 1)
+    source = f"{ENTER}\nimport os, sys\nfor name in sys.argv[1:]: os.makedirs(name)"
+    done = subprocess.run(
+        [sys.executable, "-c", source, settings / "matplotlib", settings / "other"],
+        env=os.environ | {TRIAL.name: msgspec.json.encode(plan).decode()},
+    )
+    assert done.returncode == 1 and list(settings.iterdir()) == [settings / "matplotlib"]
+
+
 def test_checkpoints_of_a_family_are_hidden_only_in_the_mirror(tmp_path, project):
     names = ["ckpt-7/model.pt", "ckpt-12/model.pt", "out/0/e1.pt", "out/0/e20.pt", "out/0/best.pt"]
     for name in [*names, "out/step-00000004.h5", ".mpidl.lock", "mlflow.db"]:
