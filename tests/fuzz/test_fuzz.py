@@ -27,6 +27,7 @@ DECODES = re.compile(
 )
 # Modules that decode, but nothing from outside, or nothing that is not decoded elsewhere first
 INSIDE = {
+    "mpidl.data.records.streamed": "summaries that the ranks of this job have encoded",
     "mpidl.fault.recorder": "what this process itself has written",
     "mpidl.check.script.startup": "the plan that the parent process has encoded, with types",
     "mpidl.check.script.records": "what a child process of our own has written, with types",

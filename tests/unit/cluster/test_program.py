@@ -17,6 +17,7 @@ from mpidl.cli.main import main
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, set_arguments
 from mpidl.launch.supervisor.rule import MOST_IDLE
+from mpidl.observe.verification import store_finding
 from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.jobs.helpers import finish
 from tests.jobs.helpers import start as start_ranks
@@ -315,8 +316,11 @@ def test_a_script_is_submitted_and_followed(
     checkpoint = checkpoint_path(folder / "runs" / "checkpoints", 42)
     Path(f"{script}.saved").write_text(f"42 {checkpoint}\n")
     Path(f"{script}.status").write_text("1\n")
+    (folder / "runs").mkdir(exist_ok=True)
+    store_finding(folder / "runs", "optimizer state NOT restored", is_warning=True)
     assert main(["jobs", "101"]) == 0
-    assert f"step 42; {folder}/runs" in capsys.readouterr().out
+    shown = capsys.readouterr().out
+    assert f"step 42; {folder}/runs" in shown and "warning: optimizer state NOT restored" in shown
     assert main(["why", "101"]) == 1
     assert re.search(f"{folder}/runs: .* 0 job", capsys.readouterr().err)
     assert main(["jobs", "101", "--continue"]) == 0

@@ -58,6 +58,7 @@ def test_each_former_name_is_there(place: str, old: str, row: Name) -> None:
 def find_callable(package: str, name: str) -> Any:
     """A class or function of a package, public or not."""
     importlib.import_module(package)
+    getattr(importlib.import_module("mpidl"), name, None)  # imports the module of a public name
     found = [
         kind
         for module in list(sys.modules.values())
