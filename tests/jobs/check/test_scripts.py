@@ -111,8 +111,8 @@ def test_fresh_random_numbers_are_graded_by_their_harm(check, command, grade, te
 @pytest.mark.parametrize(
     ("repairs", "grade", "terms"),
     [
-        ([], "wrong", ["get_rng_state", "save upcoming", "skip the evaluation"]),
-        (["generator", "batch"], "equivalent", ["skip the evaluation"]),
+        ([], "wrong", ["get_rng_state", "save upcoming", "first iteration"]),
+        (["generator", "batch"], "equivalent", ["first iteration"]),
         (["generator", "batch", "skip"], "exact", []),
     ],
 )

@@ -317,10 +317,10 @@ def test_a_script_is_submitted_and_followed(
     Path(f"{script}.saved").write_text(f"42 {checkpoint}\n")
     Path(f"{script}.status").write_text("1\n")
     (folder / "runs").mkdir(exist_ok=True)
-    store_finding(folder / "runs", "optimizer state NOT restored", is_warning=True)
+    store_finding(folder / "runs", "lost", is_warning=True)
     assert main(["jobs", "101"]) == 0
     shown = capsys.readouterr().out
-    assert f"step 42; {folder}/runs" in shown and "warning: optimizer state NOT restored" in shown
+    assert f"step 42; {folder}/runs" in shown and "warning: lost" in shown
     assert main(["why", "101"]) == 1
     assert re.search(f"{folder}/runs: .* 0 job", capsys.readouterr().err)
     assert main(["jobs", "101", "--continue"]) == 0
