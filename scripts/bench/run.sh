@@ -58,6 +58,9 @@ bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench first-step 600 python scripts/bench/first_step.py
 bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
+bench loop-apis 300 bash -c 'for api in horovod paddle; do
+    mpirun -n 2 python scripts/bench/collectives/loop_apis.py "$api" || exit
+done'
 if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
