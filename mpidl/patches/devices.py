@@ -14,19 +14,23 @@ def call_at_first_use(kind: str, function: Callable[[], None]) -> None:
     find_name(f"torch.{kind}._lazy_call", "select the rank's GPU")(function)
 
 
+# A step calls these operators for each bucket, and a lookup costs as much host time as a launch.
+_find_operator = cache(find_name)
+
+
 def copy_each(targets: Sequence[Any], sources: Sequence[Any]) -> None:
     """Copy many tensors with one kernel."""
-    find_name("torch._foreach_copy_", "copy many tensors at once")(targets, sources)
+    _find_operator("torch._foreach_copy_", "copy many tensors at once")(targets, sources)
 
 
 def add_each(targets: Sequence[Any], terms: Sequence[Any]) -> None:
     """Add to many tensors in place with one kernel."""
-    find_name("torch._foreach_add_", "add many tensors at once")(targets, terms)
+    _find_operator("torch._foreach_add_", "add many tensors at once")(targets, terms)
 
 
 def multiply_each(targets: Sequence[Any], factors: Sequence[Any]) -> None:
     """Multiply many tensors in place with one kernel."""
-    find_name("torch._foreach_mul_", "scale many tensors at once")(targets, factors)
+    _find_operator("torch._foreach_mul_", "scale many tensors at once")(targets, factors)
 
 
 def norm_each(tensors: Sequence[Any], dtype: Any) -> Any:
