@@ -144,6 +144,7 @@ def torch_stepper(context: Context, model: Model, lr: float, configuration: str 
     if "compile" in configuration:
         # One graph: split at DDP's buckets, a ResNet exceeds the limit on recompilations.
         torch._dynamo.config.optimize_ddp = False
+        torch._dynamo.config.recompile_limit = 64  # for each block in each memory format
         network = torch.compile(network, dynamic=False)
     criterion = torch.nn.CrossEntropyLoss()
 
