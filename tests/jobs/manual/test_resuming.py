@@ -48,7 +48,9 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
     inputs.prepare_run(terminal, epochs=3)
     assert "SIMULATED FAULT" in terminal.run(command, status=KILLED)
     terminal.assert_shown(shown, terminal.run("mpidl why runs/mine"))
-    assert resumed_step(terminal.run(command)) == 40
+    saved = last_step(terminal.folder / "runs/mine")
+    assert saved in (20, 40)  # the kill may interrupt the background write of step 40
+    assert resumed_step(terminal.run(command)) == saved
     assert (terminal.folder / "runs/mine/simulated-faults-2.txt").is_file()
     assert last_step(terminal.folder / "runs/mine") == 60
 
