@@ -14,7 +14,7 @@ def call_at_first_use(kind: str, function: Callable[[], None]) -> None:
     find_name(f"torch.{kind}._lazy_call", "select the rank's GPU")(function)
 
 
-# A step calls these operators for each bucket, and a lookup costs as much host time as a launch.
+# A step calls these operators many times, and a lookup costs as much host time as a launch.
 _find_operator = cache(find_name)
 
 
@@ -36,12 +36,13 @@ def multiply_each(targets: Sequence[Any], factors: Sequence[Any]) -> None:
 def norm_each(tensors: Sequence[Any], dtype: Any) -> Any:
     """Return the L2 norms of many tensors. Since PyTorch 2.4, they are computed in `dtype`."""
     options = {"dtype": dtype} if torch_at_least("2.4") else {}
-    return find_name("torch._foreach_norm", "measure many tensors at once")(tensors, 2, **options)
+    norm = _find_operator("torch._foreach_norm", "measure many tensors at once")
+    return norm(tensors, 2, **options)
 
 
 def fused_optimizer(rule: str) -> Any:
     """Return the operator of `torch.optim` with `fused=True` for "sgd", "adam" or "adamw"."""
-    return find_name(f"torch._fused_{rule}_", "update many tensors at once")
+    return _find_operator(f"torch._fused_{rule}_", "update many tensors at once")
 
 
 @cache
