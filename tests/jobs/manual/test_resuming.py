@@ -45,12 +45,11 @@ def test_second_job_is_rejected(terminal):
 
 @checks(PAGE, command="kill:2@step=50", shown="ended without a message")
 def test_killed_job_is_explained_and_resumes(terminal, command, shown):
-    inputs.prepare_run(terminal, epochs=3)
+    # The kill could interrupt a background write of step 40.
+    inputs.prepare_run(terminal, epochs=3, more='checkpoint.mode = "sync"')
     assert "SIMULATED FAULT" in terminal.run(command, status=KILLED)
     terminal.assert_shown(shown, terminal.run("mpidl why runs/mine"))
-    saved = last_step(terminal.folder / "runs/mine")
-    assert saved in (20, 40)  # the kill may interrupt the background write of step 40
-    assert resumed_step(terminal.run(command)) == saved
+    assert resumed_step(terminal.run(command)) == 40
     assert (terminal.folder / "runs/mine/simulated-faults-2.txt").is_file()
     assert last_step(terminal.folder / "runs/mine") == 60
 
