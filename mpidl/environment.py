@@ -195,9 +195,9 @@ COMMIT_STEPS = Variable(
 COMPAT = Variable(
     "MPIDL_COMPAT",
     "",
-    "`0.4.0`: loaders and `mpidl generate` behave as in that release, "
-    "[if 0.5.0 differs](compatibility.md#programs-of-040)",
-    ("0.4.0",),
+    "the release that a program was written for, such as `0.5.0`; restores [its "
+    "defaults](compatibility.md#programs-of-earlier-releases)",
+    ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.4.0+0.5.0", "0.4.0+0.6.0"),  # releases in order
     is_job_wide=True,
 )
 

@@ -7,7 +7,7 @@
 | | cluster.toml; mpidl.environment |
 | docs/reference/formats.md | the importers of raw data |
 | docs/reference/models.md | mpidl.task.metrics; the records of metrics.jsonl |
-| docs/reference/compatibility.md | mpidl.migrations |
+| docs/reference/compatibility.md | mpidl.migrations; mpidl.compat.differences |
 | docs/reference/api/deprecated.md | mpidl.compat |
 | docs/evidence/cost-model.md | scripts/published.py |
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
@@ -45,6 +45,7 @@ from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.cluster.script import sample_script
+from mpidl.compat.differences import DIFFERENCES
 from mpidl.compat.rows import Call
 from mpidl.compat.tables import CALLS, NAMES, names_of
 from mpidl.config import Config
@@ -112,11 +113,20 @@ def tables() -> dict[str, str]:
         "variables": variables(),
         "names": names(),
         "formats": formats(),
+        "differences": differences(),
         "packages": packages(),
         "kernels": kernels(),
         "api": api_reference.index(),
         "accuracy": published.summary(),
     }
+
+
+def differences() -> str:
+    """Return one row for each behavior that MPIDL_COMPAT restores."""
+    lines = ["| value | a program that | by default | with the value |", "| --- " * 4 + "|"]
+    for row in DIFFERENCES:
+        lines.append(f"| `{row.release}` | {row.program} | {row.default} | {row.earlier} |")
+    return "\n".join(lines) + "\n"
 
 
 def commands() -> str:

@@ -15,6 +15,7 @@ from mpidl.cli.arguments import Missing, MissingValues, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs
+from mpidl.compat import differences
 from mpidl.log import logger
 
 if TYPE_CHECKING:
@@ -99,6 +100,8 @@ class IndexCommand(Command, frozen=True):
         if context.is_root:
             for note in notes + describe_slow(indexed):
                 logger.notice(note)
+            if (packed := indexed.manifest.shards[0].packing) and not self.frames:
+                differences.PACKED_INDEX.warn(", ".join(packed))
         if context.is_root and not self.json:
             print_index(self.out, summary, indexed.manifest.rows if self.frames else 0)
         return summary
@@ -132,7 +135,7 @@ def _options(args: IndexCommand) -> IndexOptions:
         overwrite=args.overwrite,
         sample_per=args.sample_per,
         windows=Windows.from_options(args.frames, args.ahead, args.stride),
-        unpack=args.unpack,
+        unpack=args.unpack and not differences.PACKED_INDEX.is_restored,
     )
 
 

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Any, Protocol
 
 from mpidl.comm import phases
-from mpidl.environment import COMPAT
+from mpidl.compat import differences
 from mpidl.generation.engine import Finished, Reason, Request
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder, Stream
@@ -94,7 +94,7 @@ class TextGenerator:
     ) -> None:
         self.coder = coder
         self.make_engine = make_engine
-        self.is_chat = is_chat and coder.has_template and not COMPAT.value
+        self.is_chat = is_chat and coder.has_template and not differences.GENERATION.is_restored
 
     @cached_property
     def _engine(self) -> GenerationEngine:
@@ -185,7 +185,7 @@ class TextGenerator:
         """Return the stop tokens and the stop strings."""
         if isinstance(self.coder, Coder):
             encoded = {text: self.coder.encode(text) for text in stop if text}
-        elif COMPAT.value:
+        elif differences.GENERATION.is_restored:
             encoded = {text: self.coder.encode(text, special=False) for text in stop if text}
         else:
             return set(), [text for text in stop if text]

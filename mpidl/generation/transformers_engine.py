@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from mpidl.environment import COMPAT
+from mpidl.compat import differences
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
 from mpidl.generation.legacy_sampling import TorchSampler
@@ -210,7 +210,11 @@ class TransformersEngine:
         self.check(request)
         room = self.length - (1 if self._is_seq2seq else len(request.prompt))
         sampling = request.sampling
-        sampler = TorchSampler(sampling) if COMPAT.value and sampling.temperature else sampling
+        sampler = (
+            TorchSampler(sampling)
+            if differences.GENERATION.is_restored and sampling.temperature
+            else sampling
+        )
         limit = min(request.max_tokens, room)
         self._waiting.append(_Row(next(self._numbers), request, limit, sampler))
         return self._waiting[-1].number

@@ -46,6 +46,7 @@ MAX_TEXTS = 256  # of a forward pass
 CPU_TOKENS, GPU_TOKENS = 1024, 8192
 PASS_COST = 1 / 24  # of starting a forward pass, relative to computing that many tokens
 PACKED_PADDING = 32  # tokens of padding that cost as much as one token, after packing
+_LOADED = "_Predictor__loaded"
 
 
 @dataclass(frozen=True)
@@ -61,16 +62,25 @@ class PreparedRecord:
 
 
 class _Loaded(Generic[T]):
-    """An attribute of a `Predictor` that its loaded model holds."""
+    """An attribute of a `Predictor` that its loaded model holds.
+
+    Until `Predictor.__init__` has loaded the model, it is an ordinary attribute.
+    """
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
     def __get__(self, predictor: Predictor | None, owner: type | None = None) -> T:
-        return cast(T, self if predictor is None else getattr(predictor.loaded, self._name))
+        if predictor is None:
+            return cast(T, self)
+        attributes = vars(predictor)
+        loaded = attributes.get(_LOADED)
+        if self._name in attributes and not hasattr(loaded, self._name):
+            return cast(T, attributes[self._name])
+        return cast(T, getattr(loaded, self._name))
 
     def __set__(self, predictor: Predictor, value: T) -> None:
-        setattr(predictor.loaded, self._name, value)
+        vars(vars(predictor).get(_LOADED, predictor))[self._name] = value
 
 
 class Predictor:
@@ -140,11 +150,25 @@ class Predictor:
             path = open_loaded_model(
                 path, context or init(), backend, options, Replicated(), ema=ema
             )
-        self.loaded = path
+        # A subclass may use any name that is not public, so methods rely only on mangled names.
+        self.__loaded = path
+        self.__replace_class_defaults()
+
+    def __replace_class_defaults(self) -> None:
+        """Set the attributes for which a subclass has a default, such as `model = None`."""
+        for name, member in vars(Predictor).items():
+            is_hidden = isinstance(member, _Loaded) and getattr(type(self), name) is not member
+            if is_hidden and hasattr(self.__loaded, name):
+                vars(self)[name] = getattr(self.__loaded, name)
+
+    @cached_property
+    def loaded(self) -> LoadedModel:
+        """The loaded model, for mpidl's commands."""
+        return self.__loaded
 
     def build_loss(self, ops: Ops) -> Loss:
         """Return the loss of the run, with the state that it had in the checkpoint."""
-        return build_loss(self.config.loss, self.task, ops, self.loaded.loss_state)
+        return build_loss(self.config.loss, self.task, ops, self.__loaded.loss_state)
 
     @property
     def is_custom(self) -> bool:
@@ -176,17 +200,18 @@ class Predictor:
         Raises:
             ShapeError: The model's parameters depend on the sample size.
         """
-        self.loaded.follow(shapes)
+        self.__loaded.follow(shapes)
+        self.__replace_class_defaults()
 
     @cached_property
     def digest(self) -> str:
         """Return a fingerprint of the parameters, the layer state and the quantization settings."""
-        return self.loaded.compute_digest()
+        return self.__loaded.compute_digest()
 
     @property
     def trained_by_0_2(self) -> bool:
         """Whether mpidl 0.2.0 started the run, even if a later release resumed or quantized it."""
-        return self.loaded.first_version == "0.1.0"  # as 0.2.0 reported itself
+        return self.__loaded.first_version == "0.1.0"  # as 0.2.0 reported itself
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -231,12 +256,12 @@ class Predictor:
     @property
     def title(self) -> str:
         """The name of the model in messages."""
-        return self.loaded.title
+        return self.__loaded.title
 
-    @property
+    @cached_property
     def processor(self) -> Processor | None:
         """The processor of a Hugging Face model, also after fine-tuning; None for other models."""
-        return self.loaded.processor
+        return self.__loaded.processor
 
     def step_model(self) -> Model:
         """Return the model for `validation_step`. Without a run, it is built on each call.
@@ -244,18 +269,18 @@ class Predictor:
         Raises:
             ConfigError: The module has neither `validation_step` nor `training_step`.
         """
-        return self.loaded.step_model()
+        return self.__loaded.step_model()
 
     @property
     def position(self) -> StepContext:
         """The result of `step.current()`, as in the validation at the checkpoint's step."""
-        return self.loaded.position
+        return self.__loaded.position
 
     # --- records ---
     @cached_property
     def about(self) -> dict[str, str]:
         """The model, the code that runs, and the options that affect the outputs."""
-        about = self.loaded.describe()
+        about = self.__loaded.describe()
         for key in ("weights", "model_arg", "tokenizer", "modality", "dtype", "truncate"):
             about |= {key: str(value)} if (value := getattr(self.options, key)) else {}
         return about
@@ -263,44 +288,47 @@ class Predictor:
     @property
     def fields(self) -> Mapping[str, str]:
         """For a fine-tuned model, the training data's name of each input, such as "text"."""
-        return getattr(self.loaded.pretrained, "fields", {})
+        return getattr(self.__loaded.pretrained, "fields", {})
 
-    @property
+    @cached_property
     def template(self) -> Sequence[str]:
         """For a fine-tuned model, the --template with which its training data were read."""
-        return getattr(self.loaded.pretrained, "template", ())
+        return getattr(self.__loaded.pretrained, "template", ())
 
     @property
     def image_options(self) -> ImageOptions:
         """The size and colors to which the images of a fine-tuned model's data were converted."""
-        return getattr(self.loaded.pretrained, "image_options", ImageOptions(colors="rgb"))
+        return getattr(self.__loaded.pretrained, "image_options", ImageOptions(colors="rgb"))
 
     @cached_property
     def sole_argument(self) -> str:
         """For a module without a run or a `predict_step`, the only input of `forward`, or ""."""
-        return self.loaded.sole_argument
+        return self.__loaded.sole_argument
 
     @property
     def class_names(self) -> Sequence[str]:
         """The names of the classes; empty if the model has none."""
-        if self.loaded.pretrained is not None:
-            return self.loaded.pretrained.class_names
+        if self.__loaded.pretrained is not None:
+            return self.__loaded.pretrained.class_names
         return self.spec.target.class_names or ()
 
     @cached_property
     def batch_size(self) -> int:
         """The maximum number of records in a forward pass."""
-        if self.loaded.pretrained is not None and not self.loaded.pretrained.supports_padding:
+        if self.__loaded.pretrained is not None and not self.__loaded.pretrained.supports_padding:
             return 1
         if self.options.batch_size:
             return self.options.batch_size
         if self.processor is not None and self.processor.takes == "text":
             return MAX_TEXTS
-        return self.loaded.batch_size
+        return self.__loaded.batch_size
 
-    @property
+    @cached_property
     def batch_tokens(self) -> int:
         """The maximum number of tokens in a forward pass of several texts, with padding."""
+        return self.__limit_tokens()
+
+    def __limit_tokens(self) -> int:
         has_logits = self.processor is not None and self.processor.kind == "causal"
         return CPU_TOKENS // (2 if has_logits else 1) if self.ops.xp is np else GPU_TOKENS
 
@@ -318,7 +346,7 @@ class Predictor:
             fields = {role: name for role, name in self.fields.items() if role != "label"}
             if all(name in record for name in fields.values()):
                 record = {**record, **{role: record[name] for role, name in fields.items()}}
-            if self.loaded.decodes_images and isinstance(image := record.get("image"), bytes):
+            if self.__loaded.decodes_images and isinstance(image := record.get("image"), bytes):
                 record = {**record, "image": ImageReader(self.image_options).decode(image)}
             inputs = self.processor.encode_record(record)
             return PreparedRecord(inputs, len(inputs.get("input_ids", ())))
@@ -337,8 +365,8 @@ class Predictor:
         lengths = [records[index].length for index in order]
         bounds = [*range(0, len(order), self.batch_size), len(order)]
         if all(lengths) and not self.options.batch_size:
-            is_packed = getattr(self.loaded.pretrained, "packs_texts", False)
-            bounds = _cut_batches(lengths, self.batch_size, self.batch_tokens, is_packed)
+            is_packed = getattr(self.__loaded.pretrained, "packs_texts", False)
+            bounds = _cut_batches(lengths, self.batch_size, self.__limit_tokens(), is_packed)
         return [order[start:stop] for start, stop in pairwise(bounds)]
 
     def collate(self, records: Sequence[PreparedRecord], samples: Sequence[int] = ()) -> Any:
@@ -373,16 +401,18 @@ class Predictor:
             return dict(self.predict({name: np.concatenate(parts[name]) for name in parts}))
         samples = range(len(records)) if samples is None else samples
         batch, position = self.collate(records, samples), self._position_of(samples)
-        if self.loaded.pretrained is not None:
-            return self.loaded.runner.run(self.loaded.pretrained.predict_inputs, batch, position)
-        return self.loaded.runner.split_rows(
-            self.loaded.runner.predict(batch, position), len(records)
+        if self.__loaded.pretrained is not None:
+            return self.__loaded.runner.run(
+                self.__loaded.pretrained.predict_inputs, batch, position
+            )
+        return self.__loaded.runner.split_rows(
+            self.__loaded.runner.predict(batch, position), len(records)
         )
 
     def predict_batch(self, batch: Any, samples: Sequence[int]) -> dict[str, OutputColumn]:
         """Return the outputs of a model with `is_custom` for a collated batch of a dataset."""
         if self.processor is None:
-            return self.loaded.runner.predict(batch, self._position_of(samples))
+            return self.__loaded.runner.predict(batch, self._position_of(samples))
         from mpidl.inference.runner import split_fields
 
         return self.predict_records(list(map(self.prepare, split_fields(batch))), samples)
@@ -404,18 +434,20 @@ class Predictor:
             ConfigError: The model is not a language model, or its tokenizer is missing.
         """
         tokenizer = self.options.tokenizer
-        holder = self.loaded.network
+        holder = self.__loaded.network
         if (language_model := find_language_model(holder)) is not None:
             from mpidl.generation.transformers_engine import TransformersEngine, find_processor
 
             if cache != "float":
                 what = "a transformers model does not support an int8 KV cache"
                 raise ConfigError(what, option="--cache", remedy="omit the option")
-            with using_stored(self.loaded.stored_models):
+            with using_stored(self.__loaded.stored_models):
                 processor = find_processor(holder, language_model, self.processor, tokenizer)
             sizes = processor.max_length, self.options.batch_size
-            engine = partial(TransformersEngine, language_model.eval(), self.loaded.device, *sizes)
-            return TextGenerator(processor, engine, is_chat=self.loaded.is_chat())
+            engine = partial(
+                TransformersEngine, language_model.eval(), self.__loaded.device, *sizes
+            )
+            return TextGenerator(processor, engine, is_chat=self.__loaded.is_chat())
         if not self.task.gives_tokens:
             what = "this model" if self.is_custom else f"the task {self.spec.task!r}"
             remedy = "name a language model, or use 'mpidl predict'"

@@ -306,21 +306,27 @@ class Model:
         last = until and next((layer for layer in layers if layer.name == until), None)
         if last:
             layers = layers[: layers.index(last) + 1]
-        y, get_steps = self._run_layers(layers, x, train=train)
+        recomputes = not train and self.ops.folds_norms and self._has_local_passes
+        y, get_steps = self._run_layers(layers, x, train=train, recomputes=recomputes)
         if not train:
             current.release()
+        reused = y if recomputes and y.flags.writeable else None
 
         def backward(dy: Array, ready: GradientsReady | None = None) -> Array | None:
             current.begin_backward()
             before, self.runtime.key = self.runtime.key, current.key
             self.runtime.activations = current.activations
             self._clear_shared(chunk)
+            # Layers overwrite the gradient that they receive. Recomputing overwrites the output,
+            # which the caller may have changed in place, even into that gradient.
+            if recomputes or not getattr(dy.flags, "writeable", True):
+                dy = dy.copy()
+            output = None if reused is None else reused.copy()
             try:
-                steps = get_steps()
-                # layers overwrite the gradient that they receive
-                writable = getattr(dy.flags, "writeable", True)
-                return self._propagate(steps, dy if writable else dy.copy(), ready, start)
+                return self._propagate(get_steps(), dy, ready, start)
             finally:
+                if reused is not None:
+                    reused[...] = output
                 if self.runtime.key == current.key:  # else `ready` has begun another pass
                     self.runtime.key = before
                 if (later := self.runtime.later) is None:
@@ -331,7 +337,7 @@ class Model:
         return y, backward
 
     def _run_layers(
-        self, layers: Sequence[Layer], x: Array, *, train: bool
+        self, layers: Sequence[Layer], x: Array, *, train: bool, recomputes: bool
     ) -> tuple[Array, Callable[[], list[Backward]]]:
         """Return the output, and a function that returns the backward function of each layer.
 
@@ -345,7 +351,7 @@ class Model:
                 steps[-1] = self._last_step(layers[-1], steps[-1], y)
             return y, steps
 
-        if train or not (self.ops.folds_norms and self._has_local_passes):
+        if not recomputes:
             y, steps = run()
             return y, lambda: steps
         activations.is_transient = True

@@ -15,6 +15,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from mpidl.comm import context as job
 from mpidl.comm import launcher
 from mpidl.comm.context import Context
+from mpidl.compat import differences
 from mpidl.config.data import READ_BYTES, WINDOW_BYTES
 from mpidl.data import LaneSampler, Loader
 from mpidl.data.admission import open_signed
@@ -69,8 +70,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
         if window_bytes is not None and window_bytes < 1:
             what = f"window_bytes must be positive, but is {window_bytes}"
             raise ConfigError(what, where=WHERE, remedy="omit it for the default")
-        self._uses_all_ranks = context is None
-        if context is None and _torch_ranks()[1] <= launcher.size():
+        self._uses_all_ranks = context is None and not differences.PROCESS_GROUP.is_restored
+        if context is None and not (self._uses_all_ranks and _torch_ranks()[1] > launcher.size()):
             context = job.init()
         self._context = context
         self._mpi_ranks = (context.rank, context.size) if context else (0, 1)
@@ -96,7 +97,9 @@ class Shards(IterableDataset):  # type: ignore[misc]
         }
         # What else defines the order. A state has "blocks" since 0.5.0, and "window" since 0.6.0.
         self._order = {"blocks": 1, "window": window or 0}
-        self._window = window or 0
+        if differences.SHARDS_ORDER.is_restored and window_bytes is None:
+            del self._order["window"]
+        self._initial_order = self._order
         self._channels_first = channels_first and may_hold_images(self._reader)
         self._steps = self._build_sampler().steps
         self._loader: Loader | None = None
@@ -135,17 +138,33 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 with closing(self._read_epoch(self.epoch, self.step)) as batches:
                     for arrays in batches:
                         self.step += 1
-                        self._reached = (self.epoch, self.step)
+                        position = (self.epoch, self.step)
+                        self._reached = position
                         yield tuple(to_tensors(a, self._channels_first) for a in arrays.values())
                         if iteration != self._iterations:
-                            what = "cannot continue an iteration after another one has begun"
-                            raise ConfigError(what, where=WHERE, remedy="create one for each loop")
+                            if not self._return_to(*position):
+                                return
+                            iteration = self._iterations
+                            break  # the other iteration has reused the loader's memory
                         if self._reached != (self.epoch, self.step):
                             break  # the loop has set another position
             self._reached = (self.epoch, self.step)
         finally:
             if iteration == self._iterations:
                 self._end_finished_epoch()
+
+    def _return_to(self, epoch: int, step: int) -> bool:
+        """Continue a loop within which another one has run. Return whether it has batches left."""
+        self._iterations += 1
+        self._reached = None
+        if step < len(self):
+            self.epoch = epoch
+            self.step = step
+        elif self.epoch == epoch + 1:
+            self.step = 0  # the inner loop has taken batches of the next epoch
+        else:
+            self._reached = (self.epoch, self.step)
+        return step < len(self)
 
     def _end_finished_epoch(self) -> None:
         """Advance the epoch if all its batches were taken; a loop need not exhaust the iterator."""
@@ -160,13 +179,18 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 what = f"each of the {worker.num_workers} DataLoader workers would read all batches"
                 raise ConfigError(what, where=WHERE, remedy=remedy)
             self._warn_once(f"a worker keeps its position, so epochs may repeat an order: {remedy}")
+        if self._ranks() != self._mpi_ranks and differences.PROCESS_GROUP.needs_warning:
+            self._warn_once(differences.PROCESS_GROUP.message)
         self._iterations += 1
         self._end_finished_epoch()
         is_abandoned = self._reached == (self.epoch, self.step)
         if self.step >= len(self):
             self._warn_once("restored after the last batch of an epoch, so this iteration is empty")
         elif is_abandoned and not self._settings["shuffle"]:
-            self.step = 0
+            if differences.SHARDS_RESTART.needs_warning:
+                self._warn_once(differences.SHARDS_RESTART.message)
+            if not differences.SHARDS_RESTART.is_restored:
+                self.step = 0
         elif is_abandoned:
             self._warn_once(
                 "an iteration ended early, so this one yields only the rest of the epoch. To start "
@@ -261,7 +285,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 self._warn_once(f"the epoch starts again, because {', '.join(changed)} changed")
             self.step = 0
             self._last_size = 0
-            self._order = {"blocks": 1, "window": self._window}
+            self._order = self._initial_order
 
 
 def _torch_ranks() -> tuple[int, int]:

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.compat import differences
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
@@ -32,7 +33,8 @@ _TIMED = re.compile(
 # Names that cannot denote a time, so that such a column identifies series without a question
 _ENTITY = re.compile(
     r"(?i)id|(series|station|site|store|shop|item|product|sku|sensor|device|meter|unit|machine|"
-    r"subject|patient|customer|user|region|country|city|location|node|member)"
+    r"subject|patient|customer|user|region|country|city|location|node|member|well|borehole|"
+    r"gauge|buoy|plot|plant|turbine|engine|vehicle|building|household|participant|animal|firm)"
     r"[ ._-]?(id|no|nr|nbr|num|number|code)?"
 )
 DAY = 86400.0
@@ -261,7 +263,7 @@ def order_steps(source: Source, where: str) -> Steps:
         )
     if marks is None and not is_steady(times):
         by, marks = _infer_series(source, clock, times, where)
-        if not said.order:
+        if not (said.order or differences.NUMBERED_SERIES.is_restored):
             _check_keys(source, clock, times, by, where)
         if by:
             notes.append(
@@ -377,7 +379,8 @@ def _check_keys(
                 file=where,
                 column=name,
                 remedy=f"add {_read_options([*clock, name], 'time')} if it is a time, or "
-                f"{_read_options(by, 'series')} for separate series",
+                f"{_read_options(by, 'series')} for separate series; "
+                + differences.NUMBERED_SERIES.remedy,
             )
 
 

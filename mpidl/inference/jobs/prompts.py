@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.compat import differences
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.template import show_content
-from mpidl.environment import COMPAT
 from mpidl.generation.completion import Completion, PromptRequest
 from mpidl.generation.decoder import ROWS, CacheKind
 from mpidl.generation.sampling import Sampling
@@ -92,7 +92,7 @@ class GenerationWork(RecordWork):
             )
             limits = ChunkLimits(self._batch, self._batch, True) if ranks else limits
         layout = self._begin_layout(limits, generation=self._describe_settings())
-        if predictor.position.rank == 0 and not COMPAT.value:
+        if predictor.position.rank == 0 and not differences.GENERATION.is_restored:
             self._warn_of_changes(predictor.loaded.release)
         columns = {name + LENGTHS: ((), "<i8") for name in _TEXTS}
         self.layout = replace(
@@ -122,8 +122,8 @@ class GenerationWork(RecordWork):
         settings = asdict(self._settings)
         if self._omits_template:  # in a job of mpidl 0.5.0, None has applied the template
             settings["chat"] = False
-        if COMPAT.value:
-            settings["compat"] = COMPAT.value
+        if differences.GENERATION.is_restored:
+            settings["compat"] = differences.GENERATION.release
         return settings
 
     def _warn_of_changes(self, release: str) -> None:

@@ -135,7 +135,7 @@ class Hogwild(AsynchronousStrategy):
         return number * self.workers // self._sharers
 
     def apply_gradients(self, lr: float, update: Update) -> None:
-        nodes = self.group.node_count if self._corrections.is_enabled else 1
+        nodes = self._corrections.node_factor(self.group.node_count)
         rate = lr * self._corrections.rate_factor(self.optimizer) * nodes / self.workers
         if self.options.sparse:
             self._apply_nonzero(rate)

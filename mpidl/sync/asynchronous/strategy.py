@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from mpidl.comm.context import Context
+from mpidl.compat import differences
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
@@ -51,7 +52,11 @@ class AsynchronousStrategy(Strategy):
         super().__init__(parameters, context, options, run)
         self.workers = self.training_ranks(self.options, context.size)
         self.staleness: Counter[int] = Counter()
-        self._corrections = UpdateCorrections(self.workers)
+        self._corrections = UpdateCorrections(
+            self.workers,
+            is_enabled=not differences.ASYNCHRONOUS_RATES.is_restored,
+            warns=context.rank in (0, self.workers),  # either workers or servers apply updates
+        )
 
     @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
@@ -101,7 +106,8 @@ class AsynchronousStrategy(Strategy):
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
-        self._corrections.is_enabled = not state.take_number(LEGACY, 0)
+        is_legacy = state.take_number(LEGACY, 0) or differences.ASYNCHRONOUS_RATES.is_restored
+        self._corrections.is_enabled = not is_legacy
 
     # --- an epoch ---
     @abstractmethod

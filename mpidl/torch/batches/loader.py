@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import Subset
 
 from mpidl import distributed as dist
+from mpidl.compat import differences
 from mpidl.data.custom.hashes import SampleHash
-from mpidl.environment import COMPAT
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.torch import ranks
@@ -191,7 +191,7 @@ def share_batches(loader: Any) -> Any:
     shared.__dict__.update(_select=select, _seeds_by_rank=False, epoch_callbacks=[])
     shared._epoch_by_seed = {}
     if not shared.is_stream:
-        shared.legacy_seeds = bool(COMPAT.value)
+        shared.legacy_seeds = differences.LOADER_SEEDS.is_restored
         shared.__dict__.update(batch_sampler=RankBatches(loader.batch_sampler))
     if dist.rank():
         shared.worker_init_fn = WorkerInit(loader.worker_init_fn, dist.rank())

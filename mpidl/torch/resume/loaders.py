@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
-from mpidl.environment import COMPAT
+from mpidl.compat import differences
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.resumable import ResumableLoader
 from mpidl.torch.resume.sources import registered_loaders
@@ -24,8 +24,12 @@ _REWINDS = (
 
 
 def _follows_compat(loader: ResumableLoader) -> bool:
-    """Return whether `MPIDL_COMPAT` is set, and mpidl 0.4.0 had this kind of loader."""
-    return bool(COMPAT.value) and isinstance(loader, SharedLoader) and not loader.is_stream
+    """Return whether `MPIDL_COMPAT=0.4.0` is set, and mpidl 0.4.0 had this kind of loader."""
+    return (
+        differences.LOADER_POSITION.is_restored
+        and isinstance(loader, SharedLoader)
+        and not loader.is_stream
+    )
 
 
 def _restarts_epoch(loader: Any, given: Collection[Any]) -> bool:

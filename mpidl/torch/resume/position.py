@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 import torch
 
-from mpidl.environment import COMPAT
+from mpidl.compat import differences
 from mpidl.fleet.stopping import stops
 from mpidl.torch.batches.loader import SharedLoader
 from mpidl.torch.batches.order import batch_checksums, order_checks
@@ -156,7 +156,8 @@ class EpochIteration:
         elif self.has_custom_state:
             state = self.loader.state_dict()
             if not self.has_same_state(state):
-                position.initial = position.initial if COMPAT.value else None
+                if not differences.LOADER_STATE.is_restored:
+                    position.initial = None
             elif position.initial is None and position.batches > 1:
                 position.initial = self._first_state  # it had no state before its first iteration
         if self._starts is not None:

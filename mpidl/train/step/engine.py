@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from mpidl.comm.context import Context
 from mpidl.nn import Loss, Model
@@ -79,6 +79,7 @@ class TrainingStep:
     stateful: Mapping[str, Stateful] = MappingProxyType({})
     probe: Callable[[Context], None] | None = None
     division: Division | None = None
+    __owner: TrainingStep | None = None
 
     def __init__(
         self,
@@ -110,11 +111,28 @@ class TrainingStep:
             self.is_queued = True
             # With dynamic loss scaling, the next step needs the new scale.
             self.lag = int(options.ahead and not self.scaler.dynamic)
+        self.__options = options
+        self.__has_default_parts = parts == StepParts()
+        self.__build_parts(parts)
+
+    def __build_parts(self, parts: StepParts) -> None:
+        options = self.__options
         # A reference cycle would keep the model's memory until the next garbage collection.
         self._passes = parts.passes(weakref.proxy(self), options)
         # These names are mangled, so that they cannot collide with those of a user's subclass.
         self.__results = parts.results(self._passes, options)
         self.__update = parts.update(self.__results)
+
+    def __copy__(self) -> Self:
+        """Return a step with the same components, which may outlive this one."""
+        copied = object.__new__(type(self))
+        vars(copied).update(vars(self))
+        if self.__has_default_parts:
+            copied.__build_parts(StepParts())
+        else:
+            # Other parts hold hooks and queued steps, so they are shared, and need their owner.
+            copied.__owner = self
+        return copied
 
     def run(
         self,

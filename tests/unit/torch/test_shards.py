@@ -101,8 +101,17 @@ def test_an_epoch_ends_without_exhausting_its_iterator(data):
     iterators = [iter(shards) for _ in range(3)]
     for iterator in iterators:
         assert labels(islice(iterator, len(shards))) == labels(straight)
-    with pytest.raises(ConfigError, match="another one"):
-        next(iterators[0])
+    assert not list(iterators[0])
+    assert labels(shards) == labels(straight)
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+@pytest.mark.parametrize("window_bytes", [None, 480])
+def test_a_peek_within_a_loop_takes_no_batch_from_it(data, shuffle, window_bytes):
+    straight = Shards(data, 8, shuffle=shuffle, window_bytes=window_bytes)
+    shards = Shards(data, 8, shuffle=shuffle, window_bytes=window_bytes)
+    for _ in range(2):
+        assert labels(batch for batch in shards if next(iter(shards))) == labels(straight)
 
 
 @pytest.mark.parametrize("shuffle", [True, False])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Any, Literal
 
 import numpy as np
@@ -14,7 +15,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
-from mpidl.options import NotNegative, NotNegativeNumber, Positive, Section
+from mpidl.options import NotNegative, NotNegativeNumber, Place, Positive, Section
 from mpidl.sync.asynchronous.memory import GET, open_parameter_memory
 from mpidl.sync.asynchronous.parameter_server.layout import (
     ServerLayout,
@@ -43,6 +44,16 @@ class ServerOptions(Section, frozen=True):
     servers: Positive = 1
     staleness: NotNegative | Literal["unbounded"] = "unbounded"
     overlap: bool = False
+
+    @classmethod
+    def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
+        """Ignore the values of all-reduce's `overlap`, which every checkpoint of 0.1.0 stores."""
+        overlap = tree.get("overlap")
+        if overlap in ("thread", "layers"):
+            place.note(f"sync.overlap = {overlap!r} has no effect on servers: set it to true")
+        if overlap in ("auto", "off", "thread", "layers"):
+            tree = {**tree, "overlap": False}
+        return super().read_values(tree, place)
 
     @property
     def bound(self) -> int | None:

@@ -1,0 +1,133 @@
+"""The behaviors in which one default cannot serve two releases, and that `MPIDL_COMPAT` selects.
+
+This is the only module that reads the variable. The table on the compatibility page is generated
+from it. New behavior needs a new option, not a row here: see CONTRIBUTING.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from mpidl.environment import COMPAT
+from mpidl.log import logger
+
+
+def _selected_releases() -> list[str]:
+    return COMPAT.value.split("+")
+
+
+@dataclass(frozen=True)
+class Difference:
+    """A behavior of an earlier release that is no longer the default.
+
+    Attributes:
+        release: The value of `MPIDL_COMPAT` that restores the behavior.
+        program: Completes "a program that ...".
+        default: What happens by default.
+        earlier: What happens if the behavior is restored.
+    """
+
+    release: str
+    program: str
+    default: str
+    earlier: str
+
+    @property
+    def is_restored(self) -> bool:
+        return self.release in _selected_releases()
+
+    @property
+    def needs_warning(self) -> bool:
+        """Whether the program may expect the earlier behavior, but gets the default."""
+        not_earlier = COMPAT.choices[COMPAT.choices.index(self.release) :]
+        return _selected_releases()[-1] not in not_earlier
+
+    @property
+    def remedy(self) -> str:
+        return f"with MPIDL_COMPAT={self.release}, {self.earlier}".replace("`", "")
+
+    @property
+    def message(self) -> str:
+        return f"{self.default.replace('`', '')}; {self.remedy}"
+
+    def warn(self, where: str) -> None:
+        """Log that the default applies, unless the program has named a later release."""
+        if self.needs_warning:
+            logger.warning(f"{where}: {self.message}")
+
+
+LOADER_POSITION = Difference(
+    "0.4.0",
+    "passes its shared loader to `State`, and skips finished batches itself or calls `restore()` "
+    "after a bad batch",
+    "the loader's position is restored, so batches are skipped twice or the bad one is repeated",
+    "the loader starts at the first batch, or continues",
+)
+LOADER_STATE = Difference(
+    "0.4.0",
+    "has a loader whose `state_dict` changes in each batch, but holds no position",
+    "`state.iterate` repeats batches, and warns only if the loader has a length",
+    "the epoch is replayed",
+)
+LOADER_SEEDS = Difference(
+    "0.4.0",
+    "seeds only NumPy or `random` before a pass over a shared loader",
+    "each sample gets its own seed",
+    "the program's seed applies",
+)
+GENERATION = Difference(
+    "0.4.0",
+    "runs `generate` on a transformers run",
+    "`--seed` gives another text, which keeps the space before the `--stop` string",
+    "the text is that of 0.4.0 on CPUs, and a chat template needs `--chat`",
+)
+PROMPT_LINES = Difference(
+    "0.4.0",
+    "gives `generate --prompts` plain lines in a `.csv`, `.tsv`, `.json` or `.jsonl` file",
+    "lines that look like records are read as such; a single word in the first line is a header",
+    "each line is a prompt",
+)
+PACKED_INDEX = Difference(
+    "0.5.0",
+    "runs `mpidl index` on values with `scale_factor` or `add_offset`",
+    "readers of this index get unpacked values",
+    "they get the stored values, as with `--no-unpack`",
+)
+PACKED_SHARDS = Difference(
+    "0.5.0",
+    "runs `mpidl shard` on 8-bit or 16-bit values with a float64 scale",
+    "the unpacked values are stored as float32",
+    "they are stored as float64",
+)
+NUMBERED_SERIES = Difference(
+    "0.5.0",
+    "runs `mpidl shard --frames` on a table sorted by time and then by a numeric column",
+    "it needs `--read NAME=series`, unless a name such as `station` shows that it is no finer time",
+    "the column identifies series",
+)
+ASYNCHRONOUS_RATES = Difference(
+    "0.5.0",
+    "trains asynchronously with Adam, with momentum on a server, or with Hogwild! on several nodes",
+    "updates are corrected so that the learning rate of `allreduce` fits",
+    "they are not corrected",
+)
+SHARDS_RESTART = Difference(
+    "0.5.0",
+    "leaves a loop over `Shards(shuffle=False)` early",
+    "the loop after an unfinished one starts at the first batch",
+    "it continues the epoch",
+)
+SHARDS_ORDER = Difference(
+    "0.5.0",
+    "depends on the exact batches of `Shards`",
+    "large datasets are shuffled in windows, and the last batch is divided evenly (no warning)",
+    "the batches are those of 0.5.0",
+)
+PROCESS_GROUP = Difference(
+    "0.5.0",
+    "uses `State` or `Shards` in a PyTorch process group without MPI",
+    "all processes of the group share the work, so each must take part",
+    "each process works alone",
+)
+
+DIFFERENCES = tuple(value for value in globals().values() if isinstance(value, Difference))
