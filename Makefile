@@ -61,7 +61,7 @@ train: shards ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another r
 
 # The longest sections come first
 test: setup-torch ## the quick tier: mpidl with plain PyTorch, within 10 minutes (SEED=N: random order)
-	@scripts/test.sh --tier quick jobs unit mpi devices cuda slurm style
+	@scripts/test.sh --tier quick jobs unit mpi devices cuda slurm static style
 
 test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, PyTorch, types
 	@scripts/test.sh --tier rest jobs slurm unit cuda mpi devices types versions peer data docs
@@ -88,7 +88,7 @@ coverage: setup-torch ## line coverage of mpidl/ by make test, then by both tier
 	done
 
 test-unit: setup-torch ## unit tests of both tiers (no MPI launcher)
-	@scripts/test.sh unit
+	@scripts/test.sh unit static
 
 test-mpi: setup-torch ## tests on 1 to 4 ranks and end-to-end jobs, of both tiers
 	@scripts/test.sh jobs mpi

@@ -97,9 +97,10 @@ start_sections() {  # start_sections NAME
     local ranks counts=(4 3 2 1) mpis version mode
     case $1 in
     style | types | docs) section "$1" make --no-print-directory -o setup "$1" ;;
+    static) section "static tests" tests --tier=both tests/static ;; # one process parses the tree
     unit)
         section "unit tests" tests "${workers[@]}" -m "not mpi and not slurm and not peer" \
-            --ignore=tests/{arm,contract,interpreted,jobs,ranks,versions} tests
+            --ignore=tests/{arm,contract,interpreted,jobs,ranks,static,versions} tests
         ;;
     mpi)
         [ "$tier" != quick ] || counts=(3 2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import pkgutil
 import random
 import sys
 import zlib
@@ -15,7 +16,8 @@ import numpy as np
 import pytest
 from hypothesis.internal.conjecture import providers
 
-from tests.account import isolate_account
+from tests import support
+from tests.support.account import isolate_account
 
 if "MPIDL_TEST_DEVICE" not in os.environ:
     os.environ.setdefault("MPIDL_BACKEND", "numpy")  # the mock CuPy must not be chosen by itself
@@ -31,7 +33,14 @@ if "MPIDL_TEST_DEVICE" in os.environ:
     from tests import emulated
 
     emulated.install(os.environ["MPIDL_TEST_DEVICE"])
-pytest_plugins = ["tests.tiers"]
+pytest.register_assert_rewrite(
+    *(
+        module.name
+        for module in pkgutil.iter_modules(support.__path__, "tests.support.")
+        if module.name not in sys.modules
+    )
+)
+pytest_plugins = ["tests.support.tiers"]
 SEED = os.environ.get("SEED", "")
 # The GPU that PyTorch can use: a mode of `tests.emulated`, "cupy" for a real one, or None
 TORCH_GPU = "cupy" if os.environ.get("MPIDL_TEST_GPU") == "1" else os.getenv("MPIDL_TEST_DEVICE")

@@ -13,7 +13,7 @@ from mpidl.comm.objects import ErrorRecord, pack, unpack
 from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import CollectiveError, DataError, MpidlError, unreadable, wrap
 from mpidl.messages import MessageText, Option
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def test_a_copy_keeps_what_is_not_replaced() -> None:

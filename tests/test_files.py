@@ -20,7 +20,7 @@ from mpidl.files import (
     write_atomically,
     write_file,
 )
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> None:

@@ -9,5 +9,5 @@
 * `paddle`: the replacements and private names of PaddlePaddle.
 * `lookup`: finds names, and raises a clear error if the installed PyTorch lacks one.
 
-`tests/patch_rule.py` rejects private names and such assignments in all other packages.
+`tests/static/patch_rule.py` rejects private names and such assignments in all other packages.
 """

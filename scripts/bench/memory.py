@@ -2,7 +2,7 @@
 
     PYTHONPATH=. python scripts/bench/memory.py [NAME]...
 
-`tests/peak_memory.py` has the method and the names.
+`tests/support/peak_memory.py` has the method and the names.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from mpidl.observe.table import markdown_table
-from tests.peak_memory import BARS, RANKS, Bar, bytes_per_parameter
+from tests.support.peak_memory import BARS, RANKS, Bar, bytes_per_parameter
 
 
 def measure(bar: Bar, folder: Path) -> dict[str, str]:

@@ -22,8 +22,8 @@ from mpidl.data.storage.arrays.shard_index import ShardIndex, read_index
 from mpidl.inference.inputs.prompt_lines import read_prompt_lines
 from mpidl.observe.versions import add_version, read_versioned
 from tests.fuzz.target import TARGETS, Target, by_file, target
-from tests.unit.data.formats.test_formats import idx
-from tests.unit.data.formats.test_workbook import write_workbook
+from tests.support.data.formats import idx
+from tests.support.data.workbooks import write_workbook
 
 RUN = b"""[data]
 train = ["a", "b"]
@@ -120,7 +120,7 @@ _raw("JSONL file", "tabular", ".jsonl", lambda: b'{"a": {"b": 1.5}, "v": [1, 2],
 
 @target("Hugging Face file", "mpidl.data.formats.huggingface", "mpidl.data.records.binary")
 def _huggingface(folder: Path) -> Target:
-    from tests.unit.data.formats.test_columnar import photos
+    from tests.support.data.columnar import photos
 
     seed = photos(folder / "a.arrow", 2)[0].read_bytes()
     return Target([seed], by_file(folder / "b.arrow", read_all))

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from tests.fuzz.target import MODULES, TARGETS, Target, by_file, target
+from tests.support.security.commands import POLICY
+from tests.support.security.parsers import NAMES, parsers
 from tests.unit.security.site import PASSPHRASE, Site, make_site, write
-from tests.unit.security.test_commands import POLICY
-from tests.unit.security.test_fuzz import NAMES, parsers
 
 _SITE: list[Site] = []
 

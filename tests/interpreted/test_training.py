@@ -7,8 +7,8 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.observe.metrics import read_metrics
 from tests.interpreted.helpers import WHOLE, interpret
-from tests.jobs.conftest import blobs, write
-from tests.unit.cli.test_data_commands import series
+from tests.support.commands import series
+from tests.support.jobs.small_run import blobs, write
 
 STEPS = 4  # eager, captured, and twice as a graph
 CONFIG = """

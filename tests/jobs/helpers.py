@@ -24,7 +24,7 @@ from tests.jobs.pool import Pools
 from tests.paths import ROOT
 
 LIMIT = 200  # seconds of a job; two at a time on a slow machine take a while
-MODULE = f"model.name={ROOT}/tests/own_modules.py:Net"  # a setting: a model of PyTorch
+MODULE = f"model.name={ROOT}/tests/support/own_modules.py:Net"  # a setting: a model of PyTorch
 LEFT_OUT = "OMPI_COMM", "PMIX", "PYTEST_", "MPIDL_"
 # What libraries set in this process later is not for jobs: they would need ranks of their own
 BEGINNING = {key: value for key, value in os.environ.items() if not key.startswith(LEFT_OUT)}

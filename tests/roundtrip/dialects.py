@@ -12,7 +12,7 @@ from random import Random
 from statistics import fmean, pstdev
 
 from tests.roundtrip.truth import Column, Truth, weighted
-from tests.unit.data.formats.test_workbook import write_workbook
+from tests.support.data.workbooks import write_workbook
 
 LAYOUTS = (
     *((34, ","), (18, ";"), (12, "\t"), (3, "|"), (3, ", ")),

@@ -5,12 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.account import MARKER
 from tests.jobs.helpers import environment
 from tests.paths import ROOT
+from tests.support.account import MARKER
 
 PROGRAM = """
-from tests.account import isolate_account
+from tests.support.account import isolate_account
 isolate_account()
 from mpidl.collectives.dispatch import table_path
 assert not table_path().exists()

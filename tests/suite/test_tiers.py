@@ -9,7 +9,15 @@ from tests.paths import ROOT
 
 pytest_plugins = ["pytester"]
 
-OPTIONS = ("--disable-plugin-autoload", "-p", "tests.tiers", "-p", "random_order", "-W", "ignore")
+OPTIONS = (
+    "--disable-plugin-autoload",
+    "-p",
+    "tests.support.tiers",
+    "-p",
+    "random_order",
+    "-W",
+    "ignore",
+)
 SUITE = """
 import pytest
 from pytest import mark
@@ -53,7 +61,7 @@ def collect(pytester, monkeypatch):
     pytester.makepyfile(test_suite=SUITE)
 
     def run(ranks, *options):
-        monkeypatch.setattr("tests.tiers.launcher.size", lambda: ranks)
+        monkeypatch.setattr("tests.support.tiers.launcher.size", lambda: ranks)
         recorder = pytester.inline_run(*OPTIONS, "--collect-only", *options)
         items = recorder.getcall("pytest_collection_finish").session.items
         return {item.name.removeprefix("test_") for item in items}

@@ -23,13 +23,13 @@ from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import CollectiveError, PlatformError  # noqa: E402
 from mpidl.nn import from_torch  # noqa: E402
 from mpidl.patches.lookup import torch_at_least  # noqa: E402
-from tests.jobs.conftest import blobs, write  # noqa: E402
-from tests.ranks.c10d.conftest import world  # noqa: E402, F401
-from tests.ranks.c10d.test_training import batch, network, train, weights  # noqa: E402
 from tests.ranks.check import models  # noqa: E402
 from tests.ranks.custom_step import runs as custom  # noqa: E402
 from tests.ranks.differential.outcomes import run_case  # noqa: E402
 from tests.ranks.differential.recipes import Recipe  # noqa: E402
+from tests.support.jobs.small_run import blobs, write  # noqa: E402
+from tests.support.pytorch.ddp import batch, network, train, weights  # noqa: E402
+from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
 pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("world")]
 BLOCKS = "batch norm 2d", "tied", "unused", "bool and int buffers", "extra state"

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from mpidl.data.storage.hdf5 import h5py
-from tests.unit.data.formats import test_columnar
-from tests.unit.data.formats.test_formats import EXAMPLES
+from tests.support.data import columnar
+from tests.support.data.formats import EXAMPLES
 
 SPECIES = np.array(["elm", "fir", "oak"])
 
@@ -124,8 +124,8 @@ def write_webdataset(folder, samples, rng):
 
 def write_huggingface(folder, samples, rng):
     pixels, labels = images(samples, rng)
-    columns = {"img": test_columnar.encoded(pixels), "label": SPECIES[labels]}
-    return [test_columnar.write(folder / "a.parquet", columns)]
+    columns = {"img": columnar.encoded(pixels), "label": SPECIES[labels]}
+    return [columnar.write(folder / "a.parquet", columns)]
 
 
 def write_text(folder, samples, rng, *, tokenized=False):

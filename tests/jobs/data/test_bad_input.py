@@ -17,19 +17,10 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import LOST
-from tests.jobs.conftest import blobs, write
 from tests.jobs.helpers import Job, environment, finish, has_line, mpidl, start
-from tests.raising import REMEDY
-from tests.unit.data.test_dataset import edit_manifest, flip_a_bit, reseal
-
-
-def expect(job: Job, *words: str) -> None:
-    """One message with these words, no success, no hang."""
-    assert job.status not in (0, LOST, 124, 137), job.err
-    assert job.err.count("mpidl: error") == 1, job.err
-    for word in (*words, REMEDY):
-        assert word in job.err, f"{word!r} is missing in:\n{job.err}"
-    assert "Traceback" not in job.err, job.err
+from tests.support.data.damage import edit_manifest, flip_a_bit, reseal
+from tests.support.jobs.failures import expect
+from tests.support.jobs.small_run import blobs, write
 
 
 def bad_label(folder: Path) -> None:

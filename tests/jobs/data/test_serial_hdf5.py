@@ -9,8 +9,8 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.data import Reader
-from tests.jobs.conftest import blobs
 from tests.jobs.helpers import Job, finish, has_line, mpidl, start
+from tests.support.jobs.small_run import blobs
 
 pytestmark = pytest.mark.full
 SERIAL = """

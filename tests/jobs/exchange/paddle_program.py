@@ -16,7 +16,7 @@ import mpidl.distributed as dist
 from mpidl import fleet
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
-from tests.raising import raises
+from tests.support.raising import raises
 
 SAMPLES = list(range(12))
 BATCHES = np.sort(np.random.default_rng(0).normal(size=(4, 12, 4)), axis=1).astype("float32")

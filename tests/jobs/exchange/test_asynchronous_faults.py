@@ -3,9 +3,9 @@
 import pytest
 
 from mpidl import checkpoint as ckpt
-from tests.jobs.exchange.test_network import two_hosts  # noqa: F401
 from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import has_line
+from tests.support.jobs.network import two_hosts  # noqa: F401
 
 pytestmark = pytest.mark.full
 # The last rank, which is the server if there is one, signals itself as the second epoch starts.

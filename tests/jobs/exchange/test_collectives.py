@@ -10,20 +10,8 @@ import pytest
 from mpidl.compression import COMPRESSORS
 from mpidl.errors import LOST
 from tests.jobs.faults.scripts import SHORT_WATCHDOG
-from tests.jobs.helpers import Job, finish, has_line, mpidl, start
-
-HEAD = f"""{SHORT_WATCHDOG}
-import os, signal, sys, time
-import numpy as np
-import mpidl.distributed as dist
-dist.init()
-rank, x = dist.rank(), np.ones(100_000, np.float32)
-dist.all_reduce(x)
-"""
-
-
-def job(ranks: int, code: str, **extra: str) -> Job:
-    return finish(start(ranks, "python", "-c", HEAD + code, **({"MPIDL_WATCHDOG": "150"} | extra)))
+from tests.jobs.helpers import finish, has_line, mpidl, start
+from tests.support.jobs.programs import job
 
 
 def test_the_watchdog_names_a_rank_that_has_not_arrived() -> None:

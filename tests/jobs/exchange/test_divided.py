@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from tests.jobs.data.test_bad_input import expect
 from tests.jobs.helpers import Job, mpidl
+from tests.support.jobs.failures import expect
 
 
 def train(folder: Path, ranks: int, *more: str, flags: tuple[str, ...] = ()) -> Job:

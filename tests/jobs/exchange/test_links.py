@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts import Hosts
 from tests.jobs.helpers import Job, wait_until
+from tests.support.hosts import Hosts
 
 pytestmark = pytest.mark.full
 KEEPALIVE = {  # as in mpidl/cluster/job.sh, but sooner

@@ -20,10 +20,10 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from tests.jobs.conftest import CONFIG, blobs
 from tests.jobs.faults.scripts import LATE_RANK
 from tests.jobs.helpers import Job, environment, has_line, resumed_step, wait_until
 from tests.paths import ROOT
+from tests.support.jobs.small_run import CONFIG, blobs
 
 pytestmark = pytest.mark.full
 VENV = Path(os.environ.get("MPIDL_VENV") or sys.prefix).absolute()

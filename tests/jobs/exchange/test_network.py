@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts import Hosts
 from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import has_line
 from tests.paths import ROOT
+from tests.support.hosts import Hosts
+from tests.support.jobs.network import two_hosts  # noqa: F401
 
 pytestmark = pytest.mark.full
 BENCH = str(ROOT / "scripts/bench/collectives/network_bound.py")
@@ -20,13 +21,6 @@ STAGING = str(ROOT / "scripts/bench/data/staging.py")
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with Hosts(tmp_path_factory.getbasetemp(), 4, mbit=200) as made:
-        yield made
-
-
-@pytest.fixture(scope="module")
-def two_hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    """For training: each rank costs the start of a process."""
-    with Hosts(tmp_path_factory.getbasetemp(), 2, mbit=200) as made:
         yield made
 
 

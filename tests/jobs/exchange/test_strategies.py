@@ -10,8 +10,8 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.sync import STRATEGIES, AsynchronousStrategy
-from tests.jobs.data.test_bad_input import expect
 from tests.jobs.helpers import MODULE, Job, mpidl, mpidl_until, require, resumed_step
+from tests.support.jobs.failures import expect
 
 VARIANTS = {name: [f"strategy={name}"] for name in STRATEGIES} | {
     "zero1": ["strategy=zero", "stage=1"],

@@ -28,11 +28,11 @@ import pytest
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from mpidl.fault.diagnosis import Verdict, diagnose
 from mpidl.fault.flight import jobs, read_all
-from tests.hosts import Hosts
-from tests.jobs.conftest import write_run
 from tests.jobs.faults.rows import ROWS, Row
 from tests.jobs.helpers import LIMIT, Job, finish, start, wait_until
 from tests.paths import ROOT
+from tests.support.hosts import Hosts
+from tests.support.jobs.small_run import write_run
 
 PAGE = ROOT / "docs" / "evidence" / "reliability.md"
 WATCHDOG = 15  # seconds; a rank that starts while the machine is busy is no hang

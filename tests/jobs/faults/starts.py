@@ -26,8 +26,8 @@ from pathlib import Path
 
 import msgspec
 
-from tests.jobs.conftest import write_run
 from tests.jobs.helpers import Job, finish, start
+from tests.support.jobs.small_run import write_run
 
 ENDS = ("kill -9 of a rank", "SIGTERM", "finish", "error", "SIGUSR1", "kill -9 of mpirun")
 MARK = "STARTED_AS"  # in the environment of a job: tells its processes from others

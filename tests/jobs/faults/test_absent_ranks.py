@@ -8,10 +8,10 @@ import pytest
 
 from mpidl.comm.mpi import set_limit
 from mpidl.errors import ConfigError
-from tests.jobs.exchange.test_collectives import HEAD, job
 from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import FRESH, finish, has_line, start
-from tests.raising import raises
+from tests.support.jobs.programs import HEAD, job
+from tests.support.raising import raises
 
 pytestmark = pytest.mark.full
 # The name of the operation in the watchdog's report -> the statement that waits in it

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from tests.jobs.faults.test_fault_tolerance import SHRINK, train
 from tests.jobs.helpers import MODULE, finish, has_line, mpidl, start
 from tests.standin.compiler import require_compiler
+from tests.support.jobs.fault_tolerance import SHRINK, train
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.full

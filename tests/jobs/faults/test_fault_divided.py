@@ -8,14 +8,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.jobs.faults.test_fault_tolerance import (
+from tests.jobs.helpers import resumed_step
+from tests.support.jobs.fault_tolerance import (
     SHRINK,
     SPARE,
     parameters,
     train,
     train_undisturbed,
 )
-from tests.jobs.helpers import resumed_step
 
 pytestmark = pytest.mark.full
 COPIES = "fault.copy_steps=4"

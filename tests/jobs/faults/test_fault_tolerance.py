@@ -9,42 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl.checkpoint import read_checkpoint
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.helpers import MODULE, Job, finish, has_line, mpidl, require, start
+from tests.jobs.helpers import MODULE, has_line, require
 from tests.standin.compiler import require_compiler
+from tests.support.jobs.fault_tolerance import SHRINK, SPARE, parameters, train, train_undisturbed
 
 pytestmark = pytest.mark.full
-SPARE = "fault.mode=spare", "fault.spares=1"
-SHRINK = ("fault.mode=shrink",)
-
-
-def train(
-    ranks: int,
-    folder: Path,
-    *settings: str,
-    faults: str = "",
-    overwrite: bool = True,
-    program: tuple[str, ...] = ("mpidl",),
-    **environment: str,
-) -> Job:
-    """A run of 21 steps."""
-    sets = [word for text in ("train.epochs=1", *settings) for word in ("--set", text)]
-    more = [*(["--simulate", faults] if faults else []), *(["--overwrite"] if overwrite else [])]
-    command = *program, "train", str(folder / "run.toml"), "--json", *sets, *more
-    return finish(start(ranks, *command, launcher=("--with-ft", "ulfm"), **environment))
-
-
-def train_undisturbed(ranks: int, folder: Path, *settings: str) -> Job:
-    """Run the steps of `train` on a pool of ranks, without fault tolerance."""
-    sets = [word for text in ("train.epochs=1", *settings) for word in ("--set", text)]
-    return mpidl(ranks, "train", str(folder / "run.toml"), "--overwrite", *sets)
-
-
-def parameters(folder: Path) -> np.ndarray:
-    return read_checkpoint(folder / "run" / "checkpoints" / "step-00000021.h5").buffers[
-        "parameters"
-    ]
 
 
 def kinds(folder: Path) -> list[str]:

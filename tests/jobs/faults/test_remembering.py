@@ -10,8 +10,8 @@ import pytest
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.collectives.shared import FOLDER
-from tests.hosts import Hosts
 from tests.jobs.helpers import Job, finish, mpidl, resumed_step, start
+from tests.support.hosts import Hosts
 
 
 def command(folder: Path, run: str, *more: str) -> tuple[str, ...]:

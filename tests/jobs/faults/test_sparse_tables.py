@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
-from tests.hosts import Hosts
 from tests.jobs.helpers import finish, has_line, mpidl, mpidl_until, require, resumed_step, start
-from tests.jobs.security.test_secure_ranks import CHANNEL, job_site, keys  # noqa: F401
 from tests.paths import ROOT
+from tests.support.hosts import Hosts
+from tests.support.security.job_site import CHANNEL, job_site, keys  # noqa: F401
 
 pytestmark = pytest.mark.full
 SERVER = "sync.strategy=parameter_server"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.jobs.exchange.test_collectives import job
+from tests.support.jobs.programs import job
 
 pytestmark = pytest.mark.full
 RAISE = """

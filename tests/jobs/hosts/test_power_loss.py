@@ -18,9 +18,9 @@ import pytest
 from mpidl.fault.diagnosis import diagnose
 from mpidl.fault.flight import jobs, read_all
 from mpidl.observe.metrics import read_metrics
-from tests.hosts import LOGIN, Hosts
 from tests.jobs.helpers import require
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
+from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "0"))
 pytestmark = [

@@ -20,9 +20,9 @@ from pathlib import Path
 import h5py
 import pytest
 
-from tests.hosts import LOGIN, Hosts
 from tests.jobs.helpers import require
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
+from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "0"))
 pytestmark = [

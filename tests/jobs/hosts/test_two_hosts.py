@@ -17,9 +17,9 @@ import pytest
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.fault.flight import jobs, read_all
-from tests.hosts import LOGIN, Hosts
 from tests.jobs.helpers import Job, epochs_done, has_line, require, wait_until
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
+from tests.support.hosts import LOGIN, Hosts
 from tests.unit.security.site import make_site
 
 pytestmark = pytest.mark.full

@@ -6,8 +6,8 @@ import pytest
 
 from tests.jobs.helpers import mpidl
 from tests.jobs.manual.pages import checks, find_block
-from tests.jobs.manual.test_pytorch import FILES, NAMES
-from tests.jobs.manual.test_pytorch import PAGE as EXAMPLE
+from tests.support.manual.pytorch import FILES, NAMES
+from tests.support.manual.pytorch import PAGE as EXAMPLE
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 PAGE = "docs/how-to/check.md"

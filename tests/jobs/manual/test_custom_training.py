@@ -11,10 +11,9 @@ from tests.jobs.helpers import mpidl
 from tests.jobs.manual.clone import shrink
 from tests.jobs.manual.pages import checks, find_block
 from tests.paths import ROOT
+from tests.support.manual.custom_training import FILES, PAGE
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-PAGE = "docs/how-to/custom-training.md"
-FILES = {"data.py": "class Tracks", "job.py": "class Job", "run.toml": "[model]"}
 USED = """
 import numpy as np
 np.testing.assert_array_equal(outputs["charge"][5], charge)

@@ -10,17 +10,11 @@ from importlib.util import find_spec
 import pytest
 
 from tests.jobs.helpers import mpidl
-from tests.jobs.manual import (
-    inputs,
-    test_custom_training,
-    test_first_run,
-    test_own_data,
-    test_pytorch,
-    test_routes,
-)
+from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import find_block
 from tests.paths import ROOT
+from tests.support.manual import custom_training, first_run, own_data, pytorch, routes
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 # The reasons for which a row may be skipped; none of them is a limit of the check
@@ -34,12 +28,12 @@ def run_until_training(terminal, block):
     return arguments.partition("#")[0].split()
 
 
-def first_run(excerpt, terminal):
+def first_example(excerpt, terminal):
     terminal.save("data/kjv.txt", inputs.corpus(2500))
-    for name, sizes in test_first_run.SMALLEST[excerpt].items():
+    for name, sizes in first_run.SMALLEST[excerpt].items():
         if name.endswith(".py"):
             shrink(terminal, name, **sizes)
-    return run_until_training(terminal, find_block(test_first_run.PAGE, excerpt))
+    return run_until_training(terminal, find_block(first_run.PAGE, excerpt))
 
 
 def fashion_mnist(name, terminal):
@@ -59,7 +53,7 @@ def ratings(terminal):
 
 def lora(terminal):
     pytest.importorskip("peft")
-    from tests.unit.generation.test_pretrained import save_base
+    from tests.support.generation.base_model import save_base
 
     save_base(base := terminal.folder / "base")
     return [
@@ -70,24 +64,24 @@ def lora(terminal):
 
 
 def module(terminal):
-    for name, excerpt in zip(test_pytorch.NAMES, test_pytorch.FILES.values(), strict=True):
-        terminal.save(name, find_block(test_pytorch.PAGE, excerpt))
-    return run_until_training(terminal, find_block(test_pytorch.PAGE, "python data.py"))
+    for name, excerpt in zip(pytorch.NAMES, pytorch.FILES.values(), strict=True):
+        terminal.save(name, find_block(pytorch.PAGE, excerpt))
+    return run_until_training(terminal, find_block(pytorch.PAGE, "python data.py"))
 
 
 def custom_step(terminal):
-    for name, excerpt in test_custom_training.FILES.items():
-        terminal.save(name, find_block(test_custom_training.PAGE, excerpt))
+    for name, excerpt in custom_training.FILES.items():
+        terminal.save(name, find_block(custom_training.PAGE, excerpt))
     return ["run.toml"]
 
 
 def readme(terminal):
-    test_routes.copy_files(terminal)
+    routes.copy_files(terminal)
     return run_until_training(terminal, find_block("README.md", "mpidl init"))
 
 
 def net(terminal):
-    test_routes.copy_files(terminal)
+    routes.copy_files(terminal)
     return run_until_training(terminal, find_block("README.md", "train net.toml"))
 
 
@@ -98,7 +92,7 @@ def table(terminal):
 
 def photos(terminal):
     inputs.write_photos(terminal.folder / "photos", 20)
-    terminal.run_pooled(test_own_data.SHARD_PHOTOS)
+    terminal.run_pooled(own_data.SHARD_PHOTOS)
     terminal.prepare("init data/photos")
     return ["run.toml"]
 
@@ -110,7 +104,7 @@ def text(terminal):
 
 JOBS = {
     "minimal": minimal,
-    **{name.split(".")[0]: partial(first_run, name) for name in test_first_run.SMALLEST},
+    **{name.split(".")[0]: partial(first_example, name) for name in first_run.SMALLEST},
     **{name: partial(fashion_mnist, name) for name in ("cnn", "mlp")},
     **{
         name: lambda terminal, name=name: [f"examples/{name}/run.toml"]

@@ -8,8 +8,8 @@ import pytest
 
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
-from tests.jobs.manual.test_routes import copy_files
-from tests.tiny_models import save_tiny
+from tests.support.manual.routes import copy_files
+from tests.support.tiny_models import save_tiny
 
 pytestmark = [
     pytest.mark.full,

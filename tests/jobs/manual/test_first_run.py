@@ -5,8 +5,6 @@ The examples run as printed, on less data and for fewer epochs.
 
 from __future__ import annotations
 
-import re
-
 import h5py
 import numpy as np
 import pytest
@@ -15,18 +13,12 @@ from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import checks, find_block
-
-PAGE = "docs/start/first-run.md"
+from tests.support.manual.first_run import PAGE, SMALLEST, final
 
 
 @pytest.fixture(autouse=True)
 def clone(terminal):
     make_clone(terminal)
-
-
-def final(output, metric):
-    """Return a metric from the line that ends a training run."""
-    return float(re.search(rf"done after .*?{metric} (-?[\d.]+)", output, re.IGNORECASE)[1])
 
 
 @checks("README.md", train="make train", shown="done after")
@@ -42,24 +34,6 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
     terminal.run_pooled(compare)
     report = (terminal.folder / "report.html").read_text()
     assert "fashion-cnn" in report and "fashion-slow" in report
-
-
-# An excerpt of each example's block -> the smallest sizes at which the example runs, by file
-SMALLEST = {
-    "augmented.toml": {"fashion-mnist/augmented.toml": {"epochs": 1}},
-    "king-james": {"king-james/run.toml": {"epoch_samples": 64}},
-    "diabetes": {"diabetes/run.toml": {"epochs": 1}},
-    "shapes": {"shapes/make_data.py": {"count": 80}, "shapes/run.toml": {"epochs": 1}},
-    "sunspots": {"sunspots/run.toml": {"epochs": 1}},
-    "burgers": {
-        "burgers/make_data.py": {"samples": 32, "test_samples": 4},
-        "burgers/run.toml": {"epochs": 1, "width": 8},
-    },
-    "vorticity": {
-        "vorticity/make_data.py": {"samples": 16, "test_samples": 2, "frames": 5, "size": 16},
-        "vorticity/run.toml": {"epochs": 1, "width": 4, "modes": 3},
-    },
-}
 
 
 @pytest.mark.exhaustive

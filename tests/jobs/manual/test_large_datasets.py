@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from mpidl.data.storage.hdf5 import h5py
-from tests.jobs.conftest import write
 from tests.jobs.manual.pages import checks
+from tests.support.jobs.small_run import write
 
 PAGE = "docs/how-to/large-datasets.md"
 pytestmark = pytest.mark.full

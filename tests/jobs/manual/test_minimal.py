@@ -8,8 +8,9 @@ import pytest
 
 from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import checks
-from tests.jobs.manual.test_first_run import PAGE, final
 from tests.paths import ROOT
+from tests.support.manual.first_run import PAGE, final
+from tests.support.manual.minimal import accuracy, prepare
 
 PROGRAM = "examples/minimal/train.py"
 pytestmark = pytest.mark.skipif(not h5py.get_config().mpi, reason="h5py is serial")
@@ -17,18 +18,6 @@ pytestmark = pytest.mark.skipif(not h5py.get_config().mpi, reason="h5py is seria
 
 def losses(output):
     return [float(loss) for loss in re.findall(r"^step \d+: loss (\S+)", output, re.M)]
-
-
-def accuracy(output):
-    return float(re.search(r"^validation accuracy (\S+)", output, re.M)[1])
-
-
-def prepare(terminal, real):
-    """Make a clone with only this example's data: the real Fashion-MNIST, or a tiny one."""
-    make_clone(terminal)
-    if real:
-        del terminal.env["FASHION_MNIST"]
-    terminal.run("RANKS=1 make data/fashion-mnist/shared/{train,test}/manifest.json")
 
 
 @checks(PAGE, commands=PROGRAM)

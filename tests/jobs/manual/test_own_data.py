@@ -12,9 +12,9 @@ from tests.jobs.helpers import epochs_done, has_line
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 from tests.paths import ROOT
+from tests.support.manual.own_data import SHARD_PHOTOS
 
 PAGE = "docs/start/own-data.md"
-SHARD_PHOTOS = "mpidl shard photos --size 128 --out data/photos --split 0.9,0.1 --stratify"
 
 
 @checks(PAGE, data="np.savetxt", commands="look plants.csv", shown="with best.h5", more="--like")

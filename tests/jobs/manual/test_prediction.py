@@ -13,7 +13,7 @@ from PIL import Image
 
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
-from tests.tiny_models import draw_texts, save_tiny
+from tests.support.tiny_models import draw_texts, save_tiny
 
 PAGE = "docs/how-to/prediction.md"
 REFERENCE = "docs/reference/inference.md"

@@ -18,12 +18,10 @@ from mpidl.data import Reader
 from tests.jobs.helpers import Job, mpidl, resumed_step
 from tests.jobs.manual.pages import checks, find_block
 from tests.jobs.manual.terminal import Terminal
+from tests.support.manual.pytorch import FILES, NAMES, PAGE
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-PAGE = "docs/start/model.md"
 LOOPS = "docs/how-to/loops/pytorch.md"
-FILES = {"data": "np.savez(", "net": "class Net", "loss": "def pinball", "config": "[model]"}
-NAMES = "data.py", "net.py", "loss.py", "run.toml"
 
 
 @checks(PAGE, **FILES, commands="python data.py")

@@ -1,6 +1,5 @@
 """The three routes of the README, in a copy of examples/routes."""
 
-import shutil
 from importlib.util import find_spec
 
 import pandas as pd
@@ -8,13 +7,9 @@ import pytest
 
 from tests.jobs.helpers import has_line
 from tests.jobs.manual.pages import checks
-from tests.paths import ROOT
+from tests.support.manual.routes import copy_files
 
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-
-
-def copy_files(terminal):
-    shutil.copytree(ROOT / "examples/routes", terminal.folder, dirs_exist_ok=True)
 
 
 def accuracy(terminal, name):

@@ -14,7 +14,7 @@ from mpidl.serving.settings import read_settings
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone
 from tests.jobs.manual.pages import checks
-from tests.tiny_models import draw_texts, save_tiny
+from tests.support.tiny_models import draw_texts, save_tiny
 
 PAGE = "docs/how-to/serving.md"
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"

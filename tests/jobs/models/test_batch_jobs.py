@@ -8,7 +8,7 @@ import pytest
 from mpidl.cli.main import main
 from tests.jobs.helpers import finish, require, start
 from tests.paths import ROOT
-from tests.peak_memory import peak_bytes
+from tests.support.peak_memory import peak_bytes
 
 MODULES = ROOT / "tests/unit/inference/jobs/modules.py"
 pytestmark = pytest.mark.full

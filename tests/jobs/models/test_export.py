@@ -8,8 +8,8 @@ import numpy as np
 import onnxruntime
 
 from mpidl.data.storage.hdf5 import open_file
-from tests.jobs.conftest import blobs
 from tests.jobs.helpers import mpidl
+from tests.support.jobs.small_run import blobs
 
 
 def test_an_exported_run_predicts_as_the_run_itself(run_folder: Path) -> None:

@@ -10,24 +10,8 @@ import pytest
 
 from tests.jobs.browser import CHROMIUM, Browser
 from tests.jobs.helpers import mpidl
-from tests.jobs.serving.test_serve import Serving
-
-CONFIG = """
-[data]
-train = "{folder}/data"
-[model]
-name = "gpt"
-width = 32
-depth = 1
-heads = 2
-[optim]
-name = "adam"
-lr = 0.01
-[train]
-epochs = 12
-global_batch = 16
-output = "{folder}/run"
-"""
+from tests.support.jobs.language_model import CONFIG
+from tests.support.serving.job import Serving
 
 
 @pytest.fixture(scope="module")

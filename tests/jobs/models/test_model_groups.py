@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import sys
-import urllib.request
 from pathlib import Path
-from typing import Any
 
 import h5py
 import numpy as np
 import pytest
 
-from tests.jobs.data.test_bad_input import expect
 from tests.jobs.helpers import finish, has_line, mpidl, start
-from tests.jobs.models.test_generate import CONFIG
-from tests.jobs.serving.test_serve import Serving
 from tests.standin.compiler import require_compiler
+from tests.support.jobs.failures import expect
+from tests.support.jobs.language_model import CONFIG
+from tests.support.serving.job import Serving
+from tests.support.serving.posting import post
 
 pytestmark = pytest.mark.full
 STUCK = """
@@ -146,13 +144,6 @@ def test_groups_of_gpus_write_what_a_cpu_does(run: str, parallel: str) -> None:
     job = finish(start(2, sys.executable, *command, "--parallel", parallel, MPIDL_BACKEND="auto"))
     assert job.status == 0, job.err
     assert job.out == mpidl(1, "generate", run, *text).out
-
-
-def post(url: str, body: Any = None) -> Any:
-    """The answer of a server, in JSON where there is one."""
-    request = urllib.request.Request(url, json.dumps(body or {}).encode())
-    with urllib.request.urlopen(request, timeout=120) as answer:
-        return json.loads(answer.read() or b"null")
 
 
 def test_a_rank_that_leaves_a_pass_ends_the_job(run: str) -> None:

@@ -15,37 +15,23 @@ from pathlib import Path
 import h5py
 import pytest
 
-from tests.hosts import Hosts
 from tests.jobs.helpers import Job, finish, has_line, require, start
-from tests.unit.security.site import Site, make_site
+from tests.support.hosts import Hosts
+from tests.support.security.job_site import (
+    CHANNEL,
+    job_site,  # noqa: F401
+    keys,  # noqa: F401
+)
+from tests.unit.security.site import Site
 
 pytest.importorskip("cryptography")
-CHANNEL = ["security.channel.name=tls-like", "security.channel.scope=all"]
 MARK = "-".join(("clear", "text", "of", "a", "rank"))  # not in any source as it travels
-
-
-@pytest.fixture(scope="module")
-def job_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with pytest.MonkeyPatch.context() as patch:
-        site = make_site(tmp_path_factory.mktemp("site"), patch)
-        site.job("j1")
-        yield site
 
 
 @pytest.fixture
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with Hosts(tmp_path_factory.getbasetemp(), 4) as made:
         yield made
-
-
-@pytest.fixture
-def keys(job_site: Site) -> dict[str, str]:
-    """The environment of a job with a certificate."""
-    return {
-        "MPIDL_KEYS": str(job_site.folder / "keys"),
-        "MPIDL_SITE": str(job_site.folder / "site"),
-        "MPIDL_JOB_CERTIFICATE": str(job_site.keys("j1")),
-    }
 
 
 def script(ranks: int, code: str, **extra: str) -> Job:

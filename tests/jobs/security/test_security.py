@@ -15,7 +15,7 @@ from tritonclient.utils import InferenceServerException
 from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
 from tests.jobs.helpers import Job, has_line, mpidl
-from tests.jobs.serving.test_serve import Serving
+from tests.support.serving.job import Serving
 from tests.unit.security.certified import new_ec, write_key
 
 

@@ -23,8 +23,8 @@ from tritonclient.utils import InferenceServerException
 
 from tests.jobs.browser import CHROMIUM, Browser, import_root
 from tests.jobs.helpers import mpidl, wait_until
-from tests.jobs.serving.test_serve import IMAGES, Serving, expected, folder, tensor  # noqa: F401
-from tests.unit.security.conftest import cheap_passphrases  # noqa: F401
+from tests.support.security.sites import cheap_passphrases  # noqa: F401
+from tests.support.serving.job import IMAGES, Serving, expected, folder, tensor  # noqa: F401
 from tests.unit.security.site import Site, make_site, write
 
 POLICY = """

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from tests.jobs.helpers import mpidl
-from tests.jobs.models.test_model_groups import post
-from tests.jobs.serving.test_serve import Serving
+from tests.support.serving.job import Serving
+from tests.support.serving.posting import post
 
 NET = """
 from mpidl.nn import Dense, Layer

@@ -16,7 +16,7 @@ from matplotlib.image import imread
 
 from tests.jobs.browser import CHROMIUM, Browser
 from tests.jobs.helpers import environment
-from tests.jobs.serving.test_serve import IMAGES, Serving, expected, folder, server  # noqa: F401
+from tests.support.serving.job import IMAGES, Serving, expected, folder, server  # noqa: F401
 
 pytestmark = pytest.mark.full
 needs_chromium = pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")

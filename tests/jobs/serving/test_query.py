@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.jobs.conftest import CONFIG, blobs, write
 from tests.jobs.helpers import Job, environment, finish, has_line, mpidl, start
+from tests.support.jobs.small_run import CONFIG, blobs, write
 
 STOPPED = 75
 

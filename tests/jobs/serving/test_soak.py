@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.helpers import environment
-from tests.jobs.serving.test_serve import folder  # noqa: F401
 from tests.paths import ROOT
+from tests.support.serving.job import folder  # noqa: F401
 
 pytestmark = pytest.mark.full
 SCRIPT = ROOT / "scripts" / "soak_serve.py"

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from tests.jobs.helpers import has_line, mpidl
-from tests.jobs.training.test_regression import folder as field_folder  # noqa: F401 (a fixture)
-from tests.jobs.training.test_train import final, losses
+from tests.support.jobs.regression import folder as field_folder  # noqa: F401 (a fixture)
+from tests.support.jobs.results import final, losses
 
 AUGMENT = """
 [augment]

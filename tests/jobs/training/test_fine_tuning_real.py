@@ -12,8 +12,15 @@ from mpidl.observe.metrics import read_metrics
 from mpidl.pretrained.folder import open_folder
 from tests.jobs.helpers import mpidl
 from tests.paths import ROOT
+from tests.support.training.fine_tuning import (
+    PLAIN,
+    STEPS,
+    load_reference,
+    run,
+    start,
+    transformers,
+)
 from tests.unit.finetune import bases
-from tests.unit.finetune.test_runs import PLAIN, STEPS, load_reference, run, start, transformers
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.peer, pytest.mark.timeout(900)]
 EXAMPLES, LR = ROOT / "examples" / "routes", 2e-5

@@ -16,11 +16,11 @@ import numpy as np
 import pytest
 
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.conftest import blobs, write
 from tests.jobs.helpers import Job, environment, finish, has_line, require, start
 from tests.jobs.pool import Pools
 from tests.standin.compiler import require_compiler
-from tests.unit.cli.test_data_commands import series
+from tests.support.commands import series
+from tests.support.jobs.small_run import blobs, write
 
 pytestmark = pytest.mark.full
 CONFIG = """

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.jobs.helpers import environment, finish, mpidl, start
-from tests.raising import REMEDY
+from tests.support.raising import REMEDY
 
 PREDICT_FIRST = """
 import os, sys, numpy as np, mpidl

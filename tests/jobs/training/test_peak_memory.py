@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.peak_memory import BARS, RANKS, UNLISTED_BARS, bytes_per_parameter
+from tests.support.peak_memory import BARS, RANKS, UNLISTED_BARS, bytes_per_parameter
 
 ALL = BARS | UNLISTED_BARS
 pytestmark = pytest.mark.skipif(

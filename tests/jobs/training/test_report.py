@@ -8,7 +8,7 @@ import pytest
 
 from mpidl.fault import flight
 from tests.jobs.helpers import has_line, mpidl
-from tests.unit.observe.test_perfetto import SHELL, ask, read
+from tests.support.traces import SHELL, ask, read
 
 
 def test_the_report_names_a_slow_rank_and_the_trace_shows_it(run_folder: Path) -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from tests.jobs.helpers import mpidl
-from tests.unit.cli.test_data_commands import configure, series
+from tests.support.commands import configure, series
 
 pytestmark = pytest.mark.full
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 from pathlib import Path
 
@@ -13,28 +12,15 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.observe.metrics import read_metrics
-from tests.jobs.conftest import write_run
 from tests.jobs.helpers import Job, finish, mpidl, resumed_step, signal_mpirun, start, wait_until
+from tests.support.jobs.results import children_of, final, losses
+from tests.support.jobs.small_run import write_run
 
 STOPPED = 75
 
 
 def train(folder: Path, ranks: int, *args: str) -> Job:
     return mpidl(ranks, "train", str(folder / "run.toml"), "--json", *args)
-
-
-def final(folder: Path, run: str = "run") -> ckpt.Checkpoint:
-    return ckpt.read_checkpoint(ckpt.list_checkpoints(folder / run / "checkpoints")[0])
-
-
-def losses(folder: Path, run: str = "run") -> np.ndarray:
-    records = [
-        record
-        for record in read_metrics(folder / run / "metrics.jsonl")
-        if record["kind"] == "step"
-    ]
-    assert [record["step"] for record in records] == list(range(1, len(records) + 1))
-    return np.array([record["loss"] for record in records])
 
 
 def test_train_evaluate_predict(run_folder: Path) -> None:
@@ -102,38 +88,6 @@ def test_rank_counts_agree_and_resume_works_on_others(run_folder: Path) -> None:
             losses(run_folder, f"mixed{first}"), curves[1], rtol=1e-3, atol=1e-6
         )
     np.testing.assert_array_equal(losses(run_folder, "mixed4"), curves[1])
-
-
-def children_of(parent: int) -> list[int]:
-    """Processes below `parent` that run mpidl."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                command = (entry / "cmdline").read_bytes()
-                status = (entry / "status").read_text()
-            except OSError:
-                continue
-            if (
-                b"bin/mpidl" in command
-                and b"mpirun" not in command
-                and os.getsid(int(entry.name)) is not None
-            ):
-                match = re.search(r"PPid:\s+(\d+)", status)
-                if match and _descends(int(match.group(1)), parent):
-                    found.append(int(entry.name))
-    return sorted(found)
-
-
-def _descends(pid: int, ancestor: int) -> bool:
-    while pid > 1:
-        if pid == ancestor:
-            return True
-        try:
-            pid = int(re.search(r"PPid:\s+(\d+)", Path(f"/proc/{pid}/status").read_text()).group(1))  # type: ignore[union-attr]
-        except OSError:
-            return False
-    return False
 
 
 def has_step(path: Path, step: int) -> bool:
@@ -221,7 +175,7 @@ def test_a_damaged_checkpoint_is_passed_over(run_folder: Path) -> None:
 @pytest.mark.full
 def test_a_shared_file_through_mpio(run_folder: Path) -> None:
     from mpidl.data.storage.hdf5 import is_parallel
-    from tests.jobs.conftest import blobs, write
+    from tests.support.jobs.small_run import blobs, write
 
     write(run_folder / "train", blobs(500, 0), shared=True)
     assert train(run_folder, 1, "--set", f"train.output={run_folder}/one").status == 0
@@ -244,7 +198,7 @@ def test_a_shared_file_through_mpio(run_folder: Path) -> None:
 
 def test_shard_in_parallel_equals_shard_alone(run_folder: Path) -> None:
     from mpidl.data import Reader
-    from tests.jobs.conftest import blobs
+    from tests.support.jobs.small_run import blobs
 
     arrays = blobs(57, 3)
     np.savez(run_folder / "raw.npz", **arrays)

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from mpidl.errors import CollectiveError, ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 import torch.distributed as c10d  # noqa: E402

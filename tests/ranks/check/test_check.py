@@ -7,7 +7,7 @@ import pytest
 from mpidl.check.job import check_job
 from mpidl.config import load_on_root
 from mpidl.optim import AdamW
-from tests.jobs.conftest import CONFIG, blobs, write
+from tests.support.jobs.small_run import CONFIG, blobs, write
 
 pytestmark = [pytest.mark.mpi, pytest.mark.full]
 MODELS = Path(__file__).with_name("models.py")

@@ -11,8 +11,8 @@ from mpidl.collectives import backend
 from mpidl.errors import BackendError, ConfigError
 from mpidl.modeling.build import check_same_activations
 from mpidl.nn import Dense, Model
-from tests.raising import raises
 from tests.ranks.gpus import fresh_gpus
+from tests.support.raising import raises
 
 pytestmark = pytest.mark.mpi
 NO_GPU = ChosenBackend("numpy", "CuPy finds no GPU", "ask for one")

@@ -14,40 +14,11 @@ from mpidl import collectives
 from mpidl.collectives import Group
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.schedule import block_range
-from mpidl.comm import mpi, transport
+from mpidl.comm import transport
 from mpidl.compression import create
+from tests.support.collectives.count_limits import LENGTH, MOST, refusing
 
 pytestmark = pytest.mark.mpi
-MOST, LENGTH = 70_000, 300_007
-METHODS = (
-    "Send",
-    "Recv",
-    "Isend",
-    "Irecv",
-    "Sendrecv",
-    "Bcast",
-    "Allreduce",
-    "Allgather",
-    "Gatherv",
-    "Reduce",
-)
-
-
-def refusing(comm: Any) -> Any:
-    """The same communicator, as an MPI library with very short integers would have it."""
-
-    def limited(method: Any) -> Any:
-        def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-            for buffer in args:
-                assert not isinstance(buffer, np.ndarray) or buffer.size <= MOST, (
-                    f"{buffer.size} elements in a message"
-                )
-            return method(self, *args, **kwargs)
-
-        return call
-
-    base = mpi.load().Intracomm
-    return type("Refusing", (base,), {name: limited(getattr(base, name)) for name in METHODS})(comm)
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from mpidl.collectives import all_reduce, dispatch
 from mpidl.comm.nodes import tcp
 from mpidl.nn import Dense, Model
 from mpidl.sync import AllReduce
-from tests.ranks.collectives.test_counts import METHODS
-from tests.ranks.collectives.test_pieces import group  # noqa: F401
+from tests.support.collectives.count_limits import METHODS
+from tests.support.collectives.pieces import group  # noqa: F401
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
 # Elements per rank: around the limits of a blocking message, of a piece and of a segment

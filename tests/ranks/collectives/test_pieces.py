@@ -11,26 +11,15 @@ import numpy as np
 import pytest
 
 from mpidl import collectives
-from mpidl.collectives import Group, execute, transfer
+from mpidl.collectives import Group, transfer
 from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.dispatch import AUTO_RING
 from mpidl.comm.nodes import tcp
 from mpidl.compression import create
+from tests.support.collectives.pieces import group  # noqa: F401
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
 LENGTHS = (16_383, 16_384, 49_153, 200_003)  # around one piece per message, and per block
-
-
-@pytest.fixture
-def group(context: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
-    """A group whose last two ranks are on one node if there are four, and all others alone."""
-    monkeypatch.setattr(execute, "TCP_EXCHANGE", 300_000)
-    made = Group(context.comm, name="pieces")
-    made.fast, made.shares = None, False
-    made.nodes = tuple(min(rank, 2) for rank in range(made.size))
-    made.node_count = max(made.nodes) + 1
-    yield made
-    made.free()
 
 
 def operations(group: Group) -> Iterator[Callable[[Any], Any]]:

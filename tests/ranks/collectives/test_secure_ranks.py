@@ -37,8 +37,8 @@ from mpidl.sync import (
     StepScalars,
     Zero,
 )
-from tests.raising import raises
-from tests.ranks.strategies.test_strategies import flat_of, train, work
+from tests.support.raising import raises
+from tests.support.strategies.training import flat_of, train, work
 
 pytest.importorskip("cryptography")
 pytestmark = pytest.mark.mpi

@@ -11,10 +11,10 @@ from mpidl.config import build_config
 from mpidl.errors import DataError
 from mpidl.log import route_messages
 from mpidl.train.feed.custom_data import open_custom_readers
-from tests import seeded_datasets
-from tests.custom_datasets import Images
-from tests.custom_runs import FILE, settings, train
-from tests.raising import raises
+from tests.support import seeded_datasets
+from tests.support.custom_datasets import Images
+from tests.support.custom_runs import FILE, settings, train
+from tests.support.raising import raises
 
 pytestmark = pytest.mark.mpi
 IMAGES = {"dataset": "Images", "model": "mlp"}

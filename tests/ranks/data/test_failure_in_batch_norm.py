@@ -11,8 +11,8 @@ from mpidl.data import Loader
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError
-from tests.custom_runs import settings, start
-from tests.raising import raises
+from tests.support.custom_runs import settings, start
+from tests.support.raising import raises
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
 

@@ -14,7 +14,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.stage import stage
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.locations import StageConfig
-from tests.unit.data.formats.test_hdf5_samples import assert_stored, molecule, write_groups
+from tests.support.data.hdf5_groups import assert_stored, molecule, write_groups
 from tests.unit.data.molecules import NAME, assert_samples, shard
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]

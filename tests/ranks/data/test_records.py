@@ -10,7 +10,7 @@ from mpidl.data import Reader
 from mpidl.data.records import index, reader, streamed
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.record import count_bytes
-from tests.unit.data.records.test_files import FILES, draw_rows
+from tests.support.data.records import FILES, draw_rows
 
 pytestmark = pytest.mark.mpi
 

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from tests.ranks.devices.test_loops import resnet50
+from tests.support.devices.loops import resnet50
 
 
 class Images:

@@ -20,10 +20,11 @@ from mpidl.optim import OPTIMIZERS  # noqa: E402
 from mpidl.optim.optimizer import ParameterGroup  # noqa: E402
 from mpidl.train.trainer import Trainer  # noqa: E402
 from tests.ranks.devices import path_code  # noqa: E402
-from tests.ranks.devices.test_loops import one_order_of_calls  # noqa: E402
-from tests.ranks.devices.test_process_group import xp  # noqa: E402, F401
-from tests.ranks.devices.test_run_costs import Meter  # noqa: E402
-from tests.ranks.devices.test_runs import FILE, STAGE_3, TORCH, assert_same, train  # noqa: E402
+from tests.ranks.large.runs import STAGE_3, assert_same  # noqa: E402
+from tests.support.devices.arrays import xp  # noqa: E402, F401
+from tests.support.devices.loops import one_order_of_calls  # noqa: E402
+from tests.support.devices.meter import Meter  # noqa: E402
+from tests.support.devices.runs import FILE, TORCH, train  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 on_gpus = pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")

@@ -13,8 +13,10 @@ from mpidl.inference import sharded_weights  # noqa: E402
 from mpidl.modeling.build import connect_shards  # noqa: E402
 from mpidl.nn.torch.sharded.requests import ShardRequest  # noqa: E402
 from mpidl.nn.torch.step.layer import StepModule  # noqa: E402
-from tests.raising import raises  # noqa: E402
-from tests.ranks.devices.test_runs import FILE, STAGE_3, model, train  # noqa: E402
+from tests.ranks.large.runs import STAGE_3  # noqa: E402
+from tests.support.devices.memory import exhaust  # noqa: E402
+from tests.support.devices.runs import FILE, model, train  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 pytestmark = [
     pytest.mark.mpi,
@@ -35,10 +37,6 @@ def failing_on_last_rank(context, remedy, free=1 << 40):
     finally:
         emulated.lib.emu_limit(1 << 40)
     assert caught.value.agreed and remedy in caught.value.remedy
-
-
-def exhaust(*args):
-    raise torch.cuda.OutOfMemoryError("CUDA out of memory")
 
 
 @pytest.mark.parametrize("sync", [{}, STAGE_3], ids=["allreduce", "zero3"])

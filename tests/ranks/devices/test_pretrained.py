@@ -15,11 +15,11 @@ from mpidl.errors import BackendError  # noqa: E402
 from mpidl.generation import Sampling  # noqa: E402
 from mpidl.inference import sharded_weights  # noqa: E402
 from mpidl.train.trainer import Trainer  # noqa: E402
-from tests.raising import raises  # noqa: E402
-from tests.ranks.devices.test_memory import exhaust  # noqa: E402
-from tests.ranks.devices.test_run_costs import Meter  # noqa: E402
 from tests.ranks.optimization.runs import History  # noqa: E402
-from tests.tiny_models import draw_texts  # noqa: E402
+from tests.support.devices.memory import exhaust  # noqa: E402
+from tests.support.devices.meter import Meter  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
+from tests.support.tiny_models import draw_texts  # noqa: E402
 from tests.unit.finetune import bases  # noqa: E402
 
 pytestmark = [

@@ -17,18 +17,12 @@ from mpidl.comm import losses
 from mpidl.comm.device import nccl
 from mpidl.errors import RankLostError
 from tests import emulated
+from tests.support.devices.arrays import xp  # noqa: F401
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.mpi
 on_gpus = pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")
 DTYPES = "f4", "f8", "f2", BFLOAT16, "c8", "i1", "u1", "i2", "i4", "u4", "i8"
-
-
-@pytest.fixture
-def xp(context, monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(nccl, "_communicators", {})
-    return tensor_module(gpus.select_gpu(context.rank) if emulated.mode else torch.device("cpu"))
 
 
 def summed(comm, xp):

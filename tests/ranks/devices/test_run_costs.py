@@ -1,6 +1,6 @@
 """What a step of `mpidl train` costs on the emulated GPU, compared with PyTorch's DDP."""
 
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,12 +9,12 @@ from tests import emulated
 
 torch = pytest.importorskip("torch")
 
-from mpidl.comm import activity, objects  # noqa: E402
+from mpidl.comm import objects  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
-from mpidl.train.observers.events import Observer  # noqa: E402
 from mpidl.train.trainer import Trainer  # noqa: E402
-from tests.ranks.c10d.conftest import world  # noqa: E402, F401
 from tests.ranks.devices import resnet  # noqa: E402
+from tests.support.devices.meter import Meter  # noqa: E402
+from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
 pytestmark = [
     pytest.mark.mpi,
@@ -45,31 +45,6 @@ def ddp():
             loss.backward()
             optimizer.step()
     return cost
-
-
-class Meter(Observer):
-    """Records the cost from the start of each step's passes to the start of the next."""
-
-    def __init__(self):
-        self.costs, self.is_late, self._counting = [], [], ExitStack()
-        self._groups = {}
-
-    def count_collectives(self):
-        """Add the host's collectives: all calls of groups, except for those of NCCL."""
-        calls = sum(group.count - before for group, before in self._groups.items())
-        if self.costs:
-            counted = self.costs[-1].collectives
-            waits = self.costs[-1].waits.total()  # a group also records these, for the watchdog
-            counted["host arrays"] = calls - counted["allreduce"] - waits
-        self._groups = {group: group.count for group in activity.activities()}
-
-    def pass_started(self):
-        self._counting.close()
-        self.count_collectives()
-        self.costs.append(self._counting.enter_context(emulated.counting()))
-
-    def step_finished(self, record):
-        self.is_late.append(len(self.costs) == record.step + 1)
 
 
 def count_on_host(monkeypatch, owner, name):

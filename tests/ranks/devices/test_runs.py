@@ -3,7 +3,6 @@
 The device is the emulated GPU if it is installed, and otherwise the CPU.
 """
 
-from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -13,25 +12,16 @@ torch = pytest.importorskip("torch")
 
 import mpidl  # noqa: E402
 from mpidl import checkpoint as ckpt  # noqa: E402
-from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import BackendError, MpidlError, NumericsError  # noqa: E402
-from mpidl.train.trainer import Trainer  # noqa: E402
 from tests import emulated  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.custom_step import runs  # noqa: E402
-from tests.ranks.devices import run_code  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
-from tests.ranks.optimization.runs import History  # noqa: E402
+from tests.support.devices.runs import FILE, TORCH, model, train  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
-TORCH = "torch" if emulated.mode else "torch-cpu"
-FILE = run_code.__file__
 ADAM = {"name": "adam", "lr": 0.01, "eps": 1e-3}
 IGNORING = {"train": f"{FILE}:PartlyLabeled", "shuffle": False}
-
-
-def model(name, **options):
-    return {"model": {"name": f"{FILE}:{name}", **options}}
 
 
 def compressed(name):
@@ -73,23 +63,6 @@ RARE = "lars", "groups", "class_weights", "noise_scale", "local_sgd", "gossip", 
 @pytest.fixture
 def folder(context, tmp_path):
     return context.bcast_object(tmp_path, Path)
-
-
-def train(context, output, backend, sections, *, steps=0, resume=False):
-    """Train a run, and return its newest checkpoint and its records."""
-    tree = {
-        "data": {"train": f"{FILE}:Classes", "validation": f"{FILE}:Classes", "workers": 0},
-        "train": {"epochs": 2, "global_batch": 8, "micro_batches": 4, "max_steps": steps},
-        "backend": {"name": backend},
-    } | model("Plain")
-    tree |= {name: tree.get(name, {}) | section for name, section in sections.items()}
-    tree["train"]["output"] = str(output)
-    history = History()
-    with closing(Trainer(build_config(tree, "test"), context, observers=[history])) as trainer:
-        assert trainer.parts.model.ops.name == backend.removesuffix("-cpu")
-        trainer.prepare(resume=resume)
-        trainer.run()
-    return ckpt.list_checkpoints(output / "checkpoints")[0], history
 
 
 @pytest.mark.quick("sgd", "step_configured")

@@ -7,8 +7,8 @@ from tests import emulated
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.accelerator.gpus import current_gpu, generator_of  # noqa: E402
-from tests.ranks.pytorch.test_state_loop import restart  # noqa: E402, F401
-from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.restarts import restart  # noqa: E402, F401
 
 pytestmark = [
     pytest.mark.mpi,

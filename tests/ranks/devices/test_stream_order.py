@@ -9,7 +9,8 @@ torch = pytest.importorskip("torch")
 from mpidl.accelerator.streams import TensorEvent  # noqa: E402
 from mpidl.comm.transport import SideStream  # noqa: E402
 from mpidl.sync.synchronous.zero import on_demand  # noqa: E402
-from tests.ranks.devices.test_runs import STAGE_3, model, train  # noqa: E402
+from tests.ranks.large.runs import STAGE_3  # noqa: E402
+from tests.support.devices.runs import model, train  # noqa: E402
 
 pytestmark = [
     pytest.mark.mpi,

@@ -22,7 +22,7 @@ from mpidl.parallel.loss import DividedCrossEntropy
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
 from mpidl.sync import AllReduce
-from tests.ranks.divided.test_divided import CASES, Case, make_model, own_batches, train
+from tests.support.training.model_parallel import CASES, Case, make_model, own_batches, train
 
 pytestmark = pytest.mark.mpi
 

@@ -23,7 +23,7 @@ from mpidl.modeling.inputs import Inputs
 from mpidl.parallel.section import ParallelConfig
 from mpidl.task import Evaluation
 from mpidl.train.trainer import Trainer
-from tests.ranks.divided.test_divided import alone
+from tests.support.training.model_parallel import alone
 
 pytestmark = pytest.mark.mpi
 SAMPLES, ROWS = 14, 48

@@ -22,7 +22,7 @@ from mpidl.parallel.ranks import Division
 from mpidl.parallel.samples import ArrayExchange
 from mpidl.parallel.section import ParallelConfig
 from mpidl.performance.stages import Blueprint, Divider
-from tests.ranks.divided.test_divided import CASES, Case
+from tests.support.training.model_parallel import CASES, Case
 
 pytestmark = pytest.mark.mpi
 SAMPLES = 2

@@ -1,3 +1,3 @@
 """Fixtures of the tests of large modules."""
 
-from tests.ranks.optimization.conftest import shared_path  # noqa: F401
+from tests.support.training.shared_path import shared_path  # noqa: F401

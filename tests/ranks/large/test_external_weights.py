@@ -14,22 +14,13 @@ from mpidl.modeling.frozen import read_external  # noqa: E402
 from mpidl.nn.torch.device import PROCESSORS  # noqa: E402
 from mpidl.nn.torch.tracking import factory  # noqa: E402
 from mpidl.usercode.construction import constructing  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.large import frozen_models as models  # noqa: E402
-from tests.ranks.large.runs import STAGE_3, assert_same  # noqa: E402
-from tests.ranks.optimization.runs import Job, batches  # noqa: E402
+from tests.ranks.large.runs import assert_same  # noqa: E402
+from tests.ranks.optimization.runs import batches  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
+from tests.support.training.external_weights import SYNC, make_job  # noqa: E402
 
 pytestmark = pytest.mark.mpi
-SYNC = {"allreduce": {}, "zero3": STAGE_3}
-
-
-def make_job(context, folder, name, sync="allreduce", train=None, **options):
-    model = {"name": f"{models.__file__}:{name}", **options}
-    optim = {"name": "adam", "lr": 0.01, "eps": 1e-3, "schedule": "constant"}
-    job = Job(context, folder, model=model, optim=optim, sync=SYNC[sync], train=train or {})
-    if "step" in name.lower():
-        del job.tree["task"], job.tree["data"]["mean"], job.tree["data"]["std"]
-    return job
 
 
 def train_conservatively(job, *args, **options):

@@ -15,9 +15,9 @@ from mpidl.checkpoint.stores import file as frozen  # noqa: E402
 from mpidl.errors import CheckpointError  # noqa: E402
 from mpidl.modeling import python_state as constants  # noqa: E402
 from mpidl.storage import is_sealed, signature_path  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
-from tests.ranks.state.test_sealed_checkpoint import folder as sealed_folder  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
+from tests.support.security.encrypted_run import folder as sealed_folder  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 FROZEN_BYTES = 2 * 256 * 256 * 4

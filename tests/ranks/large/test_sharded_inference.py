@@ -12,11 +12,11 @@ from mpidl.inference.predict import Predictor  # noqa: E402
 from mpidl.inference.sharded_weights import ShardedPredictor  # noqa: E402
 from mpidl.inference.source import ModelOptions  # noqa: E402
 from mpidl.nn.torch.device import PROCESSORS  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.large import frozen_models as models  # noqa: E402
-from tests.ranks.large.test_external_weights import make_job  # noqa: E402
 from tests.ranks.optimization.runs import X  # noqa: E402
-from tests.tiny_models import draw_texts, save_tiny  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
+from tests.support.tiny_models import draw_texts, save_tiny  # noqa: E402
+from tests.support.training.external_weights import make_job  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 CODE = f"{models.__file__}:Lora"

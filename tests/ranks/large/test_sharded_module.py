@@ -6,8 +6,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 

@@ -1,11 +1,3 @@
 """Fixtures of the optimization tests."""
 
-from pathlib import Path
-
-import pytest
-
-
-@pytest.fixture
-def shared_path(context, tmp_path):
-    """Return the temporary directory of rank 0."""
-    return context.bcast_object(tmp_path, Path)
+from tests.support.training.shared_path import shared_path  # noqa: F401

@@ -14,7 +14,6 @@ from mpidl.inference.divided import DividedPredictor  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
 from mpidl.parallel.ranks import divide_ranks  # noqa: E402
 from mpidl.parallel.section import ParallelConfig  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization.models import Net  # noqa: E402
 from tests.ranks.optimization.runs import (  # noqa: E402
     EPOCHS,
@@ -25,6 +24,7 @@ from tests.ranks.optimization.runs import (  # noqa: E402
     assert_close,
     batches,
 )
+from tests.support.raising import raises  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 GROUPS = [

@@ -10,9 +10,9 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn  # noqa: E
 from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.errors import ConfigError, MpidlError  # noqa: E402
 from mpidl.step import StepContext, activate  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization import models  # noqa: E402
 from tests.ranks.optimization.runs import STEPS, Job, X, Y, assert_close, batches  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 

@@ -15,9 +15,9 @@ from mpidl.nn.rows import SparseTables, TableRows  # noqa: E402
 from mpidl.nn.specs import ParameterSpec  # noqa: E402
 from mpidl.sync.asynchronous.node_rows import ChangedRows  # noqa: E402
 from mpidl.sync.asynchronous.progress import ProgressEngine  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization import tables  # noqa: E402
 from tests.ranks.optimization.runs import SAMPLES, STEPS, Job, assert_close, batches  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Sparse invariant")]
 IDS = torch.from_numpy(np.random.default_rng(0).integers(0, 13, (SAMPLES, 3)))

@@ -12,9 +12,9 @@ from mpidl.config import build_config
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import MpidlError
-from tests.raising import raises
 from tests.ranks.optimization import fragile
 from tests.ranks.optimization.runs import STEPS, Job
+from tests.support.raising import raises
 
 pytestmark = pytest.mark.mpi
 

@@ -13,7 +13,7 @@ from mpidl.nn import Model
 from mpidl.optim import AdamW
 from mpidl.options import Place
 from mpidl.sync.consistency import require_identical
-from tests.raising import raises
+from tests.support.raising import raises
 
 pytest.importorskip("torch")
 from mpidl.nn.torch.module import TorchModule

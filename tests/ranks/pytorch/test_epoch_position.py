@@ -13,9 +13,9 @@ tqdm = pytest.importorskip("tqdm").tqdm
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch.resume import sources  # noqa: E402
 from mpidl.torch.resume.position import EpochIteration  # noqa: E402
-from tests.ranks.pytorch.test_state import seed  # noqa: E402
-from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
-from tests.unit.torch.test_resumable import KEPT, Augmented, Counting  # noqa: E402
+from tests.support.pytorch.datasets import KEPT, Augmented, Counting  # noqa: E402
+from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.state import seed  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*(worker processes|fork)")]
 DataLoader = torch.utils.data.DataLoader

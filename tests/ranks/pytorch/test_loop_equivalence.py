@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.errors import NumericsError
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402

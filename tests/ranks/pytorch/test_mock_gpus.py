@@ -8,9 +8,9 @@ import pytest
 pytest.importorskip("torch")
 
 from mpidl import checkpoint as ckpt
-from tests import custom_runs
 from tests.ranks.gpus import fresh_gpus
 from tests.ranks.large.runs import assert_same
+from tests.support import custom_runs
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(1, 2)]
 GPU = {"backend": {"name": "cupy"}}

@@ -3,7 +3,7 @@
 import pytest
 
 from mpidl.errors import ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402

@@ -18,7 +18,8 @@ torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch.resume import files  # noqa: E402
 from mpidl.torch.values import split_tensors  # noqa: E402
-from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.state import parameters_of, seed  # noqa: E402
 
 pytestmark = pytest.mark.mpi
 nn, data, schedulers = torch.nn, torch.utils.data, torch.optim.lr_scheduler
@@ -63,16 +64,6 @@ class Stateful(nn.Module):
 
     def set_extra_state(self, state):
         self.extra = state
-
-
-def seed(value):
-    torch.manual_seed(value)
-    random.seed(value)
-    np.random.seed(value)  # noqa: NPY002
-
-
-def parameters_of(model):
-    return [tensor.tolist() for tensor in model.parameters()]
 
 
 def train(folder, stop_after, start_seed=0):

@@ -7,36 +7,20 @@ from types import SimpleNamespace
 import pytest
 
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.fleet.stopping import Stops, stops
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch import state as saving  # noqa: E402
-from tests.ranks.pytorch.test_state import parameters_of, seed  # noqa: E402
-from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
-from tests.unit.torch.test_resumable import Augmented, Counting, by_index  # noqa: E402
+from tests.support.pytorch.datasets import Augmented, Counting, by_index  # noqa: E402
+from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.restarts import (  # noqa: E402
+    Killed,
+    restart,  # noqa: F401
+)
+from tests.support.pytorch.state import parameters_of, seed  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*lr_scheduler")]
 nn, data, schedulers = torch.nn, torch.utils.data, torch.optim.lr_scheduler
-
-
-class Killed(Exception):
-    pass
-
-
-@pytest.fixture(autouse=True)
-def restart(monkeypatch):
-    """Return a function that forgets the signals, as a new process does."""
-
-    def forget():
-        if stops._signals is not None:
-            stops._signals.close()
-        vars(stops).update(vars(Stops()) | {"poll": stops.poll})
-
-    for name, value in (vars(Stops()) | {"poll": stops.poll}).items():
-        monkeypatch.setattr(stops, name, value)
-    yield forget
-    forget()
 
 
 def stop():

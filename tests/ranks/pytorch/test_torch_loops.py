@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
-import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,25 +13,13 @@ from mpidl.errors import CollectiveError, ConfigError
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
+from tests.support.pytorch.loops import (  # noqa: E402
+    shared_folder,  # noqa: F401
+    world,  # noqa: F401
+)
 
 pytestmark = [pytest.mark.mpi, pytest.mark.default_device]
 SAMPLES, STEPS = 48, 10
-
-
-@pytest.fixture(scope="module", autouse=True)
-def world() -> Any:
-    hvd.init()
-    yield
-    hvd.shutdown()  # otherwise a later `init(joinable=True)` would have no effect
-
-
-@pytest.fixture
-def shared_folder(context: Any) -> Any:
-    made = Path(context.on_root(tempfile.mkdtemp, "making a folder", str))
-    yield made
-    context.barrier()
-    if context.is_root:
-        shutil.rmtree(made)
 
 
 def make(seed: int = 0) -> Any:

@@ -8,7 +8,7 @@ import pytest
 import mpidl
 from mpidl.checkpoint import read_checkpoint
 from mpidl.errors import ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 pytest.importorskip("torch")
 pytestmark = [pytest.mark.mpi, pytest.mark.full, pytest.mark.ranks(2)]

@@ -14,7 +14,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.nn.lightning_modules import CLASSIFIER
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]

@@ -14,7 +14,7 @@ from mpidl.checkpoint.snapshot import pieces as selection
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
 from mpidl.sharedfs import PageWriter
-from tests.ranks.state.test_resume import STOP, folder, train  # noqa: F401
+from tests.support.training.resume import STOP, folder, train  # noqa: F401
 
 pytestmark = pytest.mark.mpi
 

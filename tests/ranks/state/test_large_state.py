@@ -15,8 +15,8 @@ from mpidl import checkpoint as ckpt
 from mpidl.collectives.api import Window
 from mpidl.comm import transport
 from mpidl.optim import RunState
-from tests.ranks.collectives.test_counts import refusing
-from tests.unit.checkpoint.test_checkpoint import meta, read_own
+from tests.support.checkpoints.files import meta, read_own
+from tests.support.collectives.count_limits import refusing
 
 pytestmark = pytest.mark.mpi
 LENGTH = 250_001

@@ -4,7 +4,7 @@ import pytest
 
 import mpidl
 from mpidl.config import build_config
-from tests.ranks.state.test_final_test import folder  # noqa: F401
+from tests.support.training.final_test import folder  # noqa: F401
 
 pytestmark = pytest.mark.mpi
 

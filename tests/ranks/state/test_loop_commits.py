@@ -14,8 +14,8 @@ torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.accelerator.checksums import CRC_BLOCK, HostChecksums  # noqa: E402
 from mpidl.torch.resume import files, writer  # noqa: E402
-from tests.ranks.pytorch.test_state_loop import Killed, restart  # noqa: E402, F401
-from tests.ranks.pytorch.test_torch_loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
+from tests.support.pytorch.restarts import Killed, restart  # noqa: E402, F401
 
 pytestmark = pytest.mark.mpi
 data = torch.utils.data

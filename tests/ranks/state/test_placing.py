@@ -14,7 +14,7 @@ from mpidl.models import build_layers
 from mpidl.nn import Model
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
-from tests.unit.checkpoint.test_checkpoint import meta
+from tests.support.checkpoints.files import meta
 
 pytestmark = pytest.mark.mpi
 SHAPE, OPTIONS = (24,), {"width": 24, "depth": 4, "heads": 12, "experts": 12}

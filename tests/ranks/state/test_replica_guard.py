@@ -11,8 +11,8 @@ from mpidl.errors import NumericsError
 from mpidl.train.observers.events import Observer
 from mpidl.train.step import guard
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
-from tests.ranks.state.test_resume import folder as folder
+from tests.support.raising import raises
+from tests.support.training.resume import folder as folder
 
 pytestmark = pytest.mark.mpi
 TENSOR = "dense2.weight"

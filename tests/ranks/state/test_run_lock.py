@@ -16,7 +16,7 @@ from mpidl.fault.flight import JOBS_KEPT
 from mpidl.fault.lock import LOCK_NAME, RunLockError
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import Observer
-from tests.ranks.strategies.test_fleet_saving import make, train
+from tests.support.strategies.fleet_loop import make, train
 from tests.unit.checkpoint.other_job import snapshot, write_active_lock, write_lock
 
 pytestmark = pytest.mark.mpi

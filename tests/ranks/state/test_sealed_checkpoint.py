@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,24 +14,11 @@ from mpidl.errors import CheckpointError
 from mpidl.optim import RunState
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.storage.sealed import is_sealed
-from tests.raising import raises
-from tests.unit.checkpoint.test_checkpoint import meta, read_own
-from tests.unit.security.sealing.identities import make_identity
+from tests.support.checkpoints.files import meta, read_own
+from tests.support.raising import raises
+from tests.support.security.encrypted_run import folder  # noqa: F401
 
 pytestmark = pytest.mark.mpi
-
-
-@pytest.fixture
-def folder(context: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder that all ranks see, with keys of alice."""
-    made = Path(context.on_root(tempfile.mkdtemp, "making a folder", str))
-    context.on_root(lambda: bool(make_identity(made / "keys", "alice")), "making keys")
-    sealing_keys.use(made / "keys")
-    monkeypatch.setenv("MPIDL_SITE", str(made / "no site"))
-    yield made
-    sealing_keys.forget()
-    context.barrier()
-    context.on_root(lambda: shutil.rmtree(made), "cleaning up")
 
 
 def save(folder: Path, context: Any, *names: str) -> Path:

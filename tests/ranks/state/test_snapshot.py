@@ -22,7 +22,7 @@ from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import CheckpointError
 from mpidl.log import route_messages
-from tests.unit.checkpoint.test_checkpoint import meta
+from tests.support.checkpoints.files import meta
 
 pytestmark = pytest.mark.mpi
 SIZES = {"parameters": 1001, "optimizer.m": 77}

@@ -8,9 +8,9 @@ from mpidl.config import build_config
 from mpidl.sync import STRATEGIES, AsynchronousStrategy
 from mpidl.train.observers.events import Observer
 from mpidl.train.trainer import Trainer
-from tests.custom_runs import FILE
 from tests.ranks.counts import on_ranks
-from tests.ranks.state.test_final_test import SETTINGS, folder  # noqa: F401
+from tests.support.custom_runs import FILE
+from tests.support.training.final_test import SETTINGS, folder  # noqa: F401
 
 pytestmark = pytest.mark.mpi
 ENGINES = SETTINGS | {

@@ -16,8 +16,8 @@ from mpidl.errors import ConfigError
 from mpidl.optim import SGD
 from mpidl.sync import STRATEGIES
 from mpidl.sync.asynchronous import memory, node_average, progress
-from tests.raising import raises
-from tests.ranks.strategies.test_strategies import flat_of, work
+from tests.support.raising import raises
+from tests.support.strategies.training import flat_of, work
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
 LENGTH = 300

@@ -7,7 +7,7 @@ from mpidl.collectives import get_group
 from mpidl.comm.context import init
 from mpidl.errors import NumericsError
 from mpidl.sync.consistency import require_identical
-from tests.raising import raises
+from tests.support.raising import raises
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
 

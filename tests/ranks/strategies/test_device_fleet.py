@@ -19,7 +19,7 @@ from mpidl.backend import Ops
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import Dense, Model, MSELoss
 from mpidl.optim import Adam
-from tests.ranks.strategies.test_device_strategies import ROUTES, _devices
+from tests.support.strategies.devices import ROUTES, _devices
 
 pytestmark = pytest.mark.mpi
 __all__ = ["_devices"]  # a fixture for all tests

@@ -5,7 +5,6 @@ On the stand-in, whose kernels run as late as the program allows.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -21,17 +20,16 @@ from mpidl.options import Place
 from mpidl.sync import STRATEGIES, RunInfo, Strategy
 from mpidl.train.step.device_step import QueuedModelResults, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
-from tests.queued import queued_step
-from tests.ranks.gpus import fresh_gpus, only_gpu
+from tests.ranks.gpus import only_gpu
 from tests.standin.counters import counted
+from tests.support.queued import queued_step
+from tests.support.strategies.devices import (
+    ROUTES,
+    _devices,  # noqa: F401
+)
 
 pytestmark = pytest.mark.mpi
 STEPS, BATCH = 5, 4
-ROUTES = {
-    "nccl": {"MPIDL_NCCL": "1"},
-    "aware": {"MPIDL_NCCL": "0", "MPIDL_GPU_AWARE": "1"},
-    "host": {"MPIDL_NCCL": "0", "MPIDL_GPU_AWARE": "0"},
-}
 CASES: list[tuple[str, dict[str, Any]]] = [
     *(("allreduce", {"overlap": overlap}) for overlap in ("auto", "thread", "layers", "off")),
     *(("allreduce", {"compression": {"name": name}}) for name in ("bf16", "int8")),
@@ -39,12 +37,6 @@ CASES: list[tuple[str, dict[str, Any]]] = [
     ("local_sgd", {"steps": 2}),
     ("gossip", {}),
 ]
-
-
-@pytest.fixture(autouse=True)
-def _devices(context: Any) -> Iterator[None]:
-    with fresh_gpus("devices=8,seed=7"):
-        yield
 
 
 def divide(staged: Any, micro_batches: int, context: Any) -> StepBatch:

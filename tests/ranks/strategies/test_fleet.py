@@ -15,18 +15,10 @@ from mpidl.models import build_layers
 from mpidl.nn import BatchNorm, CrossEntropy, Dense, Dropout, Model
 from mpidl.optim import LAMB, SGD, Adam
 from mpidl.sync import STRATEGIES
-from tests.raising import raises
+from tests.support.raising import raises
+from tests.support.strategies.fleet_choices import CHOICES
 
 pytestmark = pytest.mark.mpi
-CHOICES: list[tuple[str, dict[str, Any]]] = [
-    *((name, {}) for name in STRATEGIES),
-    ("zero", {"stage": 1}),
-    ("zero", {"stage": 3}),
-    ("local_sgd", {"steps": 4}),
-    ("gossip", {"graph": "ring"}),
-    ("async_gossip", {"graph": "random"}),
-    ("parameter_server", {"staleness": 2}),
-]
 
 
 def small_model(seed: int = 0) -> Model:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +18,12 @@ from mpidl.errors import CheckpointError, ConfigError, NumericsError
 from mpidl.fleet.stopping import stops
 from mpidl.inference.predict import Predictor
 from mpidl.models import build_layers
-from mpidl.nn import BatchNorm, CrossEntropy, Dense, Dropout, Model
+from mpidl.nn import CrossEntropy, Model
 from mpidl.optim import SGD, Adam
 from mpidl.sync import STRATEGIES, AsynchronousStrategy
-from tests.raising import raises
-from tests.ranks.strategies.test_fleet import CHOICES
+from tests.support.raising import raises
+from tests.support.strategies.fleet_choices import CHOICES
+from tests.support.strategies.fleet_loop import make, train
 
 pytestmark = pytest.mark.mpi
 MORE: list[tuple[str, dict[str, Any]]] = [
@@ -39,25 +40,6 @@ def folder(context: Any) -> Iterator[Path]:
     yield made
     context.barrier()
     context.on_root(lambda: shutil.rmtree(made), "cleaning up")
-
-
-def make(own_statistics: bool = True, kind: Any = Adam) -> fleet.DistributedOptimizer:
-    layers = [Dense(8), BatchNorm(synchronized=False), Dropout(0.2), Dense(3)]
-    model = Model(layers if own_statistics else [layers[0], layers[3]], (6,), NumpyOps())
-    model.parameters.initialize(3)
-    return fleet.distributed_optimizer(kind(model.parameters, model.ops), model)
-
-
-def train(optimizer: fleet.DistributedOptimizer, steps: Sequence[int], rank: int) -> None:
-    model, loss = optimizer.model, CrossEntropy(optimizer.model.ops)
-    numbers = iter(steps)
-    for _ in optimizer.iterate_steps(len(steps)):
-        rng = np.random.default_rng([next(numbers, 0), rank])
-        x, y = rng.standard_normal((4, 6)).astype(np.float32), rng.integers(0, 3, 4)
-        outputs, backward = model.forward(x, train=True)
-        result = loss(outputs, y, optimizer.loss_divisor(len(x)))
-        backward(result.gradient, optimizer.on_gradients_ready)
-        optimizer.step(0.02, loss=result.total, count=len(x))
 
 
 @pytest.mark.quick("one_sided_server-options8")

@@ -11,24 +11,20 @@ import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
-from mpidl.models import build_layers
 from mpidl.nn import (
     BatchNorm,
-    CrossEntropy,
     Dense,
     FlatParameters,
     Flatten,
     GroupNorm,
     Model,
-    ParameterSpec,
     Reshape,
     SpectralConv,
 )
-from mpidl.optim import SGD, Adam, Optimizer
+from mpidl.optim import SGD, Adam
 from mpidl.sync import (
     AllReduce,
     AsyncGossip,
-    AsynchronousStrategy,
     Gossip,
     Hogwild,
     LocalSGD,
@@ -36,40 +32,13 @@ from mpidl.sync import (
     ParameterServer,
     RunInfo,
     StepScalars,
-    Strategy,
     Zero,
 )
-from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
-from tests.raising import raises
 from tests.ranks.counts import on_ranks
+from tests.support.raising import raises
+from tests.support.strategies.training import flat_of, train, work
 
 pytestmark = pytest.mark.mpi
-BATCH = 8
-
-
-def build(seed: int = 0) -> Model:
-    model = Model(build_layers("mlp", (12,), 5, {"hidden": (40, 30, 20)}), (12,), NumpyOps())
-    model.parameters.initialize(seed)
-    return model
-
-
-def train(
-    context: Any, make: Any, optimizer_of: Any, steps: int, clip: float = 0.0
-) -> tuple[Any, Strategy, Optimizer]:
-    """The parameters of the whole model after some synchronous steps on a fixed batch."""
-    model = build()
-    strategy = make(model.parameters)
-    optimizer = optimizer_of(strategy.shard, model.ops)
-    strategy.initialize(0)
-    strategy.start()
-    options = StepOptions(clip_norm=clip)
-    training = TrainingStep(model, CrossEntropy(model.ops), strategy, optimizer, context, options)
-    for step in range(steps):
-        rng = np.random.default_rng([step, context.rank])
-        x, y = rng.standard_normal((BATCH, 12)).astype(np.float32), rng.integers(0, 5, BATCH)
-        sums = training.run(iter([StepBatch.whole(x, y, context.size)]), 0.05, step=step)
-        assert sums.count == BATCH * context.size
-    return strategy.values(), strategy, optimizer
 
 
 @pytest.mark.parametrize("kind", ["batch norm", "group norm", "spectral"])
@@ -130,10 +99,6 @@ def test_zero_computes_what_all_reduce_does(context: Any, stage: int, optimizer:
 
 def bound(staleness: int | None) -> Any:
     return "unbounded" if staleness is None else staleness
-
-
-def flat_of(length: int) -> FlatParameters:
-    return FlatParameters([ParameterSpec("p", (length,))], NumpyOps())
 
 
 @pytest.mark.ranks(2, 3)
@@ -209,23 +174,6 @@ def test_failures_are_remembered_until_the_ranks_meet(context: Any) -> None:
         failed = float(context.rank == context.size - 1 and step == 2)
         sums = strategy.step(StepScalars(failed=failed, count=1), lambda: None)
         assert sums.failed == (1 if step == 4 else 0)
-
-
-def work(strategy: AsynchronousStrategy, gradient: Any, budget: int, pause: Any = None) -> int:
-    """One epoch; returns how many steps this rank has done."""
-    strategy.begin_epoch(budget)
-    done = 0
-    strategy.serve()
-    while strategy.next_step() is not None:
-        strategy.parameters.gradients[...] = gradient
-        strategy.apply_gradients(
-            0.1, lambda lr: strategy.optimizer.step(lr) if strategy.optimizer else None
-        )
-        done += 1
-        if pause is not None:
-            pause(done)
-    strategy.end_epoch()
-    return done
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3, None])

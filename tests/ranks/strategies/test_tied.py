@@ -13,7 +13,7 @@ from mpidl.parallel.pipeline.schedule import SCHEDULES
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
 from mpidl.sync import AllReduce, Zero
-from tests.ranks.divided.test_divided import (
+from tests.support.training.model_parallel import (
     CASES,
     alone,
     batches,

@@ -15,7 +15,7 @@ from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.messages import MessageText, Option
 from mpidl.serving.protocol.errors import ServingError
-from tests.raising import raises
+from tests.support.raising import raises
 
 MESSAGE = MessageText("add ", Option("--missing", "mean"))
 

@@ -20,7 +20,7 @@ from mpidl.cli.main import main
 from mpidl.errors import ConfigError, DataError
 from mpidl.train.observers.events import Observer, StepRecord
 from tests.paths import ROOT
-from tests.raising import raises
+from tests.support.raising import raises
 
 RNG = np.random.default_rng(0)
 CODES = RNG.integers(0, 3, 300)

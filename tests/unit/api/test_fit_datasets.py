@@ -9,11 +9,17 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.api.inputs.samples import write_down
 from mpidl.errors import ConfigError, DataError
-from tests.custom_runs import FILE
-from tests.raising import raises
+from tests.support.custom_runs import FILE
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
-from tests.custom_datasets import Images, Mean, Noisy, Pool, scale  # noqa: E402  (needs PyTorch)
+from tests.support.custom_datasets import (  # noqa: E402  (needs PyTorch)
+    Images,
+    Mean,
+    Noisy,
+    Pool,
+    scale,
+)
 
 FAST = {"verbose": False, "batch_size": 8, "optim": {"schedule": "constant", "warmup_epochs": 0}}
 ONE_STEP = {"verbose": False, "test": None, "optim": {"lr": 0.5, "schedule": "constant"}}

@@ -7,9 +7,9 @@ import pytest
 
 from mpidl import checkpoint, fit, load
 from mpidl.errors import ConfigError, DataError
-from tests.unit.inference.inputs.test_as_trained import (
+from tests.support.commands import mpidl
+from tests.support.inference.table_run import (
     ROWS,
-    mpidl,
     predict,
     run,
     train,

@@ -1,17 +1,15 @@
 """Errors and notes of the Python API name arguments, whatever the wording around them."""
 
-import ast
 import re
 
 import numpy as np
 import pytest
 
 import mpidl
-from mpidl.api.progress import ARGUMENTS, PHRASES, python_errors, python_name, render_note
+from mpidl.api.progress import python_errors, python_name, render_note
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.messages import MessageText, Option, Phrase, SettingName
-from tests.paths import ROOT
-from tests.raising import raises
+from tests.support.raising import raises
 
 X = np.random.default_rng(0).normal(size=(40, 3))
 FLAG = re.compile(r"--[a-z]")
@@ -46,20 +44,6 @@ def test_rendering_keeps_the_fields(single_rank: bool, prefix: str) -> None:
     expected = raises(DataError, where=f"{prefix}batch_size", remedy='y="age"', **fields)
     with expected, python_errors(single_rank=single_rank):
         raise error
-
-
-def test_every_reference_in_the_source_has_a_python_form() -> None:
-    names = {"Option": set(), "SettingName": set(), "Phrase": set()}
-    for path in (ROOT / "mpidl").rglob("*.py"):
-        source = path.read_text()
-        if "from mpidl.messages import" not in source or path.name == "rendering.py":
-            continue
-        for node in ast.walk(ast.parse(source)):
-            kind = getattr(getattr(node, "func", None), "id", "")
-            if kind in names and isinstance(node.args[0], ast.Constant):
-                names[kind].add(node.args[0].value)
-    assert names["Phrase"] == set(PHRASES)
-    assert names["Option"] | names["SettingName"] <= {reference.name for reference in ARGUMENTS}
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,10 @@ from mpidl.augment import AugmentConfig, Pipeline, Samples
 from mpidl.backend.contract.augment import Drawn
 from mpidl.errors import ConfigError
 from mpidl.options import Place
-from tests.raising import raises
+from tests.support.data.augmentation import IMAGES, pipeline
+from tests.support.raising import raises
 
-IMAGES = Samples((9, 7, 3), "image", "classes", (), 0.5, -0.25)
 FIELDS = Samples((8, 8, 3), "image", "values", (8, 8, 2))
-
-
-def pipeline(ops: Any, samples: Samples, **options: Any) -> Pipeline:
-    return Pipeline(AugmentConfig.read(options, Place()).entries, samples, ops)
 
 
 def changed(ops: Any, made: Pipeline, raw: np.ndarray, numbers: np.ndarray, epoch: int = 0) -> Any:

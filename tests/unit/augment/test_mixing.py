@@ -16,7 +16,7 @@ from mpidl.data import LaneSampler
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.errors import ConfigError, DataError
 from mpidl.options import Place
-from tests.raising import raises
+from tests.support.raising import raises
 
 IMAGES = Samples((9, 7, 3), "image", "classes", (), classes=4)
 MASKS = Samples((9, 7, 3), "image", "classes", (9, 7), classes=4)

@@ -7,7 +7,7 @@ from mpidl.augment import Samples
 from mpidl.augment.resized_crop import ResizedCrop
 from mpidl.backend.contract.augment import Drawn
 from mpidl.errors import ConfigError
-from tests.unit.augment.test_augment import IMAGES, pipeline
+from tests.support.data.augmentation import IMAGES, pipeline
 
 
 @pytest.mark.parametrize("size", [(5, 4), (20, 24), (31, 9)])

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 
 from mpidl.backend.numpy_ops import NumpyOps
-from tests.unit.backend.test_ops import draw, flat
+from tests.support.models.arrays import draw, flat
 
 FEW = settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 
 from mpidl.backend import signature as binder
+from mpidl.backend.examples import CASES
 from mpidl.backend.examples.compare import on_device
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.backend.signature import Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
-from tests.unit.backend.test_table import CASES, has
+from tests.support.models.kernels import has
 
 
 def spoilt(ops: Any, arg: Any, how: str) -> Any:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.numpy_ops import NumpyOps
+from tests.support.models.arrays import draw, flat
 
 FEW = settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -31,10 +32,6 @@ def assert_near(got: Any, wanted: np.ndarray, dtype: Any) -> None:
     if dtype == np.float32:
         limit["atol"] += 4e-5 * float(np.abs(wanted).max(initial=0))
     np.testing.assert_allclose(got, wanted, **limit)
-
-
-def draw(seed: int, *shape: int, dtype: Any = np.float64) -> np.ndarray:
-    return np.random.default_rng(seed).standard_normal(shape).astype(dtype)
 
 
 def empty(ops: Any, *shape: int, dtype: Any) -> Any:
@@ -116,13 +113,6 @@ def test_dense(ops: Any, dtype: Any, n: int, i: int, o: int, relu: bool, seed: i
     np.testing.assert_allclose(ops.to_host(dx), dy.astype(np.float64) @ w.T, **tolerance(dtype))
     np.testing.assert_allclose(
         ops.to_host(db), dy.astype(np.float64).sum(axis=0), **tolerance(dtype)
-    )
-
-
-def flat(h: int, w: int, ci: int, co: int, kh: int, kw: int, stride: int, pad: int) -> ConvGeometry:
-    """A convolution of images."""
-    return ConvGeometry(
-        (1, h, w), ci, co, (1, kh, kw), stride=(1, stride, stride), pad=(0, pad, pad)
     )
 
 

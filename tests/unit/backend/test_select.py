@@ -14,9 +14,9 @@ from mpidl.backend import select as gpu_presence
 from mpidl.backend.select import ChosenBackend, join
 from mpidl.errors import BackendError
 from mpidl.nn import Dense, Model
-from tests.raising import raises
 from tests.standin import fake_cupy
 from tests.standin.settings import configured
+from tests.support.raising import raises
 
 
 @pytest.fixture(autouse=True)

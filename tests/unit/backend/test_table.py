@@ -17,9 +17,9 @@ from mpidl.backend.examples import CASES, FREE, PACKED
 from mpidl.backend.examples.compare import on_device
 from mpidl.backend.kernels import codes, structs
 from mpidl.backend.plain import PLAIN
-from mpidl.backend.signature import CUDA, C
 from mpidl.backend.signature import PLAIN as REFERENCE
 from mpidl.backend.table import KERNELS
+from tests.support.models.kernels import has
 
 FEW = settings(
     max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -40,14 +40,6 @@ def test_the_codes_and_structs_are_those_of_the_headers() -> None:
     kinds = {a.kind for kernel in KERNELS.values() for a in kernel.arguments if a.is_struct}
     assert kinds == set(structs())
     assert all(dtype.itemsize == 8 * len(dtype.names) for dtype in structs().values())
-
-
-def has(ops: Any, name: str) -> bool:
-    """Whether the backend has a kernel, or passes that do the same."""
-    kernel = KERNELS[name]
-    if ops.name == "cupy":
-        return CUDA in kernel.backends or bool(kernel.passes)
-    return (REFERENCE if ops.level == "none" else C) in kernel.backends
 
 
 @pytest.mark.parametrize("name", sorted(CASES))

@@ -14,7 +14,7 @@ from mpidl.errors import BackendError
 from mpidl.modeling.inputs import Scale
 from mpidl.nn import LOSSES
 from tests import emulated
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.mark.parametrize("name", [*kernels.TORCH, "dropout", "act_forward"])

@@ -8,8 +8,8 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.storage.sealed import is_sealed
-from tests.unit.cli.test_data_commands import configure, series
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.commands import configure, series
+from tests.support.security.keys import keys as keys
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from mpidl.modeling.inputs import SIZES, Inputs, Scale, choose_task
 from mpidl.models import MODELS
 from mpidl.options import Place
 from mpidl.task import InputSpec, Task, TaskConfig
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def manifest(shape: tuple[int, ...], **feature: Any) -> Manifest:

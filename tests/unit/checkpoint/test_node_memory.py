@@ -16,7 +16,7 @@ from mpidl.checkpoint.stores.node_memory import NodeStore, file_name
 from mpidl.checkpoint.stores.partner import SnapshotKey
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.optim import RunState
-from tests.unit.checkpoint.test_checkpoint import meta
+from tests.support.checkpoints.files import meta
 
 
 def keep(folder: Path, context: Any, *steps: int) -> None:

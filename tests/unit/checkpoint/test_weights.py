@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -13,24 +9,13 @@ import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece
-from mpidl.comm.context import init
 from mpidl.data.storage import hdf5
 from mpidl.optim import RunState
-from tests.raising import raises
+from tests.support.checkpoints.weights import stored_weights
+from tests.support.raising import raises
 
 SIZE = 1000
 VALUES = np.arange(SIZE, dtype=np.float32)
-
-
-@contextmanager
-def stored_weights(
-    meta: ckpt.Meta, buffers: ckpt.Buffers, state: RunState | None = None
-) -> Iterator[ckpt.StoredWeights]:
-    """Write buffers to a temporary checkpoint, and open it."""
-    with TemporaryDirectory() as folder:
-        ckpt.save_file(Path(folder, "x.h5"), meta, buffers, init(), state=state)
-        with ckpt.open_weights(Path(folder, "x.h5"), init()) as saved:
-            yield saved
 
 
 @pytest.fixture(params=["layout", "arrays"])

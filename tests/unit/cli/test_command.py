@@ -13,7 +13,7 @@ from mpidl.cli.arguments import whole
 from mpidl.cli.command import Command, Flag, JsonObject, OptionGroup, Positional
 from mpidl.errors import ConfigError
 from mpidl.options import Positive
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 class Where(OptionGroup, frozen=True):

@@ -12,7 +12,7 @@ import pytest
 from mpidl.cli import main as command_line
 from mpidl.cli.command import Command
 from mpidl.cli.main import main, parse
-from tests.raising import REMEDY
+from tests.support.raising import REMEDY
 
 
 @pytest.mark.parametrize(

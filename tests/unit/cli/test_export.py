@@ -7,9 +7,9 @@ from pathlib import Path
 import onnxruntime
 import pytest
 
-from tests.raising import REMEDY
-from tests.unit.cli.test_data_commands import Run, mpidl, trained
-from tests.unit.data.test_dataset import edit_manifest
+from tests.support.commands import Run, mpidl, trained
+from tests.support.data.damage import edit_manifest
+from tests.support.raising import REMEDY
 
 __all__ = ["mpidl", "trained"]  # fixtures
 

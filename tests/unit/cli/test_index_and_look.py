@@ -16,8 +16,8 @@ from mpidl.cli.look import BARS, WIDTH, bars
 from mpidl.cli.main import main
 from mpidl.data.sources.hdf5_discovery import NO_NUMBERS
 from mpidl.data.storage.hdf5 import h5py
-from tests.raising import REMEDY
-from tests.unit.cli.test_data_commands import Run, configure, mpidl, series
+from tests.support.commands import Run, configure, mpidl, series
+from tests.support.raising import REMEDY
 
 __all__ = ["mpidl"]  # the fixture
 

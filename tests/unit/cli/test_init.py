@@ -17,7 +17,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.config import load_config
-from tests.raising import REMEDY
+from tests.support.raising import REMEDY
 
 Run = Callable[..., tuple[int, dict[str, Any], str]]
 Shard = Callable[..., Path]

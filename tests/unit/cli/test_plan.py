@@ -14,7 +14,7 @@ from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
 from mpidl.performance.machine import Machine
-from tests.raising import REMEDY
+from tests.support.raising import REMEDY
 
 
 def test_plan_shows_its_calculation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from mpidl.errors import CheckpointError, SecurityError
 from mpidl.security.signing.envelope import IN_TOTO
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.trusted import TrustedSigners
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.certified import EXAMPLES, new_ec
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))

@@ -15,10 +15,10 @@ from mpidl.security.sealing import keys as sealing_keys
 from mpidl.security.sealing.format import ROOM
 from mpidl.storage.sealed import is_sealed
 from mpidl.storage.settings import SecurityConfig
-from tests.unit.cli.test_data_commands import CONFIG, Run, series
-from tests.unit.cli.test_data_commands import mpidl as mpidl
+from tests.support.commands import CONFIG, Run, series
+from tests.support.commands import mpidl as mpidl
+from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
-from tests.unit.security.sealing.conftest import keys as keys
 from tests.unit.security.sealing.identities import make_identity
 
 

@@ -14,7 +14,7 @@ import mpidl
 from mpidl.cli.main import main
 from mpidl.errors import STOPPED
 from mpidl.train.observers.metrics import MetricsObserver
-from tests.unit.train.test_validation import cross_entropy, splits  # noqa: F401
+from tests.support.training.validation import cross_entropy, splits  # noqa: F401
 
 RUN = """
 data = {train = "data/train"%s}

@@ -34,6 +34,11 @@ Record = dict  # each command imports this module, so it avoids slow imports suc
 Given = dict[str, str]
 
 
+def started(folder):
+    """Return how the ranks of all jobs were started."""
+    return [json.loads(line) for line in (folder / RANKS).read_text().splitlines()]
+
+
 def load(name: str) -> Record:
     """A record with what it takes over from older ones."""
     import tomllib

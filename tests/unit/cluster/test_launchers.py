@@ -20,13 +20,12 @@ from mpidl.comm import launcher
 from mpidl.environment import RANK_VARIABLES
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.log import route_notes
-from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.paths import ROOT
-from tests.raising import raises
-from tests.unit.cluster.recorded_system import install
-from tests.unit.cluster.test_probe import report
-from tests.unit.cluster.test_scripts import executable
-from tests.unit.cluster.test_versions import started
+from tests.support.cluster.batch_scripts import executable
+from tests.support.cluster.reports import report
+from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.support.raising import raises
+from tests.unit.cluster.recorded_system import install, started
 
 OPEN_MPI_4, OPEN_MPI_5 = "mpirun (Open MPI) 4.1.4", "mpirun (Open MPI) 5.0.11"
 HYDRA = "HYDRA build details:\n    Version:  5.0.2"

@@ -13,10 +13,7 @@ from msgspec.structs import replace
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system, check_versions
 from mpidl.cluster.probe.examine import add_measured
 from mpidl.cluster.probe.facts import (
-    ComputeNode,
-    FileSystem,
     Interface,
-    Link,
     Report,
     look_at,
 )
@@ -25,6 +22,7 @@ from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.doctor.finding import Finding
 from mpidl.sharedfs.kinds import find_kind
+from tests.support.cluster.reports import HOME, NODE, report
 
 MOUNTS = r"""
 22 1 8:1 / / rw - ext4 /dev/sda1 rw
@@ -99,31 +97,6 @@ def test_the_gpus_that_cuda_shows_a_rank() -> None:
     assert visible_gpus(listed, None) == ("A0", "A1", "A2")
     assert visible_gpus(listed, "2,GPU-1") == ("A2", "A0")
     assert visible_gpus(listed, "1,7,0") == ("A1",) and visible_gpus(listed, "") == ()
-
-
-HOME = FileSystem("home", "/home/me", kind="nfs4", free_mb=5000, locks="yes")
-NODE = ComputeNode(
-    "n0",
-    cores=64,
-    all_cores=64,
-    memory_mb=256000,
-    gpus=("A100", "A100"),
-    all_gpus=2,
-    libraries=("MPICH 4.2",),
-    fast=("mlx5_0",),
-    interfaces=(Interface("docker0"), Interface("ib0", 200.0)),
-    folders=(HOME,),
-    gflops=2000.0,
-)
-
-
-def report(links: dict[tuple[int, int], float], latency: float = 2.0, **changes: Any) -> Report:
-    """Four nodes; links: GB/s; changes: of the last node."""
-    nodes = [replace(NODE, host=f"n{index}") for index in range(4)]
-    nodes[3] = replace(nodes[3], **changes)
-    pairs = [(a, b) for a in range(4) for b in range(a + 1, 4)]
-    made = tuple(Link(*pair, latency, links.get(pair, 24.0)) for pair in pairs)
-    return Report(tuple(nodes), made)
 
 
 def problems(made: Report) -> list[Finding]:

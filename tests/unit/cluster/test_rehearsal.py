@@ -11,8 +11,8 @@ from mpidl.cli.main import main
 from mpidl.cluster.checks import check_run
 from mpidl.config import load_config
 from mpidl.errors import MpidlError
-from tests.jobs.conftest import run_folder  # noqa: F401
-from tests.raising import raises
+from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.support.raising import raises
 
 
 @pytest.fixture

@@ -17,6 +17,13 @@ from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, sample_script, set_arguments
 from mpidl.launch.supervisor.rule import MOST_IDLE
 from tests.paths import ROOT
+from tests.support.cluster.batch_scripts import (
+    AGAIN,
+    JOBS,
+    REACH_LIMIT,
+    executable,
+    folder,  # noqa: F401
+)
 
 STORED = Path(__file__).parent / "scripts"
 REQUEST = JobRequest("sweep", nodes=4, ranks=2, cores=8, gpus=2, partition="gpu", account="me")
@@ -24,18 +31,8 @@ ARGUMENTS = set_arguments(
     ["run.toml", "--set", "train.seed=%a"],
     [["--set", "optim.lr=0.1"], ["--set", 'model.name="a b"']],
 )
-REACH_LIMIT = "kill -USR1 $PPID\n"  # the warning before the time limit, to the supervisor
 # A mock mpirun that is ended by the signal before it trains
 SLOW_START = f"{REACH_LIMIT}exec sleep 60\n"
-# A mock mpirun: its first start waits for the signal and saves, its second start finishes
-TRAINER = f"""#!/bin/bash
-[ "$1" != --version ] || exit 0
-trap 'echo saved >>"$FOLDER/saved"; exit 75' USR1
-echo $$ >"$FOLDER/pid"
-echo "$@" >>"$FOLDER/started"
-[ -f "$FOLDER/saved" ] && echo '{{"status": 0}}' && exit 0
-{REACH_LIMIT}for _ in $(seq 1000); do sleep 0.05; done
-"""
 
 
 def script(name: str, path: str = "/home/me/job.sh", **more: object) -> str:
@@ -56,47 +53,10 @@ def test_the_script_for_sbatch_alone_is_the_same_text() -> None:
     assert (ROOT / "scripts" / "slurm" / "train.sbatch").read_text() == made, "scripts/document.py"
 
 
-def executable(path: Path, text: str) -> None:
-    path.write_text(text)
-    path.chmod(0o755)
-
-
 def timed_job(name: str, folder: Path) -> Path:
     job = folder / "job.sh"
     executable(job, script(name, str(job), seconds=500))
     return job
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """With stand-ins for every command of the scripts: all note their arguments."""
-    for name in ("scontrol", "qsub"):
-        note = f'[[ $* = *show* ]] || echo {name} "$@" >>"$FOLDER/calls"; echo 124.server\n'
-        executable(tmp_path / name, f"#!/bin/bash\n{note}")
-    executable(tmp_path / "mpirun", TRAINER)
-    executable(tmp_path / "srun", "#!/bin/sh\n")
-    flux = (
-        '#!/bin/bash\ncase "$*" in\n    run*) exec mpirun "$@" ;;\n'
-        '    "job killall"*) kill -USR1 "$(cat "$FOLDER/pid")" ;;\n'
-        '    *) echo flux "$@" >>"$FOLDER/calls"; echo f124 ;;\nesac\n'
-    )
-    executable(tmp_path / "flux", flux)
-    return tmp_path
-
-
-JOBS = {
-    "slurm": {"SLURM_JOB_ID": "12", "SLURM_ARRAY_JOB_ID": "11", "SLURM_ARRAY_TASK_ID": "1",
-              "SLURM_NTASKS": "8"},
-    "pbs": {"PBS_ARRAY_INDEX": "1", "PBS_NODEFILE": "nodes"},
-    "lsf": {"LSB_JOBINDEX": "2", "LSB_DJOB_HOSTFILE": "nodes"},
-    "flux": {"MPIDL_TASK": "1"},
-}  # fmt: skip
-AGAIN = {
-    "slurm": (0, "scontrol requeue 11_1\n"),
-    "pbs": (0, "qsub -v MPIDL_TASK=1 {job}\n"),
-    "lsf": (75, ""),  # LSF does it by the exit status
-    "flux": (0, "flux --parent batch --env=MPIDL_TASK=1 {job}\n"),
-}
 
 
 @pytest.mark.quick("slurm", "pbs")

@@ -10,10 +10,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.jobs.conftest import blobs, run_folder  # noqa: F401
 from tests.jobs.helpers import mpidl
 from tests.paths import ROOT
-from tests.unit.cluster.test_slurm import state, until, wait, wait_until_dequeued
+from tests.support.cluster.slurm import state, until, wait, wait_until_dequeued
+from tests.support.jobs.small_run import blobs, run_folder  # noqa: F401
 
 SBATCH = ROOT / "scripts" / "slurm" / "serve.sbatch"
 pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(300)]

@@ -6,19 +6,17 @@ import json
 import os
 import re
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.jobs.conftest import run_folder  # noqa: F401
-from tests.jobs.manual import test_minimal
 from tests.jobs.manual.terminal import Terminal
 from tests.paths import ROOT
+from tests.support.cluster.slurm import PAUSING, signal_when_paused, wait
+from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.support.manual import minimal
 
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
-PAUSING = f"python {ROOT}/tests/unit/cluster/slow_steps.py until-signal"
 CORES = len(os.sched_getaffinity(0))
 pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(300)]
 
@@ -42,27 +40,6 @@ def submit(
     return int(done.stdout.strip())
 
 
-def state(env: dict[str, str], job: int | str) -> dict[str, str]:
-    text = subprocess.run(
-        ["scontrol", "show", "job", "--oneliner", str(job)],
-        env=env,
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=30,
-    ).stdout
-    return dict(item.split("=", 1) for item in text.split() if "=" in item)
-
-
-def wait(env: dict[str, str], job: int | str, folder: Path, logs: str = "") -> dict[str, str]:
-    for _ in range(1000):
-        found = state(env, job)
-        if found["JobState"] in ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL"):
-            return found
-        time.sleep(0.2)
-    raise AssertionError(f"job {job} did not end\n{(folder / f'err{logs}.txt').read_text()}")
-
-
 def result(folder: Path, logs: str = "") -> dict[str, float]:
     lines = [
         line
@@ -71,20 +48,6 @@ def result(folder: Path, logs: str = "") -> dict[str, float]:
     ]
     found: dict[str, float] = json.loads(lines[-1])
     return found
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    """Wait until a condition holds."""
-    end = time.monotonic() + 200
-    while not condition():
-        assert time.monotonic() < end, f"timed out: {what}"
-        time.sleep(0.1)
-
-
-def wait_until_dequeued(env: dict[str, str], job: int | str) -> None:
-    """Wait until no task of a job is pending, running or completing."""
-    command = ["squeue", "--noheader", f"--jobs={job}"]
-    until(lambda: not subprocess.check_output(command, env=env, timeout=30), f"job {job} ends")
 
 
 def pausing(env: dict[str, str], folder: Path) -> dict[str, str]:
@@ -96,14 +59,6 @@ def pausing(env: dict[str, str], folder: Path) -> dict[str, str]:
     )
     launcher.chmod(0o755)
     return env | {"MPIRUN": str(launcher)}
-
-
-def signal_when_paused(env: dict[str, str], job: int | str, folder: Path) -> None:
-    """Send the signal that precedes the time limit, after the job has created the file "paused"."""
-    until((folder / "paused").exists, f"job {job} pauses")
-    subprocess.run(
-        ["scancel", "--batch", "--signal=USR1", str(job)], env=env, check=True, timeout=30
-    )
 
 
 def srun(env: dict[str, str], *command: str) -> subprocess.CompletedProcess[str]:
@@ -224,10 +179,10 @@ def test_what_the_refusal_offers_works(slurm: dict[str, str], run_folder: Path) 
 
 def test_the_batch_script_of_the_minimal_example(slurm, tmp_path):
     terminal = Terminal(tmp_path)
-    test_minimal.prepare(terminal, real=True)
+    minimal.prepare(terminal, real=True)
     terminal.env["SLURM_CONF"] = slurm["SLURM_CONF"]
     job = terminal.run("sbatch --parsable examples/minimal/train.sbatch").strip()
     ended = wait(slurm, job, terminal.folder)
     output = (terminal.folder / f"minimal-{job}.out").read_text()
     assert ended["JobState"] == "COMPLETED", output
-    assert "2 rank(s)" in output and test_minimal.accuracy(output) >= 85
+    assert "2 rank(s)" in output and minimal.accuracy(output) >= 85

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
-from tests.jobs.conftest import run_folder  # noqa: F401
 from tests.paths import ROOT
-from tests.unit.cluster.test_slurm import PAUSING, signal_when_paused, wait_until_dequeued
+from tests.support.cluster.slurm import PAUSING, signal_when_paused, wait_until_dequeued
+from tests.support.cluster.submission import TASKS, follow, mpidl
+from tests.support.jobs.small_run import run_folder  # noqa: F401
 
 SCRIPT = """
 import signal, sys, time
@@ -44,20 +43,7 @@ saved.touch()
 sys.exit(75)
 """
 SETUP = f'[cluster]\nsetup = ["export PATH={Path(sys.executable).parent}:$PATH"]\n'
-TASKS = int(os.environ.get("MPIDL_TEST_TIME_LIMIT", "0"))  # of the campaign
 pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(1800 if TASKS else 300)]
-
-
-def mpidl(env: dict[str, str], folder: Path, *args: str) -> dict[str, Any]:
-    """Run a command on the login node; its JSON."""
-    done = subprocess.run(
-        ["mpidl", args[0], "--json", *args[1:]],
-        env={**env, "MPIDL_JOBS": str(folder / "jobs"), "MPIDL_CLUSTER": str(folder / "c.toml")},
-        cwd=folder, capture_output=True, text=True, check=False, timeout=200,
-    )  # fmt: skip
-    assert done.stdout, done.stderr
-    found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    return found
 
 
 def parameters(folder: Path) -> bytes:
@@ -189,16 +175,3 @@ def test_an_unchanged_script_survives_two_time_limits(
     expected = subprocess.check_output(straight, env=slurm, cwd=tmp_path, text=True, timeout=200)
     assert expected.split()[2] in log  # the digest of the weights
     assert mpidl(slurm, tmp_path, "why", job)["what"] == "finished"
-
-
-def follow(env: dict[str, str], folder: Path, job: str) -> list[dict[str, Any]]:
-    """Wait for the end of all tasks; what `mpidl jobs` says then."""
-    if not TASKS:
-        wait_until_dequeued(env, job)  # much cheaper than polling with `mpidl jobs`
-    end = time.monotonic() + (1500 if TASKS else 200)
-    while time.monotonic() < end:
-        found: list[dict[str, Any]] = mpidl(env, folder, "jobs", job)["jobs"]
-        if all(one["state"]["phase"] not in ("waiting", "running") for one in found):
-            return found
-        time.sleep(5 if TASKS else 1)
-    raise AssertionError(f"job {job} did not end: {found}")

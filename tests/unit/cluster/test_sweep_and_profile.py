@@ -25,7 +25,7 @@ from mpidl.cluster.sizing import overrides, read_sweep
 from mpidl.config.load import override
 from mpidl.errors import ConfigError, PlatformError
 from tests.paths import ROOT
-from tests.raising import raises
+from tests.support.raising import raises
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),

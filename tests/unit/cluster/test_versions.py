@@ -9,7 +9,6 @@ import json
 import os
 import re
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -17,9 +16,9 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.cluster.profile import load_profile
 from mpidl.cluster.schedulers import SCHEDULERS
-from tests.jobs.conftest import run_folder  # noqa: F401
-from tests.unit.cluster.recorded_system import RANKS, RECORDS, install, rows_of
-from tests.unit.cluster.test_probe import report
+from tests.support.cluster.reports import report
+from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.unit.cluster.recorded_system import RECORDS, install, rows_of, started
 
 STATES = {"slurm": "squeue", "pbs": "qstat", "lsf": "bjobs", "flux": "flux jobs"}
 OLD = {
@@ -43,11 +42,6 @@ def folder(run_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr("shutil.which", lambda name: name if (run_folder / name).exists() else None)
     (run_folder / "report").write_bytes(msgspec.json.encode(report({})))
     return run_folder
-
-
-def started(folder: Path) -> list[dict[str, Any]]:
-    """How the ranks of all jobs were started."""
-    return [json.loads(line) for line in (folder / RANKS).read_text().splitlines()]
 
 
 @pytest.mark.quick("flux-0.88")

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from mpidl.comm.transport import CommunicationThread
-from tests.threads import TIMEOUT, in_thread
+from tests.support.threads import TIMEOUT, in_thread
 
 
 def test_a_failed_thread_setup_is_raised_by_every_drain():

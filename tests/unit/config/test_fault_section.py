@@ -6,7 +6,7 @@ import pytest
 
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def test_strategies_that_send_messages_survive() -> None:

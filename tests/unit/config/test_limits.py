@@ -12,7 +12,7 @@ from mpidl.cli.arguments import whole
 from mpidl.config import build_config, load_config
 from mpidl.data.loading.training import Draw
 from mpidl.errors import ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import choose_task
-from tests.raising import raises
+from tests.support.raising import raises
 
 HASH = "0" * 64
 NAMES = st.text(st.characters(codec="utf-8", exclude_characters="/\0"), min_size=1, max_size=12)

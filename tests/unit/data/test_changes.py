@@ -15,7 +15,7 @@ from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.storage import shard_file
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 SAMPLES = 60
 

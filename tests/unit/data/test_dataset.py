@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import time
 from collections.abc import Callable
@@ -23,7 +22,8 @@ from mpidl.data.sources.source import Source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.storage.reading import content_sha256
-from tests.raising import raises
+from tests.support.data.damage import edit_manifest, flip_a_bit, reseal
+from tests.support.raising import raises
 
 FIXTURES = [HealthCheck.function_scoped_fixture]
 
@@ -84,32 +84,6 @@ def test_hdf5_tools_can_read_the_shards(make_dataset: Any) -> None:
         check=True,
     )
     assert "(0): 0, 1, 2, 3, 4, 0, 1, 2, 3, 4" in dump.stdout
-
-
-def flip_a_bit(path: Path) -> None:
-    raw = bytearray(path.read_bytes())
-    raw[len(raw) * 3 // 4] ^= 4
-    path.write_bytes(raw)
-
-
-def edit_manifest(change: Callable[[dict[str, Any]], None]) -> Callable[[Path], None]:
-    def edit(folder: Path) -> None:
-        path = folder / "manifest.json"
-        tree = json.loads(path.read_text())
-        change(tree)
-        path.write_text(json.dumps(tree))
-
-    return edit
-
-
-def reseal(folder: Path, number: int) -> None:
-    """Make size and checksum in the manifest fit a forged shard."""
-    path = folder / f"shard-{number:05d}.h5"
-
-    def change(tree: dict[str, Any]) -> None:
-        tree["shards"][number] |= {"bytes": path.stat().st_size, "sha256": content_sha256(path)}
-
-    edit_manifest(change)(folder)
 
 
 def virtual(folder: Path) -> None:

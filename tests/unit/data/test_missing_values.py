@@ -22,7 +22,7 @@ from mpidl.data.schema.moments import Moments
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 TABLE = "a,b,kind\n1,2,x\n,4,y\n3,NA,x\n5,6,y\n"
 FILLED = [[1, 2], [3, 4], [3, 4], [5, 6]]

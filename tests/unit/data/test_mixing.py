@@ -22,7 +22,7 @@ from mpidl.data.sources.source import Source
 from mpidl.data.storage.mixture import Mixture, pool
 from mpidl.data.storage.native import keys, read_rows, shuffle_rows
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @st.composite

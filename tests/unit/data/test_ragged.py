@@ -15,9 +15,9 @@ from mpidl.data.schema.ragged import Ragged, join_samples, peak_mean_rows
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
 from tests.unit.data.molecules import Molecules, assert_samples, shard
-from tests.unit.security.sealing.conftest import keys as keys
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from mpidl.data.schema.plan_options import (
     write_plan,
 )
 from mpidl.errors import ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 WHOLE = ReadingPlan(
     columns={

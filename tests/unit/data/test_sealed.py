@@ -25,8 +25,8 @@ from mpidl.security.sealing.format import ROOM, SEGMENT, TAG
 from mpidl.security.sealing.reader import NotAuthentic, SealedFile
 from mpidl.storage.contents import write_sealed
 from mpidl.storage.sealed import is_sealed
-from tests.raising import raises
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
 from tests.unit.security.sealing.identities import make_identity
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "40"))

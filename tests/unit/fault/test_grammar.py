@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError
 from mpidl.fault.injection import KINDS, PLACES, REMEDY, Fault, parse
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.mark.parametrize(

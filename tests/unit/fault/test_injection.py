@@ -12,7 +12,7 @@ import pytest
 from mpidl.comm import phases
 from mpidl.fault import injection
 from mpidl.fault.injection import Injector, SimulatedError, parse
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.fixture(autouse=True)

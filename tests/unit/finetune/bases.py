@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.tiny_models import WORDS, draw_texts, save_tiny
+from tests.support.tiny_models import WORDS, draw_texts, save_tiny
 
 CLASSES = ("bad", "good", "plain")
 SAMPLES, CONTEXT = 8, 48

@@ -4,7 +4,6 @@ import json
 import shutil
 import tomllib
 from contextlib import closing
-from copy import deepcopy
 from pathlib import Path
 
 import numpy as np
@@ -15,13 +14,12 @@ from mpidl.cli.main import main
 from mpidl.config import load_config
 from mpidl.errors import DataError
 from mpidl.train.rehearsal import rehearse
-from mpidl.train.trainer import Trainer
 from tests.jobs.helpers import has_line
-from tests.raising import raises
-from tests.tiny_models import TEMPLATE, WORDS, draw_texts, save_tiny
+from tests.support.raising import raises
+from tests.support.tiny_models import TEMPLATE, WORDS, draw_texts, save_tiny
+from tests.support.training.fine_tuning import LR, PLAIN, STEPS, load_reference, run, start
 from tests.unit.finetune import bases
 from tests.unit.finetune.bases import CLASSES, SAMPLES, pad, save_base, write_records
-from tests.unit.train.test_trainer import Recorder
 
 pytestmark = [
     pytest.mark.full,
@@ -29,12 +27,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:The PEFT config"),
 ]
 torch, transformers, peft = map(pytest.importorskip, ("torch", "transformers", "peft"))
-STEPS, LR = 3, 0.1
-PLAIN = (
-    *("optim.name=sgd", f"optim.lr={LR}", "optim.weight_decay=0"),
-    *("optim.schedule=constant", "optim.warmup_epochs=0", "optim.clip_norm=0", "train.output=run"),
-    f"train.epochs={STEPS}",
-)
 LABELS = [number % len(CLASSES) for number in range(SAMPLES)]
 USER_MODULE = """
 import torch, transformers
@@ -53,10 +45,6 @@ class Net(torch.nn.Module):
 @pytest.fixture(autouse=True)
 def _in_folder(tmp_path, monkeypatch, context):
     monkeypatch.chdir(tmp_path)
-
-
-def run(command, status=0):
-    assert main(command.split()) == status
 
 
 def shard_chats(chats=None):
@@ -92,24 +80,6 @@ def shard_images():
         "pixel_values": torch.tensor(pixels).permute(0, 3, 1, 2),
         "labels": torch.tensor(LABELS),
     }
-
-
-def start(*settings):
-    recorder = Recorder()
-    trainer = Trainer(load_config("run.toml", [*PLAIN, *settings]), observers=[recorder])
-    trainer.prepare(overwrite=True)
-    return trainer, recorder
-
-
-def load_reference(auto, module, lora, **options):
-    """Load the base with transformers, and give it the run's initial adapters and head."""
-    model = getattr(transformers, auto).from_pretrained("base", **options)
-    if lora:
-        model = peft.get_peft_model(model, deepcopy(module.model.peft_config["default"]))
-    initial = module.model.state_dict()
-    new = ("lora_", "classifier", "pooler", "score")
-    model.load_state_dict({k: v for k, v in initial.items() if any(n in k for n in new)}, False)
-    return model
 
 
 HEAD = {"num_labels": len(CLASSES), "ignore_mismatched_sizes": True}

@@ -13,8 +13,8 @@ from mpidl.generation.engine import BLOCK
 from mpidl.models.architectures import gpt
 from mpidl.nn import Model, SelfAttention
 from tests.standin.counters import counted
-from tests.unit.generation.test_engine import LENGTH, VOCABULARY, prompts
-from tests.unit.generation.test_engine import model as host_model
+from tests.support.generation.tiny_gpt import LENGTH, VOCABULARY, prompts
+from tests.support.generation.tiny_gpt import model as host_model
 
 WAYS = (
     Sampling(temperature=0),

@@ -11,31 +11,9 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.generation import Engine, Finished, Request, Sampling
 from mpidl.generation.engine import BLOCK, generate
-from mpidl.models.architectures import gpt
 from mpidl.nn import LSTM, Dense, Embedding, Model, SelfAttention
-from tests.raising import raises
-
-LENGTH, VOCABULARY = 72, 41
-GREEDY = Sampling(temperature=0)
-
-
-def model(**options: Any) -> Model:
-    layers = gpt((LENGTH,), VOCABULARY, **{"width": 32, "depth": 2, "heads": 4} | options)
-    made = Model(layers, (LENGTH,), NumpyOps(1))
-    rng = np.random.default_rng(0)
-    made.parameters.values[...] = 0.3 * rng.standard_normal(made.parameters.values.shape)
-    for name in ("weight", "positions"):  # texts that do not repeat one token for ever
-        made.parameters.value(f"embedding1.{name}")[...] *= 8
-    made.parameters.value("layer_norm1.bias")[...] = 0
-    return made
-
-
-MODEL = model()
-
-
-def prompts(count: int, longest: int = 40) -> list[list[int]]:
-    rng = np.random.default_rng(1)
-    return [rng.integers(0, VOCABULARY, n).tolist() for n in rng.integers(1, longest, count)]
+from tests.support.generation.tiny_gpt import GREEDY, LENGTH, MODEL, VOCABULARY, model, prompts
+from tests.support.raising import raises
 
 
 def plain(of: Model, prompt: list[int], count: int) -> list[int]:

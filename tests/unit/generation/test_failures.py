@@ -11,17 +11,10 @@ from mpidl.errors import MpidlError
 from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.decoder import Cache, Decoder
 from mpidl.generation.engine import generate
-from mpidl.models.architectures import gpt
-from mpidl.nn import Model
-from tests.unit.generation.test_engine import GREEDY, LENGTH, MODEL, VOCABULARY, model
+from tests.support.generation.copies import copy_to
+from tests.support.generation.tiny_gpt import GREEDY, MODEL, model
 
 BAD_TOKEN = 3
-
-
-def copy_to(ops: Any, source: Model) -> Model:
-    copy = Model(gpt((LENGTH,), VOCABULARY, width=32, depth=2, heads=4), (LENGTH,), ops)
-    copy.parameters.values[...] = ops.to_device(np.array(source.parameters.values))
-    return copy
 
 
 def healthy_requests() -> list[Request]:

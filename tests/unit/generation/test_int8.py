@@ -15,7 +15,7 @@ from mpidl.generation.engine import generate
 from mpidl.generation.measure import perplexity, tokens_per_second
 from mpidl.inference.quantization.quantized import _fill, matrices, quantize_buffers
 from mpidl.nn import Model
-from tests.unit.generation.test_engine import LENGTH, MODEL, VOCABULARY, model, prompts
+from tests.support.generation.tiny_gpt import LENGTH, MODEL, VOCABULARY, model, prompts
 
 
 def int8_model() -> Model:

@@ -10,7 +10,7 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.errors import ConfigError
 from mpidl.generation.text import Coder
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def save(path: Path, words: str) -> Path:

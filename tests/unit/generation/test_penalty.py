@@ -9,8 +9,8 @@ import pytest
 
 from mpidl.generation import Request, Sampling
 from mpidl.generation.engine import generate
-from tests.unit.generation.test_engine import GREEDY, LENGTH, MODEL, prompts
-from tests.unit.generation.test_failures import copy_to
+from tests.support.generation.copies import copy_to
+from tests.support.generation.tiny_gpt import GREEDY, LENGTH, MODEL, prompts
 
 
 def reference(prompt: list[int], count: int, penalty: float) -> tuple[int, ...]:

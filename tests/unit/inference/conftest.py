@@ -5,24 +5,9 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main
+from tests.support.inference.config import CONFIG
 
 JOBS = Path(__file__).parent / "custom" / "jobs.py"
-CONFIG = """
-[data]
-train = "data.py:Clouds"
-validation = "data.py:Clouds"
-validation_args = { size = 9 }
-collate = "data.py:collate"
-[model]
-name = "job.py:Energy"
-[optim]
-name = "adam"
-lr = 0.01
-[train]
-epochs = 2
-global_batch = 8
-output = "run"
-"""
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.cli.main import main
-from tests.custom_runs import start
 from tests.paths import ROOT
+from tests.support.custom_runs import start
 from tests.unit.finetune import bases
 
 pytestmark = [pytest.mark.peer, pytest.mark.filterwarnings("ignore::UserWarning:peft")]

@@ -22,9 +22,9 @@ from mpidl.models import MODELS, build_layers
 from mpidl.nn import Dense, Embedding, Flatten, Layer, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.spec import TargetSpec
-from tests.raising import raises
-from tests.unit.models.test_models import TASKS as SAMPLES
-from tests.unit.nn.test_layers import LAYERS
+from tests.support.models.built_in import TASKS as SAMPLES
+from tests.support.models.layers import LAYERS
+from tests.support.raising import raises
 
 TOLERANCE = 1e-4  # of the largest output
 

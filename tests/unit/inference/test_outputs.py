@@ -16,7 +16,7 @@ from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Dense, Model, ReLU
 from mpidl.task import TASKS, FieldSpec, InputSpec
 from mpidl.task.spec import TargetSpec
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def predictor(spec: InputSpec, layers: list[Any], shape: tuple[int, ...]) -> Any:

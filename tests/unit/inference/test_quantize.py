@@ -20,8 +20,8 @@ from mpidl.inference.quantization.fold import fold, join_convolutions
 from mpidl.inference.quantization.quantized import load, matrices, prune, quantize_buffers
 from mpidl.models import build_layers
 from mpidl.nn import BatchNorm, Conv2D, Dense, Flatten, MaxPool2D, Model, Residual
-from tests.raising import raises
-from tests.unit.checkpoint.test_weights import stored_weights
+from tests.support.checkpoints.weights import stored_weights
+from tests.support.raising import raises
 
 MODES = ("none", "weight_only", "dynamic")
 META = ckpt.Meta(ckpt.VERSION, 3, 0, 3, {}, {}, {}, {}, None)

@@ -11,8 +11,8 @@ from mpidl.cli.main import main
 from mpidl.errors import CheckpointError, ConfigError, MpidlError, SecurityError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, locate_model
-from tests.custom_runs import start
-from tests.raising import raises
+from tests.support.custom_runs import start
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 NET = """

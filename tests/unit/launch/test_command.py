@@ -15,7 +15,7 @@ from mpidl.cli.main import main, parse
 from mpidl.errors import ConfigError
 from mpidl.launch.ending import read_ending
 from tests.jobs.helpers import LIMIT, environment, finish, has_line, start, wait_until
-from tests.raising import raises
+from tests.support.raising import raises
 
 AWKWARD = ["--", "a b", 'it\'s "so"', "$(x)", "", ":", "--r", "-h", "--run-dir", "é%41"]
 DESCRIBES = """

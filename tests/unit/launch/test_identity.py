@@ -12,7 +12,7 @@ from mpidl.launch import identity
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
-from tests.raising import raises
+from tests.support.raising import raises
 
 TIMES = count(1)
 

@@ -21,7 +21,7 @@ from mpidl.launch.observer import ScriptObserver, begin_job
 from mpidl.report.facts import read_facts
 from mpidl.sharedfs import kinds
 from tests.jobs.helpers import LIMIT
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 

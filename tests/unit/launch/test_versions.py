@@ -9,7 +9,7 @@ from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import JobEnding, claim, read_ending
 from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.report.facts import read_run_settings
-from tests.raising import raises
+from tests.support.raising import raises
 
 READERS = {
     "jobs": ("config.json", count_jobs),

@@ -13,7 +13,7 @@ from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights import load_weights, save_tensors, save_weights
 from mpidl.nn import Model, from_torch, to_torch
 from mpidl.nn.verify.compare import relative_error
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 from mpidl.nn.torch.convert.check import check_agreement  # noqa: E402

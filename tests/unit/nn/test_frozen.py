@@ -10,8 +10,8 @@ import pytest
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.nn import BatchNorm, Conv2D, Dense, Embedding, Flatten, Layer, Model
-from tests.raising import raises
-from tests.unit.nn.test_layers import LAYERS
+from tests.support.models.layers import LAYERS
+from tests.support.raising import raises
 
 
 def passed(layers: Any, shape: Any, ops: Any, frozen: tuple[str, ...]) -> tuple[Model, Any]:

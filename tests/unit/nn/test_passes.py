@@ -27,7 +27,7 @@ from mpidl.nn import (
     Residual,
     Sequential,
 )
-from tests.unit.models.test_models import make, samples
+from tests.support.models.built_in import make, samples
 
 
 def small(ops: Any) -> Model:

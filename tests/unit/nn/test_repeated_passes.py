@@ -15,7 +15,7 @@ from mpidl.nn.layers.embedding import ClassToken, PositionalEmbedding
 from mpidl.nn.layers.reshape import Pick
 from mpidl.nn.model import constant_weights
 from mpidl.train.step.passes import TrainingPasses
-from tests.unit.nn.test_layers import LAYERS
+from tests.support.models.layers import LAYERS
 
 
 def resnet():

@@ -15,7 +15,7 @@ from mpidl.log import route_messages
 from mpidl.models.summary import say_remarks
 from mpidl.nn import Dense, Flatten, Model, MSELoss
 from mpidl.testing import check_gradients
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 nn = torch.nn

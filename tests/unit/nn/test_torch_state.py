@@ -13,7 +13,7 @@ from mpidl.checkpoint.file.format import version_for
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.modeling.python_state import PythonReplicas
 from mpidl.nn import Model
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 nn = torch.nn

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from mpidl.extras import hidden
-from tests.threads import TIMEOUT, in_thread
+from tests.support.threads import TIMEOUT, in_thread
 
 
 def test_a_module_is_hidden_only_from_the_calling_thread(tmp_path, monkeypatch):

@@ -16,7 +16,7 @@ from mpidl.parallel.samples import RankInGroup, SampleParts
 from mpidl.parallel.section import ParallelConfig
 from mpidl.parallel.sequence import divide_samples
 from mpidl.parallel.tensor import find_splits
-from tests.raising import raises
+from tests.support.raising import raises
 
 FOUR = cast(Any, RankInGroup(0, 4))
 

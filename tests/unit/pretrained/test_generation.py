@@ -10,8 +10,8 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.generation import Sampling
 from mpidl.inference.predict import Predictor
 from mpidl.pretrained.processor import Processor
-from tests.raising import raises
-from tests.tiny_models import LENGTH, draw_texts, save_tiny
+from tests.support.raising import raises
+from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 
 pytestmark = pytest.mark.peer
 torch = pytest.importorskip("torch")

@@ -9,8 +9,8 @@ import pytest
 from mpidl.errors import DataError
 from mpidl.pretrained import limits
 from mpidl.pretrained.processor import Processor, ProcessorSettings
-from tests.raising import raises
-from tests.tiny_models import WORDS, make_tokenizer
+from tests.support.raising import raises
+from tests.support.tiny_models import WORDS, make_tokenizer
 
 
 @pytest.mark.parametrize("block", [7, 1 << 18])

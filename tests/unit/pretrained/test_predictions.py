@@ -7,29 +7,15 @@ import numpy as np
 import pytest
 
 from mpidl.errors import CheckpointError, ConfigError, DataError, SecurityError
-from mpidl.inference.predict import Predictor
-from mpidl.inference.source import ModelOptions
 from mpidl.pretrained.processor import Processor, ProcessorSettings
-from tests.raising import raises
-from tests.tiny_models import LENGTH, TEMPLATE, draw_texts, make_tokenizer, save_tiny
+from tests.support.inference.pretrained import opened, predict
+from tests.support.raising import raises
+from tests.support.tiny_models import LENGTH, TEMPLATE, draw_texts, make_tokenizer, save_tiny
 
 pytestmark = pytest.mark.peer
 torch = pytest.importorskip("torch")
 TEXTS = draw_texts(9)
 RECORDS = [{"text": text, "id": index} for index, text in enumerate(TEXTS)]
-
-
-def predict(predictor, records):
-    """Return the outputs of records in their order, computed in batches by length."""
-    prepared, rows = list(map(predictor.prepare, records)), {}
-    for batch in predictor.batches(prepared):
-        outputs = predictor.predict_records([prepared[index] for index in batch], batch)
-        rows |= {index: {n: c[row] for n, c in outputs.items()} for row, index in enumerate(batch)}
-    return {name: np.array([rows[index][name] for index in sorted(rows)]) for name in rows[0]}
-
-
-def opened(folder, context, **options):
-    return Predictor(folder, context, options=ModelOptions(**options))
 
 
 def run_alone(model, tokenizer, text):

@@ -8,7 +8,7 @@ import pytest
 
 from mpidl.generation import Sampling
 from tests.paths import ROOT
-from tests.unit.pretrained.test_predictions import opened, predict
+from tests.support.inference.pretrained import opened, predict
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.peer, pytest.mark.usefixtures("online")]
 transformers = pytest.importorskip("transformers")

@@ -14,7 +14,7 @@ from mpidl.errors import ConfigError
 from mpidl.options import Place
 from mpidl.privacy.section import Guarantee, Mechanism, PrivacyConfig, calibrate
 from mpidl.privacy.steps import GaussianNoise, PrivateSteps, check_resumed, prepare
-from tests.raising import raises
+from tests.support.raising import raises
 
 BASE = Mechanism(clip=1.0, noise=1.0, sampling="poisson", samples=100_000, batch=1000, delta=1e-5)
 

@@ -21,7 +21,7 @@ from mpidl.report import page
 from mpidl.report.advice import advise, explain, slow_rank
 from mpidl.report.facts import Rank, RunFacts, read_facts
 from mpidl.report.svg import draw_chart, thin
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.report.folder import write_run
 
 FALLING = [2.3 * 0.95**n + 0.1 for n in range(100)]

@@ -12,7 +12,7 @@ from PIL import Image
 from mpidl.cli.main import main
 from mpidl.errors import DataError
 from mpidl.report.facts import differences, read_run
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def write(folder: Path, task: str, lr: float, *records: dict[str, Any]) -> Path:

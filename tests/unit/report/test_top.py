@@ -19,7 +19,7 @@ from mpidl.cli.main import main
 from mpidl.errors import DataError
 from mpidl.report.facts import newest_speed, read_facts
 from mpidl.report.status import SILENT, Watcher, draw, spark
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.report.folder import write_run
 
 console = pytest.importorskip("rich.console")

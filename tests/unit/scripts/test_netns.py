@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.hosts import Hosts
+from tests.support.hosts import Hosts
 
 pytestmark = pytest.mark.full
 # Both hosts read the page before either writes it back.

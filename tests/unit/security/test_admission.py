@@ -22,7 +22,7 @@ from mpidl.options import Place
 from mpidl.security.signing.files import sign
 from mpidl.security.signing.signer import load_signer
 from mpidl.storage.settings import SecurityConfig, site_security
-from tests.jobs.conftest import blobs, write
+from tests.support.jobs.small_run import blobs, write
 from tests.unit.security.certified import new_ec, write_key
 
 

@@ -22,14 +22,12 @@ from mpidl.security.audit.folder import read_logs, trace_history
 from mpidl.security.audit.log import AuditLog
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
-from tests.raising import raises
+from tests.support.raising import raises
+from tests.support.security.audit import KEY, SIGNER, TRUSTED, problems
 from tests.unit.security.certified import EXAMPLES, Authority
 from tests.unit.security.site import Site
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
-KEY = ed25519.Ed25519PrivateKey.generate()
-SIGNER = Signer(KEY, name="ada")
-TRUSTED = TrustedSigners({SIGNER.sign(b"", "").hint: KEY.public_key()})
 
 
 def write(folder: Path, name: str, count: int = 9, **options: Any) -> AuditLog:
@@ -52,10 +50,6 @@ def logs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     made = tmp_path_factory.mktemp("audit")
     write(made, "a").close()
     return made
-
-
-def problems(folder: Path, heads: Path | None = None) -> list[str]:
-    return [str(one) for one in read_logs(folder, heads or folder, TRUSTED).findings]
 
 
 def has_finding(

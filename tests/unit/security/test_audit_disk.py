@@ -11,8 +11,8 @@ import pytest
 from mpidl.errors import DataError
 from mpidl.security.audit.folder import read_logs
 from mpidl.security.audit.log import AuditLog
-from tests.raising import raises
-from tests.unit.security.test_audit import SIGNER, TRUSTED, problems
+from tests.support.raising import raises
+from tests.support.security.audit import SIGNER, TRUSTED, problems
 
 
 @pytest.mark.parametrize(("every", "file"), [(64, "a.jsonl"), (1, "a.heads.jsonl")])

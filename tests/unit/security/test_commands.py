@@ -19,26 +19,13 @@ from mpidl.cli.policy import DENIED
 from mpidl.errors import SecurityError
 from mpidl.security.identity.identity import load_identity
 from mpidl.security.policy.tokens import TokenVerifier
-from tests.raising import REMEDY
+from tests.support.raising import REMEDY
+from tests.support.security.commands import (
+    POLICY,
+    Run,
+    mpidl,  # noqa: F401
+)
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
-
-Run = Callable[..., dict[str, Any]]
-
-
-@pytest.fixture
-def mpidl(capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs a command; returns its result, or the words of its error."""
-
-    def run(*args: Any, status: int = 0) -> dict[str, Any]:
-        capsys.readouterr()
-        found = main([*map(str, args), "--json"])
-        out, err = capsys.readouterr()
-        assert found == status, err
-        assert PASSPHRASE.decode() not in out + err and "PRIVATE KEY" not in out + err
-        result: dict[str, Any] = json.loads(out.splitlines()[-1]) if out else {}
-        return result | {"error": err}
-
-    return run
 
 
 @pytest.fixture
@@ -259,16 +246,6 @@ def test_other_times_are_refused(text: str, capsys: pytest.CaptureFixture[str]) 
     with pytest.raises(SystemExit):
         main(["keys", "rotate", "ada", f"--lifetime={text}"])
     assert f"--lifetime: {text!r}" in capsys.readouterr().err
-
-
-POLICY = """version = 1
-site = "cluster.example.org"
-[[grants]]
-role = "researcher"
-subjects = ["person:ada", "job:*"]
-submitters = []
-data = ["/project/ct/**"]
-"""
 
 
 def test_policies_are_explained_and_signed(own_site: Site, tmp_path: Path, mpidl: Run) -> None:

@@ -10,7 +10,7 @@ from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import generate
 from mpidl.serving.protocol.messages import TextStart, TextStep
 from mpidl.serving.workers.worker import TextWriter
-from tests.unit.serving.workers.test_texts import tiny
+from tests.support.serving.generation import tiny
 
 
 def test_texts_with_a_cache_of_int8() -> None:

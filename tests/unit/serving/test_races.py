@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.serving.endpoints import channel
 from mpidl.serving.protocol.messages import Head, Kind, pack_message
-from tests.unit.serving.endpoints.test_channel import beside_channel, gone, put
+from tests.support.serving.channel import beside_channel, gone, put
 from tests.unit.serving.helpers import Made, rows_of, settle, until, with_server
 
 

@@ -20,7 +20,7 @@ from mpidl.serving.run import _exit_now
 from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import ServerSettings
 from mpidl.storage.journal import AuditedCommand
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, rows_of, settle, sums, until, with_server
 

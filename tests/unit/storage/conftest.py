@@ -4,7 +4,7 @@ import pytest
 
 from mpidl.security.sealing import keys
 from mpidl.storage.sealed import require
-from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
+from tests.support.security.sites import cheap_passphrases, own_site, shared_site  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

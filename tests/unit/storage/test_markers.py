@@ -16,8 +16,8 @@ from mpidl.security.policy.access import sign_policy
 from mpidl.security.sealing import keys, reader
 from mpidl.storage.operation import close_journals
 from tests.jobs.helpers import finish, start
-from tests.tiny_models import save_tiny
-from tests.unit.data.records.test_files import FILES
+from tests.support.data.records import FILES
+from tests.support.tiny_models import save_tiny
 from tests.unit.security.site import write
 from tests.unit.storage import uses
 from tests.unit.storage.scan import TEXT, VALUE, Scanner

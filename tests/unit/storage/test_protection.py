@@ -16,7 +16,7 @@ from mpidl.security.sealing import keys
 from mpidl.security.sealing.files import recipients, rewrap
 from mpidl.security.sealing.reader import NotAuthentic
 from mpidl.storage import ROOM, Operation, SealedFile, is_sealed, read_bytes, write_output
-from tests.raising import raises
+from tests.support.raising import raises
 
 QUIET = {"model": "mlp", "epochs": 1, "verbose": False}
 

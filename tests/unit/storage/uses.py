@@ -18,7 +18,7 @@ import numpy as np
 import mpidl
 from mpidl.cli.main import main
 from mpidl.errors import MpidlError, SecurityError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ import pytest
 
 from mpidl.errors import ConfigError
 from mpidl.sync import STRATEGIES, AsynchronousStrategy, RunInfo, SynchronousStrategy
-from tests.raising import raises
+from tests.support.raising import raises
 
 RUN = RunInfo(ranks=4, micro_batches=4)
 REFUSED: dict[str, Any] = {

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from mpidl.errors import ConfigError
 from mpidl.sync.topology import Graph, check_graph
-from tests.raising import raises
+from tests.support.raising import raises
 
 KINDS = ["ring", "torus", "exponential", "random", "complete"]
 

@@ -12,7 +12,7 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard, new_manifest
 from mpidl.errors import MpidlError
 from mpidl.modeling.inputs import choose_task
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def manifest(classes: int | None = None) -> Manifest:

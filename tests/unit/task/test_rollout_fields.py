@@ -12,7 +12,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import ConfigError, DataError
 from mpidl.task import FieldSpec
 from mpidl.task.rollout import arrange_fields
-from tests.raising import raises
+from tests.support.raising import raises
 
 CODE = """
 import torch

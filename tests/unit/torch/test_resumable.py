@@ -1,10 +1,8 @@
 """A loader from `resumable` continues as the uninterrupted loader does."""
 
 import io
-import random
 from itertools import islice
 
-import numpy as np
 import pytest
 
 from mpidl.data.custom.dataset import CustomDataset
@@ -12,24 +10,16 @@ from mpidl.errors import ConfigError
 
 torch = pytest.importorskip("torch")
 from mpidl.torch import resumable  # noqa: E402
+from tests.support.pytorch.datasets import (  # noqa: E402
+    KEPT,
+    WORKERS,
+    Augmented,
+    Counting,
+    by_index,
+    data,
+)
 
-data = torch.utils.data
 pytestmark = pytest.mark.filterwarnings("ignore:.*(worker processes|fork)")
-
-
-class Augmented:
-    """Draws from each global generator, and from one that it owns."""
-
-    def __init__(self):
-        self.reads, self.transforms = 0, [{"jitter": [np.random.RandomState(0)]}]
-
-    def __len__(self):
-        return 22
-
-    def __getitem__(self, index):
-        self.reads += 1
-        noise = torch.rand(()).item(), random.random(), np.random.rand()  # noqa: NPY002
-        return torch.tensor([index, *noise, self.transforms[0]["jitter"][0].rand()])
 
 
 class LazyBatches:
@@ -47,26 +37,6 @@ class Doubling(data.DataLoader):
         return (2 * batch for batch in super().__iter__())
 
 
-class Counting(data.IterableDataset):
-    """Gives its workers different numbers of items, and counts its epochs."""
-
-    def __init__(self):
-        self.position = self.epoch = 0
-
-    def __iter__(self):
-        worker = info.id if (info := data.get_worker_info()) else 0
-        while self.position < 12 - 7 * worker:
-            self.position += 1
-            yield torch.tensor([self.epoch, worker, self.position, random.random()])
-        self.position, self.epoch = 0, self.epoch + 1
-
-    def state_dict(self):
-        return {"position": self.position, "epoch": self.epoch}
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
-
-
 def accelerated(**options):
     accelerator = pytest.importorskip("accelerate").Accelerator(cpu=True)
     return accelerator.prepare(data.DataLoader(Augmented(), 4, shuffle=True, **options))
@@ -76,8 +46,6 @@ def seeded():
     return torch.Generator().manual_seed(5)
 
 
-WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
-KEPT = WORKERS | {"persistent_workers": True}
 LOADERS = {
     "shuffled": lambda: data.DataLoader(Augmented(), 4, shuffle=True),
     "generator": lambda: data.DataLoader(Augmented(), 4, shuffle=True, generator=seeded()),
@@ -132,10 +100,6 @@ def test_the_order_is_that_of_pytorch(name):
         return [batch[..., 2 * (name == "stream")].tolist() for batch in loader]
 
     assert order(resumable) == order(lambda loader: loader)
-
-
-def by_index(batches):
-    return {int(sample[0]): sample.tolist() for batch in batches for sample in batch}
 
 
 @pytest.mark.parametrize(("ranks", "options"), [(1, {}), (2, WORKERS), (3, {})])

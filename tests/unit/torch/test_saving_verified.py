@@ -12,7 +12,7 @@ import mpidl
 from mpidl.cli.main import main
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights import load_weights
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 from safetensors.torch import load_file  # noqa: E402

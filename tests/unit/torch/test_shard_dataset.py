@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.errors import ConfigError
-from tests.jobs.conftest import write
+from tests.support.jobs.small_run import write
 
 pytest.importorskip("torch")
 import torch

@@ -7,7 +7,7 @@ import pytest
 
 from mpidl.data import LaneSampler, Reader
 from mpidl.errors import ConfigError
-from tests.jobs.conftest import write
+from tests.support.jobs.small_run import write
 
 pytest.importorskip("torch")
 from torch.utils.data import DataLoader

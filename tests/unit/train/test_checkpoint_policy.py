@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.restarts import MOST
 from mpidl.log import route_messages
-from tests.unit.checkpoint.test_checkpoint import save
+from tests.support.checkpoints.files import save
 
 
 def lost_share(interval: float, cost: float, between: float) -> float:

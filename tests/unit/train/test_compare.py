@@ -6,7 +6,7 @@ import pytest
 
 from mpidl.errors import ConfigError
 from mpidl.train.compare import split_specs
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def test_strategies_are_separated_as_people_write_them() -> None:

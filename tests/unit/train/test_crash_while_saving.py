@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from tests.unit.checkpoint.test_checkpoint import meta
+from tests.support.checkpoints.files import meta
 
 # What changes files. HDF5 writes through `os` too, see mpidl.data.storage.written_file
 CALLS = ("pwrite", "fsync", "replace", "rename", "link", "unlink", "ftruncate", "posix_fallocate")

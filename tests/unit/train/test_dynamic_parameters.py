@@ -9,8 +9,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.optim import AdamW
 from mpidl.train.step.dynamic_parameters import DeferredGradients, DynamicParameters
-from tests.queued import queued_step
-from tests.raising import raises
+from tests.support.queued import queued_step
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 from tests.unit.nn import dynamic_modules as modules  # noqa: E402

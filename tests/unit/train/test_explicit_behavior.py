@@ -13,7 +13,7 @@ import mpidl
 from mpidl.log import route_messages
 from mpidl.task.metrics import MEANINGS, has_known_direction, is_larger_better
 from mpidl.train.evaluator import log_direction
-from tests.unit.train.observers.test_callbacks import (  # noqa: F401
+from tests.support.training.callbacks import (  # noqa: F401
     NET,
     Hooks,
     assert_same_weights,

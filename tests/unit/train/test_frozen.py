@@ -14,7 +14,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
+from tests.support.raising import raises
 
 NET = {"name": "resnet", "size": "tiny"}
 

@@ -24,7 +24,7 @@ from mpidl.sharedfs import PageWriter
 from mpidl.task.spec import InputSpec, TargetSpec
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.trainer import Trainer
-from tests.unit.train.test_trainer import BATCH, folder  # noqa: F401
+from tests.support.training.trainer import BATCH, folder  # noqa: F401
 
 NEWEST = "step-00000005.h5"
 

@@ -15,7 +15,7 @@ from mpidl.errors import MpidlError
 from mpidl.inference.inputs.samples import follow_samples
 from mpidl.inference.predict import Predictor
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
+from tests.support.raising import raises
 
 MODELS = {
     "fno": {"name": "fno", "width": 8, "modes": 3, "depth": 2},

@@ -17,14 +17,14 @@ from mpidl.cli.main import main
 from mpidl.errors import ConfigError
 from mpidl.observe.metrics import read_metrics
 from mpidl.usercode.code import Code
-from tests.raising import raises
-from tests.unit.nn.lightning_modules import CLASSIFIER
-from tests.unit.train.observers.test_callbacks import (  # noqa: F401
+from tests.support.raising import raises
+from tests.support.training.callbacks import (  # noqa: F401
     Hooks,
     assert_same_weights,
     project,
     train,
 )
+from tests.unit.nn.lightning_modules import CLASSIFIER
 
 pytestmark = pytest.mark.peer
 BATCH = 12  # the last batch is smaller

@@ -15,7 +15,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from mpidl.train.observers.events import RunResult
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
+from tests.support.raising import raises
 
 SAMPLES = 60
 

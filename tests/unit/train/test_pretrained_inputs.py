@@ -13,8 +13,8 @@ from mpidl.config import build_config
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights import save_weights
 from mpidl.usercode.stored_models import StoredFile, StoredModel
-from tests.custom_runs import FILE, start
-from tests.raising import raises
+from tests.support.custom_runs import FILE, start
+from tests.support.raising import raises
 
 IMAGES = np.random.default_rng(0).integers(0, 256, (8, 4, 4, 3), np.uint8)
 

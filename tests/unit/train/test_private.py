@@ -14,8 +14,8 @@ from mpidl.comm.context import init
 from mpidl.config import build_config
 from mpidl.errors import ConfigError
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
-from tests.unit.train.feed.test_teacher import MLP, samples, write
+from tests.support.raising import raises
+from tests.support.training.teacher import MLP, samples, write
 
 PRIVATE: dict[str, Any] = {"privacy": {"clip": 1.0, "noise": 1.0}}
 

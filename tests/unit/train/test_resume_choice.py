@@ -19,8 +19,8 @@ from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
 from mpidl.log import route_messages
 from mpidl.optim import RunState
-from tests.raising import raises
-from tests.unit.checkpoint.test_checkpoint import meta, read_own, save
+from tests.support.checkpoints.files import meta, read_own, save
+from tests.support.raising import raises
 
 LOCKER = """
 import fcntl, sys, time

@@ -16,8 +16,8 @@ from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import RunState
 from mpidl.security.sealing import files as sealing
 from mpidl.storage.sealed import is_sealed
-from tests.unit.checkpoint.test_checkpoint import meta, read_own
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.checkpoints.files import meta, read_own
+from tests.support.security.keys import keys as keys
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "40"))
 

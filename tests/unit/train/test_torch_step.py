@@ -12,8 +12,8 @@ from mpidl.nn import CrossEntropy, Dense, Loss, Model
 from mpidl.optim import OPTIMIZERS
 from mpidl.sync import STRATEGIES
 from mpidl.train.step.engine import StepOptions, TrainingStep
-from tests.queued import queued_step
-from tests.unit.train.step.test_device_step import batch, train
+from tests.support.queued import queued_step
+from tests.support.training.device_step import batch, train
 
 torch = pytest.importorskip("torch")
 from mpidl.nn.torch.loss import TorchLoss  # noqa: E402  (needs PyTorch)

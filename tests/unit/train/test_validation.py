@@ -17,28 +17,16 @@ from mpidl.observe.metrics import read_metrics
 from mpidl.report.facts import read_facts
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.trainer import Trainer
-from tests.unit.train.test_trainer import Recorder
+from tests.support.training.trainer import Recorder
+from tests.support.training.validation import (
+    SIZES,
+    cross_entropy,
+    samples,
+    shard,
+    splits,  # noqa: F401
+)
 
-SIZES = {"train": 96, "validation": 30, "test": 45}
 MODEL = {"name": "mlp", "hidden": [8]}
-
-
-def samples(count, seed, *, flipped=False, width=4):
-    x = np.random.default_rng(seed).normal(size=(count, width)).astype("f4")
-    return x, ((x[:, 0] > 0) ^ flipped).astype("i8")
-
-
-def shard(name, x, y):
-    np.savez(f"{name}.npz", x=x, y=y)
-    assert main(["shard", f"{name}.npz", "--out", f"data/{name}", "--shards", "1"]) == 0
-
-
-@pytest.fixture(autouse=True)
-def splits(tmp_path, monkeypatch, context):
-    """The validation labels are flipped, so the first epoch is the best and the last the worst."""
-    monkeypatch.chdir(tmp_path)
-    for seed, (name, count) in enumerate(SIZES.items()):
-        shard(name, *samples(count, seed, flipped=name == "validation"))
 
 
 def train(*observers, say=print, resume=False, data=None, best="loss", **settings):
@@ -56,12 +44,6 @@ def train(*observers, say=print, resume=False, data=None, best="loss", **setting
     result = trainer.run()
     trainer.close()
     return trainer, result
-
-
-def cross_entropy(checkpoint, split):
-    with np.load(f"{split}.npz") as data:
-        probabilities = mpidl.load(checkpoint).predict_proba(data["x"])
-        return -np.log(probabilities[np.arange(len(data["y"])), data["y"]]).mean()
 
 
 def records(kind):

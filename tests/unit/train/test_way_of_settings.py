@@ -13,7 +13,7 @@ import mpidl
 from mpidl.cli.main import main
 from mpidl.config import Config, DataConfig, OptimConfig, SyncConfig
 from tests.paths import ROOT
-from tests.unit.train.test_trainer import BATCH, folder  # noqa: F401
+from tests.support.training.trainer import BATCH, folder  # noqa: F401
 
 PACKAGE = Path(mpidl.__file__).parent
 SETTINGS = {"optim.lr": OptimConfig, "data.window_bytes": DataConfig, "sync.strategy": SyncConfig}

@@ -13,7 +13,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.models import build_layers
 from mpidl.options import Place
 from mpidl.usercode.allowed import agreed, guarded
-from tests.raising import raises
+from tests.support.raising import raises
 
 NET = """
 from mpidl.nn import Dense, Flatten, ReLU

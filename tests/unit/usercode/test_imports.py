@@ -18,7 +18,7 @@ from mpidl.usercode import allowed
 from mpidl.usercode import execution as isolation
 from mpidl.usercode.allowed import find_code, guarded, offer_copies
 from mpidl.usercode.copies import write_copies
-from tests.raising import raises
+from tests.support.raising import raises
 
 NET = """
 import importlib

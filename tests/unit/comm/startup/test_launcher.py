@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.comm import launcher
 from mpidl.errors import PlatformError
-from tests.raising import raises
+from tests.support.raising import raises
 
 OPEN_MPI, MPICH = "Open MPI v5.0.11, package: x\0", "MPICH Version: 4.2"
 STEP = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_ID": "0", "SLURM_PROCID": "1"}

@@ -18,7 +18,7 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
-from tests.raising import raises
+from tests.support.raising import raises
 
 NAN = np.nan
 UNWRITTEN = 9.969209968386869e36  # what the NetCDF library writes where nobody has written

@@ -8,7 +8,7 @@ import pytest
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.names import names_dataset
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 

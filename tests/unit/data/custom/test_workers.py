@@ -19,7 +19,7 @@ from mpidl.data.custom.workers import receive_result, send_result
 from mpidl.data.loading.custom import CustomLoader
 from mpidl.errors import DataError
 from tests.jobs.helpers import wait_until
-from tests.raising import raises
+from tests.support.raising import raises
 
 torch = pytest.importorskip("torch")
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from mpidl.data.formats import open_source
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @dataclass

@@ -10,7 +10,7 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.data.tables.columns.kinds import MOST
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 TABLE = "soil,depth,kind\nclay,1,a\n sand,2,b\nclay,3,a\n"
 COLUMNS = ("soil=clay", "soil=sand", "depth")

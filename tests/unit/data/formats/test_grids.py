@@ -16,7 +16,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.plan_options import read_words
 from mpidl.data.sources.hdf5_discovery import examine
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def write_netcdf(path: Path, seed: int = 0, **changes: Any) -> np.ndarray:

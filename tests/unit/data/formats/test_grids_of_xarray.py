@@ -14,7 +14,7 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.data.sources.hdf5_discovery import examine
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 xarray = pytest.importorskip("xarray")
 pytestmark = [

@@ -15,7 +15,7 @@ from mpidl.errors import DataError
 from mpidl.inference.inputs.samples import RawSamples
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
-from tests.raising import raises
+from tests.support.raising import raises
 
 X = np.random.default_rng(0).normal(size=(9, 4, 3)).astype(np.float32)
 

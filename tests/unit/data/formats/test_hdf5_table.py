@@ -10,8 +10,8 @@ import numpy as np
 from mpidl.data.formats import detect_format, open_source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.unit.cli.test_data_commands import Run, mpidl
+from tests.support.commands import Run, mpidl
+from tests.support.raising import raises
 
 __all__ = ["mpidl"]  # a fixture
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.split import read_classes
 from mpidl.errors import ConfigError, DataError, UnreadableError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.mark.parametrize(

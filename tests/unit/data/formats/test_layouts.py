@@ -18,8 +18,8 @@ from mpidl.data.schema.plan_options import read_words, write_plan
 from mpidl.data.sources.array_files import divide_names
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.unit.cli.test_data_commands import Run, mpidl
+from tests.support.commands import Run, mpidl
+from tests.support.raising import raises
 
 __all__ = ["mpidl"]  # a fixture
 

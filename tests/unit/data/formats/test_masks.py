@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.formats import open_source
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 pillow = pytest.importorskip("PIL.Image")
 IMAGE = np.arange(60, dtype=np.uint8).reshape(6, 10)

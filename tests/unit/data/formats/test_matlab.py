@@ -11,7 +11,7 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 scipy = pytest.importorskip("scipy")
 X, WORDS = np.arange(24.0).reshape(6, 4), ["rest", "move"] * 3

@@ -15,7 +15,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.plan import training_options
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 TAS, PR = np.random.default_rng(0).random((2, 12, 4, 6), np.float32)
 SUFFIXES = ("nc", "zarr", "h5", "npz")

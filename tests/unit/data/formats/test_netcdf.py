@@ -12,7 +12,7 @@ from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import TrainingData
 from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 xarray = pytest.importorskip("xarray")
 pytest.importorskip("h5netcdf")

@@ -16,7 +16,7 @@ from mpidl.data import formats
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 arrow = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")

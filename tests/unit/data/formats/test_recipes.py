@@ -21,7 +21,7 @@ from mpidl.data.formats.recipes import RECIPES, RECIPES_PAGE, FormatRecipe
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.paths import ROOT
-from tests.raising import raises
+from tests.support.raising import raises
 
 PAGE = (ROOT / RECIPES_PAGE).read_text()
 SECTIONS = {section.split()[0]: section for section in PAGE.split("\n## ")}

@@ -17,7 +17,7 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 TEXT = "In the beginning was the Wörd,\n\n and 日本語 too.  Ends 🙂 here.\n" * 9
 

@@ -14,7 +14,7 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import DataError, PlatformError
-from tests.raising import raises
+from tests.support.raising import raises
 
 tifffile = pytest.importorskip("tifffile")
 pillow = pytest.importorskip("PIL.Image")

@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.data.formats import detect_format, open_source
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def npy(array: np.ndarray) -> bytes:

@@ -10,7 +10,7 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.staging.store import Store, describe_original
 from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError
-from tests.threads import TIMEOUT, Pause, in_thread
+from tests.support.threads import TIMEOUT, Pause, in_thread
 
 
 def test_collecting_an_abandoned_epoch_does_not_wait_for_its_reads(make_dataset):

@@ -7,8 +7,8 @@ from threading import Event
 from mpidl.data import Reader
 from mpidl.data.loading.read_ahead import read_ahead
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.threads import TIMEOUT
+from tests.support.raising import raises
+from tests.support.threads import TIMEOUT
 
 
 def test_one_batch_is_read_in_advance_and_its_error_waits_for_its_turn(make_dataset):

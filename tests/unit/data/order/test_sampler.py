@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from mpidl.data.loading.sampler import LaneSampler, contiguous_batches
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def sample_order(sampler: LaneSampler, epoch: int) -> list[np.ndarray]:

@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import ConfigError, DataError, MpidlError, UnreadableError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def test_the_result_is_that_of_the_function() -> None:

@@ -20,8 +20,8 @@ from mpidl.data.storage import shard_cache
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import DataError
 from mpidl.storage.reading import content_sha256
-from tests.raising import raises
-from tests.unit.data.test_dataset import edit_manifest
+from tests.support.data.damage import edit_manifest
+from tests.support.raising import raises
 
 Index = Callable[..., IndexResult]
 RNG = np.random.default_rng(0)

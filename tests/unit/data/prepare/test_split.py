@@ -19,7 +19,7 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @given(

@@ -7,8 +7,8 @@ import pytest
 from mpidl.data.records import streamed
 from mpidl.data.records.files import RecordFiles
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.unit.data.records.test_files import FILES, count_read_bytes, to_jsonl
+from tests.support.data.records import FILES, count_read_bytes, to_jsonl
+from tests.support.raising import raises
 
 
 def read(table, name, start, stop):

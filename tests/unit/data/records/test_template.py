@@ -10,7 +10,7 @@ from mpidl.data import Reader
 from mpidl.data.records.record import FileRecord
 from mpidl.data.records.template import RecordTemplate, describe_ignored
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 RECORD = FileRecord(Path("a"), 1, {"q": "{n}", "n": 3, "e": "", "a b": {"c": ["x", "y"], "d": 1}})
 CHAT = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]

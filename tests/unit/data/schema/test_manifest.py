@@ -12,8 +12,8 @@ from mpidl.data import Reader
 from mpidl.data.schema.field import Statistics
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.unit.data.test_dataset import edit_manifest
+from tests.support.data.damage import edit_manifest
+from tests.support.raising import raises
 
 IMPOSSIBLE: dict[str, tuple[Callable[[dict[str, Any]], Any], str]] = {
     "negative classes": (

@@ -16,7 +16,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
-from tests.raising import raises
+from tests.support.raising import raises
 
 WKT = "PROJCRS[" + "x" * 3000
 

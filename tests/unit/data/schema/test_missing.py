@@ -18,7 +18,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from mpidl.log import route_notes
 from mpidl.modeling.inputs import choose_task
-from tests.raising import raises
+from tests.support.raising import raises
 
 X = np.random.default_rng(0).normal(size=(37, 4)).astype(np.float32)
 Y = np.linspace(0, 1, 37)

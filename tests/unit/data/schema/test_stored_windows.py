@@ -23,7 +23,7 @@ from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, source_from_arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 STEPS = 90
 Write = Callable[[Source, str], Path]

@@ -21,7 +21,7 @@ from mpidl.data.tables.columns.dates import dates_to_seconds, find_dates
 from mpidl.data.tables.read import read_table
 from mpidl.data.tables.stored import FrameTable
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 SERIES = ReadingPlan(series=SeriesPlan())
 

@@ -16,7 +16,7 @@ from mpidl.data.sources.series_order import order_steps
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source, concatenated, source_from_arrays
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 DAY = 86400.0
 

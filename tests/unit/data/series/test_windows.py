@@ -16,7 +16,7 @@ from mpidl.data.sources.selection import subset
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 STEPS = 20
 

@@ -10,7 +10,7 @@ import pytest
 from mpidl.data.sources.hdf5_discovery import check_alike, examine
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def make(path: Path, place: str, code: int) -> Path:

@@ -8,7 +8,7 @@ import pytest
 from mpidl.data import Reader
 from mpidl.data.formats import IMPORTERS
 from mpidl.data.sources.source import Importer, Source, source_from_arrays
-from tests.unit.cli.test_data_commands import mpidl
+from tests.support.commands import mpidl
 
 __all__ = ["mpidl"]  # a fixture
 ARRAYS = {

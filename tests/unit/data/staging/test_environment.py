@@ -20,7 +20,7 @@ from mpidl.data.staging.environment import PACK, stage_environment
 from mpidl.data.staging.store import Lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import MpidlError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.fixture

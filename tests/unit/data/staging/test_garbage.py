@@ -9,7 +9,7 @@ import pytest
 
 from mpidl.data.storage import gc_control as garbage
 from mpidl.data.storage.gc_control import Collector
-from tests.threads import TIMEOUT
+from tests.support.threads import TIMEOUT
 
 
 def collects_automatically() -> bool:

@@ -8,7 +8,7 @@ import pytest
 from mpidl.data.staging.receiver import CopyTask
 from mpidl.data.staging.store import Store, describe_original
 from mpidl.data.storage.staged_copy import PIECE
-from tests.threads import TIMEOUT, Pause, in_thread
+from tests.support.threads import TIMEOUT, Pause, in_thread
 
 
 @pytest.fixture

@@ -27,9 +27,9 @@ from mpidl.data.storage.staged_copy import NodeCopy
 from mpidl.errors import DataError, MpidlError, RankLostError
 from mpidl.storage.sealed import requiring
 from scripts.netns.file_server import FileServer
-from tests.raising import raises
-from tests.threads import TIMEOUT, Pause
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
+from tests.support.threads import TIMEOUT, Pause
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from mpidl.data.staging.store import GIB, HeldCopy, Lock, Original, Store
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 MIB = 1 << 20
 

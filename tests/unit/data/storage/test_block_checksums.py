@@ -17,8 +17,8 @@ from mpidl.data.storage import shard_file
 from mpidl.data.storage.arrays import hash_tree
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
 
 VALUES = np.random.default_rng(0).integers(0, 255, (2400, 500), np.uint8)
 VARIANTS = {

@@ -16,8 +16,8 @@ from mpidl.data.storage import native, shard_cache, shard_file
 from mpidl.data.storage.arrays import chunk_codec, hash_tree
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.threads import TIMEOUT
+from tests.support.raising import raises
+from tests.support.threads import TIMEOUT
 from tests.unit.data.storage.generated import open_in_place, write_random_file
 
 VALUES = np.random.default_rng(0).integers(0, 99, (2500, 301), np.uint8)

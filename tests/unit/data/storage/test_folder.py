@@ -12,7 +12,7 @@ import pytest
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @pytest.mark.parametrize("name", ["iris.csv", "set/iris.csv", "set/part/x.h5", "shard-00000.h5"])

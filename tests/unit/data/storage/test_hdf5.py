@@ -19,7 +19,7 @@ from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.errors import ENOTSUPP, DataError, MpidlError, UnreadableError, errno_of, wrap
 from mpidl.files import read_error
-from tests.raising import raises
+from tests.support.raising import raises
 
 NOW = {
     errno.EAGAIN: "HDF5_USE_FILE_LOCKING",

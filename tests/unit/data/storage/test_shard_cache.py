@@ -23,9 +23,9 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.locations import LocalSource, StageConfig
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
-from tests.raising import raises
-from tests.threads import TIMEOUT, Pause, descriptor_limit, descriptors_below, in_thread
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
+from tests.support.threads import TIMEOUT, Pause, descriptor_limit, descriptors_below, in_thread
 
 SHARDS, ROWS = 24, 6
 SAMPLES = SHARDS * ROWS

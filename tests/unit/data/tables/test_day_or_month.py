@@ -12,7 +12,7 @@ from mpidl.data.schema.plan import ColumnPlan, ReadingPlan, SeriesPlan
 from mpidl.data.schema.plan_options import read_words
 from mpidl.data.tables.columns.dates import prefer_swapped, swap
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 DAY = 86400.0
 SERIES = ReadingPlan(series=SeriesPlan())

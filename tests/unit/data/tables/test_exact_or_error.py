@@ -16,7 +16,7 @@ from mpidl.data.schema.plan_options import load_plan, read_words, write_plan
 from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 
 NAN = float("nan")

@@ -20,7 +20,7 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.data.sources.source import Source
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 Cells = Sequence[Any]
 

@@ -14,7 +14,7 @@ from mpidl.api.inputs.arrays import read_frame
 from mpidl.data.formats import open_source
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 TABLE = 'day,price,soil,wet,kind\n2024-01-01,"1,200",clay,True,a\n2024-01-02,950,sand,False,b\n'
 VECTORS = [[1200, 1, 0, 1], [950, 0, 1, 0]]

@@ -14,7 +14,7 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.data.tables.text import blocks as text_blocks
 from mpidl.data.tables.text import table as text_scan
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 
 ROWS = [

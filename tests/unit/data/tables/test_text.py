@@ -19,19 +19,11 @@ from mpidl.data.formats import detect_format, open_source
 from mpidl.data.tables.text.opening import TextHints
 from mpidl.data.tables.text.table import TextTable, open_text
 from mpidl.errors import ConfigError, DataError
-from tests.raising import raises
+from tests.support.data.text_tables import rows_of
+from tests.support.raising import raises
 
 A = [("1", "2"), ("3", "4"), ("5", "6")]
 BELOW = "1,2\n3,4\n5,6\n"
-
-
-def rows_of(table: TextTable) -> list[tuple[str, ...]]:
-    """The rows of this rank as texts."""
-    found: list[tuple[str, ...]] = []
-    for start, batch in table.pieces(table.names):
-        assert start == len(found)
-        found += zip(*batch.to_pydict().values(), strict=True)
-    return found
 
 
 @pytest.fixture

@@ -22,9 +22,9 @@ from mpidl.data.tables.text import table as text_scan
 from mpidl.data.tables.text.dialect import SEPARATORS
 from mpidl.data.tables.text.table import open_text
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.data.text_tables import rows_of
+from tests.support.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
-from tests.unit.data.tables.test_text import rows_of
 
 WORDS = ["cat", "a dog", "two\nlines", "two\r\nlines", 'a "quote"', "é", "1,5 m", ";", "a\tb", ""]
 

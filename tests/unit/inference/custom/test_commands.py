@@ -16,8 +16,8 @@ from mpidl.config import load_config
 from mpidl.errors import ConfigError, DataError
 from mpidl.report.facts import read_run_settings
 from mpidl.report.status import _total_samples
-from tests.raising import raises
-from tests.unit.inference.conftest import CONFIG
+from tests.support.inference.config import CONFIG
+from tests.support.raising import raises
 from tests.unit.security.certified import new_ec
 
 LIGHTNING = """

@@ -11,8 +11,8 @@ import mpidl
 from mpidl.config import data as data_section
 from mpidl.data.storage import hdf5
 from mpidl.storage import is_sealed
-from tests.raising import REMEDY
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.raising import REMEDY
+from tests.support.security.keys import keys as keys
 
 LISTED = "train run.toml --set model.name=job.py:Listed"
 

@@ -28,7 +28,7 @@ from mpidl.inference.source import ModelOptions
 from mpidl.nn import Dense, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec, Task
 from mpidl.task.spec import TargetSpec
-from tests.raising import raises
+from tests.support.raising import raises
 
 VECTORS = InputSpec("classification", (FieldSpec("x", (3,)),), TargetSpec((FieldSpec("y", ()),), 4))
 TEXT = InputSpec("language_model", (FieldSpec("tokens", (3,)),), TargetSpec((), 11))

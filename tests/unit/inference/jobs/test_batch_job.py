@@ -15,8 +15,9 @@ from pyarrow import parquet
 from mpidl.data.records.reader import TextCursor
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.inference.jobs.sharded import ChunkCounter
-from mpidl.storage import is_sealed, read_bytes
-from tests.unit.security.sealing.conftest import keys as keys
+from mpidl.storage import is_sealed
+from tests.support.inference.jsonl import read_jsonl, write_jsonl
+from tests.support.security.keys import keys as keys
 
 COUNT = 100
 
@@ -28,14 +29,6 @@ def project(command):
 
 def make_rows(start=0):
     return [{"id": f"{n:04}", "x": start + n, "text": f'=ü,"{n}"\n'} for n in range(COUNT)]
-
-
-def write_jsonl(path, rows):
-    Path(path).write_text("".join(f"{json.dumps(row)}\n" for row in rows))
-
-
-def read_jsonl(path):
-    return [json.loads(line) for line in read_bytes(Path(path)).splitlines()]
 
 
 def expect(row, sample):

@@ -11,8 +11,8 @@ from pyarrow import parquet
 
 from mpidl.cli.main import main
 from mpidl.inference.runner import ModuleRunner
-from tests.tiny_models import LENGTH, draw_texts, save_tiny
-from tests.unit.inference.jobs.test_batch_job import read_jsonl, write_jsonl
+from tests.support.inference.jsonl import read_jsonl, write_jsonl
+from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.peer

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError, DataError
 from mpidl.inference.jobs.watch import REPORT, STOP, FileReport, Inbox, Ready, Watch, read_report
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 class Clock:

@@ -26,7 +26,7 @@ from mpidl.inference.results.output import (
     export_predictions,
     write_csv,
 )
-from tests.raising import raises
+from tests.support.raising import raises
 
 P = np.array([[0.1, 0.7, 0.2], [0.6, 0.3, 0.1], [0.0, 1.0, 0.0]], np.float32)
 

@@ -19,9 +19,9 @@ from mpidl.security.sealing import keys as sealing_keys
 from mpidl.storage import PLAINTEXT
 from mpidl.storage.reading import read_bytes
 from mpidl.storage.sealed import is_sealed
-from tests.raising import raises
-from tests.unit.inference.results.test_store import LAYOUT, fill
-from tests.unit.security.sealing.conftest import keys as keys
+from tests.support.inference.store import LAYOUT, fill
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
 
 SECRET = Notes({"task": "classification"}, ("influenza", "b", "c"), {"label": "kilopascal"})
 SEALED = replace(LAYOUT, seal_for=("alice",), notes=SECRET)

@@ -21,26 +21,8 @@ from mpidl.fault import lock as lock_file
 from mpidl.inference.results.layout import Notes, PredictionLayout
 from mpidl.inference.results.lock import lock_partial
 from mpidl.inference.results.store import OtherPrediction, PredictionFile
-from tests.raising import raises
-
-LAYOUT = PredictionLayout(
-    samples=23,
-    chunk=5,
-    columns={"key": ((), "|S3"), "label": ((), "<i8"), "probability": ((3,), "<f4")},
-    sums=2,
-    about={"checkpoint": "abc", "outputs": ["predictions"]},
-    notes=Notes({"task": "classification"}, ("a", "b", "ü")),
-)
-
-
-def fill(store: PredictionFile, chunks: list[int]) -> None:
-    for chunk in chunks:
-        low, high = store.layout.rows(chunk)
-        rows = np.arange(low, high)
-        shares = np.stack([rows, rows + 0.5, -rows], axis=1).astype(np.float32)
-        keys = np.array([f"ü{row % 7}".encode() for row in rows])
-        columns = {"key": keys, "label": rows, "probability": shares}
-        store.write(np.array([chunk]), columns, np.array([[1.0, chunk]]))
+from tests.support.inference.store import LAYOUT, fill
+from tests.support.raising import raises
 
 
 def test_an_interrupted_file_is_gone_on_with(tmp_path: Path) -> None:

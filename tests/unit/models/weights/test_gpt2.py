@@ -11,7 +11,7 @@ from safetensors.numpy import save_file
 
 from mpidl.errors import CheckpointError
 from mpidl.models.weights import check_model, load_weights, read_settings
-from tests.unit.models.weights.test_safetensors import make
+from tests.support.models.weights import make
 
 
 @pytest.mark.peer

@@ -9,9 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import CheckpointError
-from mpidl.models import build_layers
 from mpidl.models.weights import (
     FORMATS,
     detect_weight_format,
@@ -19,14 +17,8 @@ from mpidl.models.weights import (
     read_settings,
     save_weights,
 )
-from mpidl.nn import Model
-from tests.raising import raises
-
-
-def make(name: str, shape: tuple[int, ...], classes: int, **options: Any) -> Model:
-    model = Model(build_layers(name, shape, classes, options), shape, NumpyOps())
-    model.parameters.initialize(1)
-    return model
+from tests.support.models.weights import make
+from tests.support.raising import raises
 
 
 def test_there_and_back(tmp_path: Path, rng: np.random.Generator) -> None:

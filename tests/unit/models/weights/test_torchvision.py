@@ -14,7 +14,7 @@ from mpidl.errors import CheckpointError, ConfigError
 from mpidl.hub import find_file
 from mpidl.models.weights import load_weights, read_settings, save_tensors
 from mpidl.nn import Model
-from tests.unit.models.weights.test_safetensors import make
+from tests.support.models.weights import make
 
 
 def make_block(torch: Any, before: int, inner: int, stride: int, *, bottleneck: bool) -> Any:

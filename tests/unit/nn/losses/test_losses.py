@@ -23,7 +23,7 @@ from mpidl.nn import (
 )
 from mpidl.nn.losses.base import WeightedLoss
 from mpidl.options import documented
-from tests.raising import raises
+from tests.support.raising import raises
 
 Shape = tuple[int, ...]
 

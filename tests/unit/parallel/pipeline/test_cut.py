@@ -12,7 +12,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import ConfigError
 from mpidl.models import build_layers
 from mpidl.parallel.pipeline.cut import balance, cut_at, cut_layers, measure_layers
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=9), st.data())

@@ -21,8 +21,8 @@ from mpidl.security.authority.authority import CERTIFICATE, KEY
 from mpidl.security.identity.certificates import CertificateTemplate, Issuer
 from mpidl.security.identity.keystore import Chain, load_certificates, load_pair
 from mpidl.security.identity.names import Name
+from tests.support.security.commands import Run, mpidl  # noqa: F401 (a fixture)
 from tests.unit.security.site import PASSPHRASE, Site
-from tests.unit.security.test_commands import Run, mpidl  # noqa: F401 (a fixture)
 
 HOSTS = (x509.DNSName("portal.example.org"), x509.IPAddress(ipaddress.ip_address("10.0.0.1")))
 

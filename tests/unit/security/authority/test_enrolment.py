@@ -18,7 +18,7 @@ from mpidl.security.authority import authority, enrolment, requests
 from mpidl.security.identity import jws
 from mpidl.security.identity.identity import load_published
 from mpidl.security.identity.keystore import load_certificates
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, flips, retired_keys
 
 

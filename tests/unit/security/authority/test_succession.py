@@ -15,10 +15,10 @@ from mpidl.security.identity.validation import check_path
 from mpidl.security.policy.access import load_policy, sign_policy
 from mpidl.security.policy.tokens import TokenVerifier, make_token
 from mpidl.security.signing.trusted import TrustedSigners
-from tests.raising import raises
-from tests.unit.security.policy.test_tokens import HOUR
+from tests.support.raising import raises
+from tests.support.security.commands import POLICY, Run, mpidl  # noqa: F401 (a fixture)
+from tests.support.security.sites import HOUR
 from tests.unit.security.site import PASSPHRASE, Site, flips, now, write
-from tests.unit.security.test_commands import POLICY, Run, mpidl  # noqa: F401 (a fixture)
 
 
 def renewed(site: Site) -> Site:

@@ -12,7 +12,7 @@ from mpidl.config import build_config
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.channel.encrypted_ranks import EncryptedRanks, load_credentials
 from mpidl.security.channel.session import MemoryPool, Outbox
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.site import Site
 
 TREE: dict[str, Any] = {"data": {"train": "t", "test": "t"}}

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.security.identity import keystore
 from mpidl.security.identity.identity import load_identity, load_published
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
 
 GENERATE = {

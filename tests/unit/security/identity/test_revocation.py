@@ -21,7 +21,7 @@ from mpidl.security.identity import revocation
 from mpidl.security.identity.certificates import SKEW, make_root
 from mpidl.security.identity.names import Name
 from mpidl.security.identity.revocation import Seen, load_list, make_list
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.site import Site, flips, now
 
 DAY = timedelta(days=1)

@@ -10,7 +10,7 @@ import pytest
 
 from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.security.policy.access import PAUSE, SiteFiles, open_access, sign_policy
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site
 
 POLICY = """version = {version}

@@ -28,7 +28,7 @@ from mpidl.security.policy.policy import (
     parse_policy,
 )
 from tests.paths import ROOT
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.site import Site, flips
 
 SITE = "cluster.example.org"

@@ -20,9 +20,9 @@ from mpidl.security.identity import jws
 from mpidl.security.identity.certificates import SKEW
 from mpidl.security.policy import tokens
 from mpidl.security.policy.tokens import LONGEST, TYPE, TokenVerifier, make_token
+from tests.support.security.sites import HOUR
 from tests.unit.security.site import Site, flips, now
 
-HOUR = timedelta(hours=1)
 MANY = settings(
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

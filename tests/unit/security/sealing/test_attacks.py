@@ -18,7 +18,7 @@ from mpidl.security.sealing.keys import envelope_for
 from mpidl.security.sealing.writer import SealedWriter
 from mpidl.storage.reading import read_bytes
 from mpidl.storage.sealed import require
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def test_a_write_that_failed_does_not_use_up_a_nonce_twice(

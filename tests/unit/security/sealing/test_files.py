@@ -28,7 +28,7 @@ from mpidl.security.sealing.reader import SealedFile
 from mpidl.storage.contents import write_sealed
 from mpidl.storage.reading import read_bytes
 from mpidl.storage.sealed import is_sealed, require
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.sealing.identities import make_identity, write_private
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "40"))

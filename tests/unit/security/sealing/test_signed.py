@@ -17,8 +17,8 @@ from mpidl.security.signing.signer import load_signer
 from mpidl.storage.reading import read_bytes, unseal_bytes
 from mpidl.storage.sealed import require
 from mpidl.storage.settings import SecurityConfig
-from tests.jobs.conftest import blobs, write
-from tests.raising import raises
+from tests.support.jobs.small_run import blobs, write
+from tests.support.raising import raises
 from tests.unit.security.certified import new_ec, write_key
 
 

@@ -7,7 +7,7 @@ from concurrent.futures import wait
 from mpidl.security.sealing import files
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.storage.reading import read_bytes
-from tests.threads import TIMEOUT, Pause, in_thread
+from tests.support.threads import TIMEOUT, Pause, in_thread
 
 
 def test_a_thread_waits_while_another_loads_the_retired_keys(keys, tmp_path, monkeypatch):

@@ -19,7 +19,7 @@ from mpidl.security.signing import files as signing
 from mpidl.security.signing.envelope import IN_TOTO, Envelope
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.certified import EXAMPLES, Authority, new_ec, write_identity, write_key
 
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))

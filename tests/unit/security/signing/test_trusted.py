@@ -22,7 +22,7 @@ from mpidl.security.identity.keystore import load_certificates, load_key
 from mpidl.security.signing import files as signing
 from mpidl.security.signing.signer import Signer, load_signer
 from mpidl.security.signing.trusted import TrustedSigners
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.security.certified import (
     START,
     Authority,

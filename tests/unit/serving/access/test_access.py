@@ -23,7 +23,7 @@ from mpidl.serving.access.secured import SecuredAccess
 from mpidl.serving.endpoints.http_access import CERTIFICATE
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.settings import SecuritySettings
-from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
+from tests.support.security.sites import cheap_passphrases, own_site, shared_site  # noqa: F401
 from tests.unit.security.site import Site, write
 from tests.unit.serving.helpers import FakeTransport, Made
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.raising import raises
+from tests.support.raising import raises
 
 pytest.importorskip("cryptography")
 import grpc
@@ -17,7 +17,7 @@ from mpidl.errors import MpidlError
 from mpidl.security.identity import keystore
 from mpidl.security.policy.access import SiteFiles, sign_policy
 from mpidl.serving.access.secured import ServerTls
-from tests.unit.security.conftest import cheap_passphrases, own_site, shared_site  # noqa: F401
+from tests.support.security.sites import cheap_passphrases, own_site, shared_site  # noqa: F401
 from tests.unit.security.site import PASSPHRASE, Site, write
 
 HOST = "portal.example.org"

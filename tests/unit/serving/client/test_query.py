@@ -43,9 +43,9 @@ from mpidl.serving.protocol.endpoint import Endpoint
 from mpidl.serving.protocol.tensors import NAMES, TensorSpec
 from mpidl.serving.server import InferResponse
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
-from tests.raising import raises
+from tests.support.raising import raises
+from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
-from tests.unit.security.sealing.conftest import keys as keys
 
 HERE = socket.gethostname()
 X, Y = TensorSpec("x", "FP32", (2, 3)), TensorSpec("y", "FP32", (2,))

@@ -7,7 +7,7 @@ import errno
 import json
 import re
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,40 +23,14 @@ from mpidl.serving.endpoints import channel
 from mpidl.serving.endpoints.channel import MODELS, _read, check_archive, serve_files
 from mpidl.serving.protocol.errors import ServingError
 from mpidl.serving.settings import ServerSettings
-from tests.raising import raises
+from tests.support.raising import raises
+from tests.support.serving.channel import beside_channel, gone, put
 from tests.unit.serving.helpers import Made, rows_of, with_server
 
 
 @pytest.fixture(autouse=True)
 def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(channel, "POLL", 0.01)
-
-
-def beside_channel(
-    folder: Path, test: Callable[[Made, Path], Awaitable[None]], **options: Any
-) -> None:
-    """Run a test beside a server that answers the files of folder/channel."""
-
-    async def run(made: Made) -> None:
-        async with serve_files(made.server, folder / "channel"):
-            await test(made, folder / "channel")
-
-    with_server(folder, run, ranks=2, max_batch_size=4, **options)
-
-
-async def gone(path: Path) -> None:
-    """Wait until a request is answered."""
-    while path.exists():
-        await asyncio.sleep(0.02)
-
-
-def put(folder: Path, name: str = "a", **arrays: np.ndarray) -> Path:
-    path = folder / "in" / "m" / f"{name}.npz"
-    partial = path.with_suffix(".partial")
-    with open(partial, "wb") as file:
-        np.savez(file, **arrays)
-    partial.rename(path)
-    return path
 
 
 def error_of(folder: Path, name: str = "a") -> str:

@@ -18,7 +18,7 @@ from mpidl.serving.endpoints import http
 from mpidl.serving.protocol.errors import Unauthenticated, Unavailable
 from mpidl.serving.run import Options, _http_server, _listen
 from mpidl.serving.settings import ServerSettings
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.serving.helpers import Made, sums, until, with_server
 
 LIVE = b"GET /v2/health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"

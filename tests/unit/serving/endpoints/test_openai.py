@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from tests.unit.serving.workers.test_texts import (  # noqa: F401
+from tests.support.serving.generation import (  # noqa: F401
     CONTEXT,
     _short_steps,
     expect,

@@ -8,7 +8,7 @@ import json
 import numpy as np
 import pytest
 
-from tests.tiny_models import LENGTH, draw_texts, save_tiny
+from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 from tests.unit.serving.served import serve
 
 openai, httpx = pytest.importorskip("openai"), pytest.importorskip("httpx2")

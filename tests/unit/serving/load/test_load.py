@@ -29,7 +29,7 @@ from mpidl.serving.load.rest import MalformedAnswer, RestConnection
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec
 from mpidl.serving.wire import SERVICE, load_messages
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 class VirtualTime(asyncio.SelectorEventLoop):

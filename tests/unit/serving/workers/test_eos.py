@@ -11,8 +11,8 @@ import pytest
 from mpidl.cli.main import main
 from mpidl.errors import ConfigError
 from mpidl.generation.text import Coder
+from tests.support.serving.generation import stream
 from tests.unit.serving.served import Served, serve
-from tests.unit.serving.workers.test_texts import stream
 
 tokenizers = pytest.importorskip("tokenizers")
 

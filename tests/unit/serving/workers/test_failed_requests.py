@@ -20,9 +20,9 @@ from mpidl.serving.protocol.messages import (
     split,
     unpack_message,
 )
+from tests.support.serving.generation import Writers, expect, stream, with_writers, write
 from tests.unit.serving.helpers import INPUT, FakeTransport, Made, sums, with_server
 from tests.unit.serving.served import Served, serve
-from tests.unit.serving.workers.test_texts import Writers, expect, stream, with_writers, write
 
 
 @pytest.fixture

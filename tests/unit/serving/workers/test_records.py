@@ -17,8 +17,8 @@ from mpidl.inference.source import ModelOptions
 from mpidl.serving.protocol.tensors import decode_raw, encode_raw
 from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import load_settings
-from tests.raising import raises
-from tests.tiny_models import LENGTH, draw_texts, save_tiny
+from tests.support.raising import raises
+from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 from tests.unit.serving.served import serve
 
 torch = pytest.importorskip("torch")

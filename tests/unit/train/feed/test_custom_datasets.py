@@ -18,9 +18,9 @@ from mpidl.data.custom.dataset import CustomDataset  # noqa: E402
 from mpidl.errors import ConfigError, DataError  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
 from mpidl.usercode.allowed import distrust  # noqa: E402
-from tests import custom_datasets  # noqa: E402
-from tests.custom_runs import FILE, settings, start, train  # noqa: E402
-from tests.raising import raises  # noqa: E402
+from tests.support import custom_datasets  # noqa: E402
+from tests.support.custom_runs import FILE, settings, start, train  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 VALIDATION = {"validation": f"{FILE}:Noisy", "validation_args": {"size": 9}}
 IMAGES = {"validation": f"{FILE}:Images", "validation_args": {"size": 7}}

@@ -20,9 +20,9 @@ from mpidl.log import route_messages  # noqa: E402
 from mpidl.models.weights.module import refresh_module  # noqa: E402
 from mpidl.train.feed.custom_data import open_custom_readers  # noqa: E402
 from mpidl.train.state import saver  # noqa: E402
-from tests import custom_runs, seeded_datasets  # noqa: E402
-from tests.custom_runs import start, train  # noqa: E402
-from tests.raising import raises  # noqa: E402
+from tests.support import custom_runs, seeded_datasets  # noqa: E402
+from tests.support.custom_runs import start, train  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 FILE = seeded_datasets.__file__
 

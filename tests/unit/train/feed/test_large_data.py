@@ -27,7 +27,7 @@ from mpidl.data.storage import verification
 from mpidl.errors import ConfigError, DataError
 from mpidl.train.feed.data_sets import choose_verification
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.data.storage.generated import drop_block_checksums
 
 SAMPLES, SHARDS, BATCH, BUDGET = 2400, 8, 2, 600  # a budget for windows of 4 steps

@@ -13,8 +13,8 @@ from mpidl.data import Reader
 from mpidl.data.prepare import split
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.errors import ConfigError, DataError
-from tests.custom_runs import settings, start, train
-from tests.raising import raises
+from tests.support.custom_runs import settings, start, train
+from tests.support.raising import raises
 
 CODE = """
 import torch

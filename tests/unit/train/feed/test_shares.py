@@ -16,7 +16,7 @@ from mpidl.errors import ConfigError
 from mpidl.sync import StepScalars
 from mpidl.train.feed import shares
 from mpidl.train.feed.shares import borders
-from tests.raising import raises
+from tests.support.raising import raises
 
 SPEEDS = st.lists(st.floats(0.01, 100), min_size=1, max_size=8)
 

@@ -11,28 +11,15 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import init
 from mpidl.config import build_config
-from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest, save_manifest
-from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.predict import Predictor
 from mpidl.task.distill import DistilledLoss
 from mpidl.train.feed.teacher import TaughtForward
 from mpidl.train.trainer import Trainer
-from tests.raising import raises
-
-COUNT = 24
-MLP = {"name": "mlp", "hidden": [8]}
-
-
-def write(folder: Path, arrays: dict[str, np.ndarray], columns: str = "") -> str:
-    def read(low: int, high: int) -> dict[str, Any]:
-        return {name: array[low:high] for name, array in arrays.items()}
-
-    source = Source(COUNT, read, {"x": {"columns": tuple(columns)}})
-    write_dataset(source, folder, WriteOptions(1), init(), lambda note: None)
-    return str(folder)
+from tests.support.raising import raises
+from tests.support.training.teacher import COUNT, MLP, samples, write
 
 
 def trainer(folder: Path, data: str, **sections: dict[str, Any]) -> Trainer:
@@ -74,19 +61,6 @@ def test_a_teacher_of_other_data_keeps_its_units(tmp_path: Path, rng: np.random.
     student.run()
     student.close()
     reader.close()
-
-
-def samples(task: str, rng: np.random.Generator) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
-    """A data set and the model for a task."""
-    if task == "language_model":
-        tokens = rng.integers(0, 9, (COUNT, 9)).astype(np.uint16)
-        return {"tokens": tokens}, {"name": "gpt", "width": 16, "depth": 1, "heads": 2}
-    if task == "segmentation":
-        x = rng.standard_normal((COUNT, 16, 16)).astype(np.float32)
-        return {"x": x, "label": (x > 0).astype(np.uint8)}, {"name": "unet", "size": "tiny"}
-    x = rng.standard_normal((COUNT, 6)).astype(np.float32)
-    label = x[:, :3] > 0 if task == "multilabel" else x[:, 0] > 0
-    return {"x": x, "label": label.astype(np.uint8)}, MLP
 
 
 @pytest.mark.parametrize("task", ["classification", "multilabel", "segmentation"])

@@ -10,7 +10,7 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.errors import ConfigError, DataError
 from mpidl.inference.predict import Predictor
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.train.modules.runs import store, train
 
 torch = pytest.importorskip("torch")

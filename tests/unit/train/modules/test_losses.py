@@ -7,7 +7,7 @@ import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.errors import ConfigError
 from mpidl.models.weights import save_weights
-from tests.raising import raises
+from tests.support.raising import raises
 from tests.unit.train.modules.runs import store, train
 
 torch = pytest.importorskip("torch")

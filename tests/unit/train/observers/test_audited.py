@@ -16,7 +16,7 @@ from mpidl.security.signing.files import verify
 from mpidl.security.signing.trusted import TrustedSigners
 from mpidl.train.observers.events import Observer, RunStart, StepRecord
 from mpidl.train.trainer import Trainer
-from tests.jobs.conftest import blobs, write
+from tests.support.jobs.small_run import blobs, write
 from tests.unit.security.certified import new_ec, write_key
 
 

@@ -16,8 +16,8 @@ from mpidl.observe.metrics import read_metrics
 from mpidl.observe.trackers.clients import TrackerSpec
 from mpidl.observe.trackers.follow import MetricsFollower
 from mpidl.train.observers.events import Observer
-from tests.raising import raises
-from tests.unit.train.observers.test_callbacks import Hooks, project, train  # noqa: F401
+from tests.support.raising import raises
+from tests.support.training.callbacks import Hooks, project, train  # noqa: F401
 
 LATE = {"timeout": 600}
 

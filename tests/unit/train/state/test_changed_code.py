@@ -16,8 +16,8 @@ from mpidl.nn.torch.optim import BoundOptimizers  # noqa: E402
 from mpidl.nn.torch.snapshot import codec  # noqa: E402
 from mpidl.observe.metrics import read_metrics  # noqa: E402
 from mpidl.step import StepContext, activate  # noqa: E402
-from tests.raising import raises  # noqa: E402
-from tests.unit.train.observers.test_callbacks import (  # noqa: E402, F401
+from tests.support.raising import raises  # noqa: E402
+from tests.support.training.callbacks import (  # noqa: E402, F401
     STEPS,
     assert_same_weights,
     newest,

@@ -10,8 +10,8 @@ import pytest
 from mpidl.errors import BackendError
 from mpidl.models.summary import sum_rows, summarize
 from mpidl.train.step.full_memory import fitting_samples
-from tests.queued import queued_step
-from tests.unit.train.step.test_device_step import make, train
+from tests.support.queued import queued_step
+from tests.support.training.device_step import make, train
 
 
 def test_a_full_gpu_names_the_batch_that_fits(

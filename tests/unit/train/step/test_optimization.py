@@ -15,9 +15,9 @@ from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import ConfigError  # noqa: E402
 from mpidl.nn.torch.optim import read_optimizers  # noqa: E402
 from mpidl.optim import LossScaler  # noqa: E402
-from tests.raising import raises  # noqa: E402
 from tests.ranks.optimization import models  # noqa: E402
 from tests.ranks.optimization.runs import Job, X, Y  # noqa: E402
+from tests.support.raising import raises  # noqa: E402
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
-from tests.raising import raises
+from tests.support.raising import raises
 
 
 def shard(tmp_path: Path, context: Any, y: np.ndarray, **about: Any) -> tuple[Any, list[str]]:

@@ -1,0 +1,1 @@
+"""Fixtures, data and checks that several test modules share."""

@@ -1,0 +1,55 @@
+"""Watches and signals jobs of the local SLURM."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from tests.paths import ROOT
+
+PAUSING = f"python {ROOT}/tests/unit/cluster/slow_steps.py until-signal"
+
+
+def state(env: dict[str, str], job: int | str) -> dict[str, str]:
+    text = subprocess.run(
+        ["scontrol", "show", "job", "--oneliner", str(job)],
+        env=env,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=30,
+    ).stdout
+    return dict(item.split("=", 1) for item in text.split() if "=" in item)
+
+
+def wait(env: dict[str, str], job: int | str, folder: Path, logs: str = "") -> dict[str, str]:
+    for _ in range(1000):
+        found = state(env, job)
+        if found["JobState"] in ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL"):
+            return found
+        time.sleep(0.2)
+    raise AssertionError(f"job {job} did not end\n{(folder / f'err{logs}.txt').read_text()}")
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    """Wait until a condition holds."""
+    end = time.monotonic() + 200
+    while not condition():
+        assert time.monotonic() < end, f"timed out: {what}"
+        time.sleep(0.1)
+
+
+def wait_until_dequeued(env: dict[str, str], job: int | str) -> None:
+    """Wait until no task of a job is pending, running or completing."""
+    command = ["squeue", "--noheader", f"--jobs={job}"]
+    until(lambda: not subprocess.check_output(command, env=env, timeout=30), f"job {job} ends")
+
+
+def signal_when_paused(env: dict[str, str], job: int | str, folder: Path) -> None:
+    """Send the signal that precedes the time limit, after the job has created the file "paused"."""
+    until((folder / "paused").exists, f"job {job} pauses")
+    subprocess.run(
+        ["scancel", "--batch", "--signal=USR1", str(job)], env=env, check=True, timeout=30
+    )

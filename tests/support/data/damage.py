@@ -1,0 +1,36 @@
+"""Edits and corrupts stored datasets."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from mpidl.storage.reading import content_sha256
+
+
+def flip_a_bit(path: Path) -> None:
+    raw = bytearray(path.read_bytes())
+    raw[len(raw) * 3 // 4] ^= 4
+    path.write_bytes(raw)
+
+
+def edit_manifest(change: Callable[[dict[str, Any]], None]) -> Callable[[Path], None]:
+    def edit(folder: Path) -> None:
+        path = folder / "manifest.json"
+        tree = json.loads(path.read_text())
+        change(tree)
+        path.write_text(json.dumps(tree))
+
+    return edit
+
+
+def reseal(folder: Path, number: int) -> None:
+    """Make size and checksum in the manifest fit a forged shard."""
+    path = folder / f"shard-{number:05d}.h5"
+
+    def change(tree: dict[str, Any]) -> None:
+        tree["shards"][number] |= {"bytes": path.stat().st_size, "sha256": content_sha256(path)}
+
+    edit_manifest(change)(folder)

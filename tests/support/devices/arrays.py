@@ -1,0 +1,17 @@
+"""The array module for tests of process groups on a device."""
+
+import pytest
+
+from mpidl.accelerator import gpus
+from mpidl.accelerator.array import tensor_module
+from mpidl.comm.device import nccl
+from tests import emulated
+
+torch = pytest.importorskip("torch")
+
+
+@pytest.fixture
+def xp(context, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(nccl, "_communicators", {})
+    return tensor_module(gpus.select_gpu(context.rank) if emulated.mode else torch.device("cpu"))

@@ -1,0 +1,17 @@
+"""Prepares the minimal example, and reads its accuracy."""
+
+import re
+
+from tests.jobs.manual.clone import make_clone
+
+
+def accuracy(output):
+    return float(re.search(r"^validation accuracy (\S+)", output, re.M)[1])
+
+
+def prepare(terminal, real):
+    """Make a clone with only this example's data: the real Fashion-MNIST, or a tiny one."""
+    make_clone(terminal)
+    if real:
+        del terminal.env["FASHION_MNIST"]
+    terminal.run("RANKS=1 make data/fashion-mnist/shared/{train,test}/manifest.json")

@@ -1,0 +1,9 @@
+"""Copies the files of the README's three routes."""
+
+import shutil
+
+from tests.paths import ROOT
+
+
+def copy_files(terminal):
+    shutil.copytree(ROOT / "examples/routes", terminal.folder, dirs_exist_ok=True)
