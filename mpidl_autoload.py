@@ -13,6 +13,7 @@ can wait until the backend is selected:
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
@@ -20,6 +21,8 @@ from inspect import signature
 from typing import Any
 
 BACKEND = "mpidl"
+# `mpidl launch` sets this variable to the rank's process id if messages must be encrypted.
+ENCRYPTED_RANK = "_MPIDL_ENCRYPTED_RANK"
 _IMPLEMENTATION = "mpidl.torch.processes"
 originals: dict[str, Callable[..., Any]] = {}  # the functions of PyTorch that `register` wraps
 
@@ -52,6 +55,9 @@ def _with_mpi_rendezvous(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def init_process_group(backend: Any = None, *args: Any, **options: Any) -> Any:
         if not isinstance(backend, str) or backend.lower() != BACKEND:
+            if ENCRYPTED_RANK in os.environ:
+                encryption = import_module("mpidl.launch.encryption")
+                return encryption.initialize_encrypted(original, backend, *args, **options)
             return original(backend, *args, **options)
         return import_module(_IMPLEMENTATION).initialize_by_name(*args, **options)
 

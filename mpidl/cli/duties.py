@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from mpidl.comm.context import Context
 
 
+READ_SETTINGS = ("train", "check", "compare", "reproduce")  # their settings may name a certificate
 MOST = 64  # maximum number of values in a field of a record
 
 
@@ -83,10 +84,14 @@ def _perform(name: str, command: Command) -> JsonObject | None:
 def _start(command: str, about: str) -> Context:
     """Initialize the ranks, and write an audit record if their authentication fails."""
     from mpidl.comm.context import init
+    from mpidl.comm.nodes.encryption import check_may_send
     from mpidl.storage.journal import audited
 
     try:
-        return init()
+        context = init()
+        if command not in READ_SETTINGS:
+            check_may_send()
+        return context
     except SecurityError as error:
         if launcher.rank() == 0:
             with suppress(MpidlError), audited(command, None, about):

@@ -100,7 +100,8 @@ def _issue_job(args: IssueKeys, job: str) -> Result:
         )
     folder = args.out or key_folder(job)
     with writing(folder):
-        name = enrolment.issue_job(_identity_folder(args.by), job, _lifetime(args), folder)
+        by = _identity_folder(args.by)
+        name = enrolment.issue_job(by, job, _lifetime(args), folder, renews=args.replace)
     chain = load_certificates(folder / "certificate.pem")
     return _issued({"certificate": chain}, folder) | {"name": str(name)}
 
@@ -201,7 +202,7 @@ def rotate(args: RotateKeys) -> Result:
         raise ConfigError(
             "the keys of a job cannot be rotated",
             file=folder,
-            remedy="issue keys for a new job",
+            remedy="renew its certificates with 'mpidl keys issue --job NAME --by USER --replace'",
         )
     keys = requests.NewKeys.generate(kind, submits=(folder / enrolment.SUBMIT_KEY).exists())
     text = keys.request(kind, name, hosts=_hosts(old), tokens=_has_purpose(old, "tokens"))

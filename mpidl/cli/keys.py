@@ -116,7 +116,8 @@ class IssueKeys(NewKeysAction, frozen=True):
     Attributes:
         job: The name of a job, whose certificates its submitter signs (--by).
         request: The file that 'mpidl keys request' wrote.
-        replace: With --request: issue certificates even if the name already has valid ones.
+        replace: With --request: issue certificates even if the name already has valid ones. With
+            --job: renew the job's certificates, and keep its keys.
         by: With --job: the identity that submits the job.
         out: Folder to write to (default: the identity's key folder).
         lifetime: How long the certificates are valid, such as 12h or 90d (default: a year; for

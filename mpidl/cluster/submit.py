@@ -35,6 +35,7 @@ from mpidl.fault.injection import parse
 from mpidl.launch.identity import note_submitted_code
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
+from mpidl.storage.settings import check_job_lifetime, site_security
 
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
@@ -77,7 +78,7 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
         )
     scheduler = find_scheduler(profile.cluster.scheduler)
     configs = _read_configs(wish)
-    request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]))
+    request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]), configs)
     check_fault(configs)
     launcher = check_job_launcher(scheduler, profile.cluster, survives=request.survives)
     on_gpus = check_gpus(request, configs)
@@ -105,9 +106,16 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
 
 
 def plan_request(
-    scheduler: Scheduler, wish: JobOptions, profile: ClusterProfile, work: JobWorkload
+    scheduler: Scheduler,
+    wish: JobOptions,
+    profile: ClusterProfile,
+    work: JobWorkload,
+    configs: Sequence[Config] = (),
 ) -> JobRequest:
     """Return a job's resource request, checked against its partition's limits.
+
+    Args:
+        configs: The configurations of a training job, which may name its certificate.
 
     Raises:
         ConfigError: The request exceeds the limits.
@@ -119,6 +127,9 @@ def plan_request(
     limits = choose_nodes(wish, limits, work)
     request = size_job(wish, profile, name, limits, work)
     check_limits(request, name, limits)
+    site = site_security()
+    for security in [config.security.within(site) for config in configs] or [site]:
+        check_job_lifetime(security, request.total, request.all_nodes, request.seconds * wish.chain)
     if wish.notice > request.seconds // 2:
         what = f"must be at most half of the time limit ({request.seconds} s), got {wish.notice}"
         raise ConfigError(what, option="--notice", remedy="lower it, or raise --time")

@@ -17,6 +17,7 @@ from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import losses, mpi, objects
 from mpidl.comm.activity import Activity, CollectiveCall, DeviceQueue, watched
 from mpidl.comm.nodes import tcp
+from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
 from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GPU_AWARE, GUARD
@@ -147,6 +148,7 @@ class Group(Activity):
 
     def _connect(self, comm: MPITypes.Comm) -> None:
         MPI = mpi.load()
+        check_may_send()
         self.comm = watched(clone(comm), self)
         self.protected = is_protected(comm)
         self.requests = self.comm.requests if self.protected else MPI.Request

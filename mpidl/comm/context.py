@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
@@ -28,7 +29,7 @@ from mpidl.comm.nodes import handshake
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS
 from mpidl.compat import with_former_names
-from mpidl.environment import CHANNEL
+from mpidl.environment import CHANNEL, SECURITY
 from mpidl.errors import (
     LOST,
     ConfigError,
@@ -359,6 +360,8 @@ def init(
     if CHANNEL.value != CHANNEL.default:
         # enable encryption before any job data is sent
         context = CHANNELS["tls-like"].from_environment().open(context)
+    if context.size > 1 and objects.largest(context.comm, int(bool(SECURITY.value))):
+        context = import_module("mpidl.storage.settings").open_site_channel(context)
     handshake.agree_on_software(context)
     if context.is_root and (problem := context.cores.problem()):
         logger.notice(str(problem))

@@ -19,6 +19,7 @@ from mpidl.environment import BIND, SAVED
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
 from mpidl.fault.flight import NodeSlot
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments, lock_checkpoints
+from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
@@ -41,6 +42,7 @@ class JobPlan(msgspec.Struct, frozen=True):
         variables: Rank 0's job-wide variables.
         code: On several nodes, the paths of the script and of the user's files that it imports.
         software: On several nodes, rank 0's versions and its checksums of `code`.
+        is_encrypted: Whether the script's process groups use the encrypted backend.
     """
 
     nodes: tuple[int, ...] = ()
@@ -54,6 +56,7 @@ class JobPlan(msgspec.Struct, frozen=True):
     variables: dict[str, bytes] = {}
     code: tuple[str, ...] = ()
     software: dict[str, str] = {}
+    is_encrypted: bool = False
 
     @classmethod
     def decode(cls, answer: bytes) -> JobPlan:
@@ -86,6 +89,7 @@ def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
     plan = JobPlan.decode(answer)
     if plan.has_failed:
         return rank, plan
+    apply_encryption(plan.nodes, is_planned=plan.is_encrypted)
     if settings.has_variables:
         _export(settings, rank, plan)
         if not settings.layout:
@@ -139,6 +143,7 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     else:
         _check_layout(settings, list(counts.values()))
         nodes = tuple(map({host: node for node, host in enumerate(counts)}.__getitem__, hosts))
+    is_encrypted = plan_encryption(settings, nodes)
     run = settings.create_run_dir()
     restarts = count_jobs(run)  # rejects a newer format before anything is written
     lock_checkpoints(settings, run)
@@ -167,6 +172,7 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
         variables=software.read_job_variables(),
         code=code if len(counts) > 1 else (),
         software=_describe_node(code) if len(counts) > 1 else {},
+        is_encrypted=is_encrypted,
     )
 
 

@@ -96,13 +96,19 @@ def _choose(
     site_names = site_security().seal_for if stored or inputs else ()
     if not (names or inputs or site_names):
         return PLAINTEXT
-    from mpidl.security.sealing.keys import resolve_names
+    from mpidl.security.sealing.keys import find_expired_job, resolve_names
 
     skipped: dict[str, str] = {}
     recipients = resolve_names([*names, *site_names], skipped.__setitem__)
     inherits = inputs and set(names) <= set(site_names)  # a run's settings include the site's
     if inherits:
         recipients = _common_recipients(inputs, skipped.__setitem__) + recipients
+    if stored and skipped and (expired := find_expired_job(skipped)):
+        job, advice = expired  # it must be able to resume from its own checkpoints
+        reads_inputs = all(job in file.recipients for file in inputs)
+        if job.name in (*names, *site_names) or reads_inputs:
+            recipients.append(job)
+            operation.note(f"job {job.name}: {skipped.pop(job.name)}; {advice}")
     unique = tuple({recipient.key: recipient for recipient in recipients}.values())
     if not unique:
         raise _no_recipient(inputs, skipped)

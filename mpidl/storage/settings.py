@@ -10,11 +10,18 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl.comm.context import Context
+from mpidl.comm.nodes.encryption import (
+    has_traffic,
+    missing_certificate,
+    requested_scope,
+    set_awaiting_certificate,
+)
 from mpidl.comm.protected import CHANNELS
-from mpidl.environment import SECURITY
-from mpidl.errors import ConfigError, SecurityError
+from mpidl.environment import JOB_CERTIFICATE, SECURITY
+from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import read_toml
+from mpidl.log import logger
 from mpidl.options import SET, OneOf, Place, Positive, Section
 from mpidl.paths import expand_settings
 from mpidl.registry import Choice, Registry
@@ -42,6 +49,11 @@ class ChannelConfig(Choice, frozen=True):
 
     name: Annotated[str, OneOf(CHANNELS, OFF)] = OFF
 
+    @property
+    def scope(self) -> str:
+        """The messages that are encrypted: "off", "nodes" or "all"."""
+        return str(getattr(self.options, "scope", OFF))
+
     def within(self, site: ChannelConfig) -> ChannelConfig:
         """Return these settings, tightened to be at least as strict as the site-wide settings."""
         if OFF in (self.name, site.name):
@@ -65,6 +77,50 @@ def open_channel(context: Context, channel: ChannelConfig, agreed: Any = None) -
     binding = msgspec.msgpack.encode(agreed, order="deterministic")
     opened: Context = channel.chosen(channel.options).open(context, binding)
     return opened
+
+
+def open_site_channel(context: Context) -> Context:
+    """Start the encryption that the site's file of any rank requires. Collective.
+
+    Without a certificate, no data may be sent until the settings of a run have named one.
+    """
+    with context.fail_together("reading the site's security settings"):
+        channel = site_security().channel
+    for tree in context.allgather_object(channel.to_tree(), dict[str, Any]):
+        channel = channel.within(ChannelConfig.read(tree, Place(("security", "channel"))))
+    if not has_traffic(channel.scope, context.size, context.nodes):
+        return context
+    options: Any = channel.options
+    if all(context.allgather_object(bool(options.certificate or JOB_CERTIFICATE.value), bool)):
+        opened: Context = channel.chosen(options).open_for_site(context)
+        return opened
+    set_awaiting_certificate(True)
+    if context.is_root:
+        logger.notice(
+            f"{SECURITY.name} requires encrypted messages, but {JOB_CERTIFICATE.name} is not set: "
+            "encryption starts once security.channel.certificate has been read"
+        )
+    return context
+
+
+def check_job_lifetime(security: SecurityConfig, ranks: int, nodes: int, seconds: float) -> None:
+    """Log a note if a job's certificate or the revocation list expires within `seconds`."""
+    scopes = (security.channel.scope, requested_scope())
+    is_required = any(has_traffic(scope, ranks, nodes) for scope in scopes)
+    named = getattr(security.channel.options, "certificate", "") or JOB_CERTIFICATE.value
+    try:
+        if is_required and not named:
+            raise missing_certificate()
+        if named:
+            load_extra("cryptography", "checking the job's certificate")
+            from mpidl.security.identity.lifetime import describe_expiries
+            from mpidl.security.signing.signer import find_folder
+
+            for text in describe_expiries(find_folder(named), seconds):
+                logger.info(text)
+    except MpidlError as error:  # cluster.setup may provide other keys
+        if is_required:
+            logger.info(f"the job fails, unless its nodes have other keys than this one: {error}")
 
 
 def check_open(context: Context, channel: ChannelConfig) -> None:

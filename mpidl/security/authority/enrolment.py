@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import cast
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -32,6 +33,7 @@ from mpidl.security.authority.requests import (
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import CertificateTemplate, Issuer, Key, dump_chain
 from mpidl.security.identity.keystore import MATCH, Chain, load_certificates, load_pair
+from mpidl.security.identity.lifetime import verify_at_issue
 from mpidl.security.identity.names import RULES, Name, Purpose, check_name
 from mpidl.security.identity.validation import TLS, holder
 
@@ -165,7 +167,8 @@ def check_empty(folder: Path) -> None:
             "there are keys already in this folder; overwriting them would make the files that are "
             "encrypted for them unreadable",
             file=key_files[0],
-            remedy="'mpidl keys rotate' replaces keys, and keeps the old ones for decryption",
+            remedy="'mpidl keys rotate' replaces keys, and keeps the old ones for decryption; "
+            "--replace renews the certificates of a job",
         )
 
 
@@ -200,7 +203,9 @@ def install(folder: Path, chains: Chains) -> None:
         keystore.write_public(folder / f"{role}.pem", dump_chain(chain))
 
 
-def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> Name:
+def issue_job(
+    by: Path, job: str, lifetime: timedelta | None, folder: Path, *, renews: bool = False
+) -> Name:
     """Create the keys and certificates of a job, signed by its submitter.
 
     The keys are not encrypted, because nobody can type a passphrase on a compute node. They are
@@ -209,7 +214,9 @@ def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> N
     Args:
         by: The submitter's key folder.
         lifetime: Validity of the certificates, at most 14 days; by default one day.
-        folder: Output folder, which must not contain keys.
+        folder: Output folder, which must not contain keys unless `renews` is set.
+        renews: If the folder has this job's keys, certify them again. Files that are encrypted
+            for the job then stay readable.
 
     Raises:
         ConfigError: The name or lifetime is invalid, or the folder has keys.
@@ -223,9 +230,14 @@ def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> N
         )
     submitter = holder(load_certificates(by / f"{SUBMIT}.pem")[0])
     name = check_name(submitter.site, "job", job, submitter.name)
-    check_empty(folder)
+    renews = renews and (folder / "certificate.pem").exists()
+    if renews:
+        keys = _load_job_keys(folder, name)
+    else:
+        check_empty(folder)
+        keys = NewKeys.generate("job")
     key, chain = load_pair(by / SUBMIT_KEY, by / f"{SUBMIT}.pem", Ed25519PrivateKey)
-    issuer, keys = Issuer(chain, key), NewKeys.generate("job")
+    issuer = Issuer(chain, key)
     every = lifetime or RULES["job"].usual
     chains: Chains = {}
     for role, (use, _) in ROLES.items():
@@ -233,9 +245,26 @@ def issue_job(by: Path, job: str, lifetime: timedelta | None, folder: Path) -> N
             purposes: set[Purpose] = {SINGLE[role]} if role in SINGLE else {"job-rank", "sign"}
             wanted = CertificateTemplate(name, keys[use].public_key(), purposes, every)
             chains[role] = (issuer.issue(wanted), *chain)
-    keys.save(folder, None)
+    if not renews:
+        keys.save(folder, None)
     install(folder, chains)
     return name
+
+
+def _load_job_keys(folder: Path, name: Name) -> NewKeys:
+    """Read the keys of the job `name`. Raises SecurityError if one of them is revoked."""
+    keys = NewKeys()
+    for role, (use, _) in ROLES.items():
+        if not (folder / f"{role}.pem").exists():
+            continue
+        chain = load_certificates(folder / f"{role}.pem")
+        if holder(chain[0]) != name:
+            what = f"has the keys of {holder(chain[0])}, not of {name}"
+            raise ConfigError(what, file=folder, remedy="correct --job, --by or --out")
+        verify_at_issue(chain, SINGLE.get(role, "job-rank"))
+        keys[use] = cast("keystore.PrivateKey", keystore.load_key(folder / f"{use}.pem"))
+        keystore.check_pair(keys[use], chain[0], folder / f"{use}.pem")
+    return keys
 
 
 def rotate(authority: Authority, folder: Path, asked: Enrolment) -> Chains:

@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from mpidl.comm import mpi, objects
 from mpidl.comm.activity import Activity, watched
 from mpidl.comm.context import Context, protect
+from mpidl.comm.nodes.encryption import missing_certificate, set_awaiting_certificate
+from mpidl.comm.protected import is_protected
 from mpidl.environment import CHANNEL, JOB_CERTIFICATE
-from mpidl.errors import SecurityError
+from mpidl.errors import ExpiredError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.options import Place as Setting
 from mpidl.options import Section
@@ -46,15 +48,10 @@ def load_credentials(named: str = "") -> Credentials:
     """
     named = named or JOB_CERTIFICATE.value
     if not named:
-        raise SecurityError(
-            "encrypted messages between ranks need a certificate of the job, but none is "
-            "configured",
-            setting="security.channel.certificate",
-            remedy=f"make one with 'mpidl keys issue --job', and set {JOB_CERTIFICATE.name} to its "
-            "folder",
-        )
+        raise missing_certificate()
     load_extra("cryptography", "encrypted ranks")
     from mpidl.security.identity.identity import SiteTrust, load_identity
+    from mpidl.security.identity.lifetime import explain_renewal, has_only_expired
     from mpidl.security.signing.signer import find_folder
 
     identity = load_identity(find_folder(named))
@@ -64,11 +61,19 @@ def load_credentials(named: str = "") -> Credentials:
         subject = trust.verify(chain, "job-rank")
         return f"{subject.site}/{subject.submitter}/{subject.name}"
 
-    return Credentials(identity.chain, identity.key, verify(identity.chain), verify)
+    try:
+        return Credentials(identity.chain, identity.key, verify(identity.chain), verify)
+    except ExpiredError as error:
+        if not has_only_expired(identity.chain, "job-rank"):
+            raise
+        remedy = f"{explain_renewal(find_folder(named))}; then submit the job again"
+        raise error.replace(remedy=remedy) from error
 
 
 BOOT = Path("/proc/sys/kernel/random/boot_id")  # names a running Linux kernel
 Scope = Literal["nodes", "all"]
+# For each communicator that the site's file has encrypted: its options, and the plain context
+_opened_for_site: dict[object, tuple[EncryptedRanks.Options, Context]] = {}
 
 
 class EncryptedRanks:
@@ -110,6 +115,13 @@ class EncryptedRanks:
         place = Setting(origin=lambda name: CHANNEL.name, remedy="write nodes, all or off")
         return cls(cls.Options.read({"scope": CHANNEL.value}, place))
 
+    def open_for_site(self, context: Context) -> Context:
+        """Like `open`, but a run's settings may later choose stricter options. Collective."""
+        opened = self.open(context)
+        if opened is not context:
+            _opened_for_site[opened.comm] = self.options, context
+        return opened
+
     def open(self, context: Context, binding: bytes = b"") -> Context:
         """Agree on keys with all ranks and return a context with encrypted messages. Collective.
 
@@ -120,6 +132,10 @@ class EncryptedRanks:
             SecurityError: On every rank, if any rank fails authentication.
         """
         scope = self.options.scope
+        earlier = _opened_for_site.get(context.comm) if is_protected(context.comm) else None
+        if earlier is not None and (options := self.options.within(earlier[0])) != earlier[0]:
+            opened = EncryptedRanks(options).open_for_site(earlier[1])
+            return protect(context, opened.comm, opened.channel)
         if context.channel != "off":
             if scope == "all" != context.channel:
                 raise SecurityError(
@@ -132,6 +148,7 @@ class EncryptedRanks:
             return context
         limits = KeyLimits(self.options.rekey_records)
         session = Session(self._agree(context, binding), context.rank, scope, limits)
+        set_awaiting_certificate(False)
         if not any(session.protects(rank) for rank in range(context.size)):
             return protect(context, context.comm, scope)
         mpi.before_finalize(session.outbox.flush)

@@ -88,6 +88,23 @@ def revalidate(recipients: Iterable[Recipient], skip: Skip) -> list[Recipient]:
     return valid
 
 
+def find_expired_job(skipped: Iterable[str]) -> tuple[Recipient, str] | None:
+    """Return this job and the advice to renew it, if it was skipped only because it has expired."""
+    from mpidl.security.identity.keystore import load_certificates
+    from mpidl.security.identity.lifetime import explain_renewal, has_only_expired
+    from mpidl.security.identity.validation import holder
+    from mpidl.security.signing.signer import find_folder
+
+    path = find_folder("") / CERTIFICATE
+    if not (environment.JOB_CERTIFICATE.value and path.exists()):
+        return None
+    chain = load_certificates(path)
+    name = holder(chain[0]).name
+    if name not in skipped or not has_only_expired(chain, "seal"):
+        return None
+    return Recipient(name, _key_of(path)), explain_renewal(path.parent)
+
+
 def update_names(names: Sequence[str], path: Path) -> list[str]:
     """Return the recipient list `names`, updated to match the header of an encrypted file.
 

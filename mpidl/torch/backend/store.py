@@ -9,6 +9,7 @@ from typing import Any
 import torch.distributed as c10d
 
 from mpidl.comm.context import Context
+from mpidl.comm.protected import is_protected
 from mpidl.errors import ConfigError
 from mpidl.patches.lookup import torch_at_least
 
@@ -84,7 +85,7 @@ def open_store(context: Context) -> tuple[LazyStore, str, int]:
         try:
             with socket.create_server((interface, 0)) as unused:
                 free_port = unused.getsockname()[1]
-                if context.channel == "off":
+                if not is_protected(context.comm):
                     server = _serve(interface)
                     port = server.port
                 else:

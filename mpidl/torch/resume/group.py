@@ -22,6 +22,7 @@ from mpidl.comm import context as job
 from mpidl.comm import launcher, mpi, objects
 from mpidl.comm.binding import Cores
 from mpidl.comm.context import Context
+from mpidl.comm.nodes.encryption import has_traffic, requested_scope
 from mpidl.environment import CHANNEL
 from mpidl.errors import ConfigError
 
@@ -131,18 +132,19 @@ def _mpi_connects(size: int) -> bool:
 
 
 def _connect_gloo() -> Context:
-    if CHANNEL.value != CHANNEL.default:
+    job.hold_environment()
+    comm: Any = GlooCommunicator()
+    rank = comm.Get_rank()
+    hosts = objects.allgather(comm, socket.gethostname(), str)
+    nodes = list(dict.fromkeys(hosts))
+    scopes = objects.allgather(comm, requested_scope(), str)
+    if any(has_traffic(scope, len(hosts), len(nodes)) for scope in scopes):
         raise ConfigError(
             "State can encrypt its messages only if MPI connects the ranks",
             where=CHANNEL.name,
             remedy="start the script with mpirun, or unset the variable",
             agreed=True,
         )
-    job.hold_environment()
-    comm: Any = GlooCommunicator()
-    rank = comm.Get_rank()
-    hosts = objects.allgather(comm, socket.gethostname(), str)
-    nodes = list(dict.fromkeys(hosts))
     threads = torch.get_num_threads()
     return Context(
         comm=comm,
