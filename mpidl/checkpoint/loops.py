@@ -11,6 +11,7 @@ from mpidl.checkpoint.file.loader import load_newest, load_snapshot
 from mpidl.checkpoint.retention import retain, set_aside_later
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm.context import Context
+from mpidl.compat import differences
 from mpidl.data.admission import DataAccess
 from mpidl.log import logger, route_messages
 from mpidl.storage import current_operation
@@ -63,8 +64,11 @@ def prune_loop_folder(path: Path, step: int, keep: int) -> None:
 
 def keep_unrestored(folder: Path, step: int) -> None:
     """Rename the checkpoints that a loop would overwrite by saving `step` without a restore."""
+    if differences.UNRESTORED_COMMITS.is_restored:
+        return
     with route_messages(logger.notice):
-        set_aside_later(folder, folder, step - 1)
+        if set_aside_later(folder, folder, step - 1):
+            differences.UNRESTORED_COMMITS.warn(str(folder))
 
 
 def check_folder_identity(folder: Path, context: Context, *, will_train: bool) -> None:

@@ -13,9 +13,11 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -24,11 +26,9 @@ from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, OptionGroup, P
 from mpidl.comm import launcher
 from mpidl.errors import ConfigError
 from mpidl.files import meant
+from mpidl.launch.settings import SHUTDOWN_SECONDS, LogSettings, ScriptLaunch, has_python_header
 from mpidl.log import logger
 from mpidl.options import NotNegativeNumber
-
-if TYPE_CHECKING:
-    from mpidl.launch.settings import ScriptLaunch
 
 # Options of torchrun: those without a value, those that have no effect here, and the others
 SWITCHES = ("--standalone", "--run-path", "--module", "--no-python", "--virtual-local-rank")
@@ -50,6 +50,8 @@ REPLACED = {
     "--event-log-handler": "read metrics.jsonl in the run directory, or use mpidl why",
 }
 TORCHRUN = sorted({*SWITCHES, *IGNORED, *SUPPORTED, *REPLACED})
+# As in --node_rank=$SLURM_NODEID outside a job
+_UNSET = ("--node-rank=", "--shutdown-timeout=", "--rdzv-backend=", "--role=")
 _SHORT = {"-r": "--redirects", "-t": "--tee", "-m": "--module"}
 
 
@@ -84,6 +86,7 @@ def split_torchrun_options(
             what = "this option of torchrun is not supported"
             raise ConfigError(what, option=name, remedy=REPLACED[name], agreed=True)
     options = [option for option in options if option.partition("=")[0] not in IGNORED]
+    options = [option for option in options if option not in _UNSET]
     return options, rest[1:] if rest[:1] == ["--"] else rest
 
 
@@ -153,6 +156,7 @@ def _matching(pattern: str, expected: str) -> Callable[[str], str]:
 
 _STREAMS = _matching(r"[0-3]|\d{1,6}:[0-3](,\d{1,6}:[0-3])*", "0 to 3, or a list such as 0:1,1:3")
 _RANKS = _matching(r"\d{1,6}(, ?\d{1,6})*", "local ranks such as 0,1")
+_C10D_PORT = 29400
 _ENDPOINT = r"(\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::(\d{1,5}))?"
 
 
@@ -197,6 +201,15 @@ def read_rank_count(text: str) -> int:
     return len(allowed_cores())
 
 
+def _is_free(port: int) -> bool:
+    with suppress(OSError), socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.bind(("", port))
+        return True
+    logger.warning(f"--master-port {port} is in use, so a free port replaces it")
+    return False
+
+
 def _read_nodes(text: str) -> int:
     least, _, most = text.partition(":")
     if most not in ("", least):
@@ -217,13 +230,14 @@ class LaunchCommand(Command, frozen=True):
             has started each rank, it is only checked.
         nnodes: Number of nodes.
         node_rank: Index of this node (default: from srun or mpirun, else 0).
-        rdzv_backend: With c10d, the nodes are numbered automatically and the port is a free one.
+        rdzv_backend: With c10d, the nodes are numbered automatically.
         rdzv_endpoint: Address of node 0; with c10d, of any node.
         rdzv_id: Name of the job, for TORCHELASTIC_RUN_ID.
         standalone: Use a free port, whatever MASTER_PORT is.
         local_addr: Address of this node, if the others cannot use its host name.
         role: Value of ROLE_NAME, and prefix of the lines of --tee.
-        shutdown_timeout: Kill the ranks this long after SIGTERM.
+        shutdown_timeout: Kill the ranks this long after SIGTERM. Without this option, a script that
+            handles the signal gets 10 minutes.
         master_addr: Address of rank 0 (default: MASTER_ADDR, else its host name).
         master_port: Port for the script's store (default: MASTER_PORT, else a free one).
         max_restarts: Start the ranks again after a failure, at most this often.
@@ -250,7 +264,7 @@ class LaunchCommand(Command, frozen=True):
     standalone: bool = False
     local_addr: Annotated[str, Flag(metavar="HOST")] = ""
     role: Annotated[str, Flag(metavar="NAME")] = "default"
-    shutdown_timeout: Annotated[NotNegativeNumber, Flag(metavar="SECONDS")] = 30.0
+    shutdown_timeout: Annotated[NotNegativeNumber, Flag(metavar="SECONDS")] = SHUTDOWN_SECONDS
     master_addr: Annotated[str, Flag(metavar="HOST")] = ""
     master_port: Annotated[int, Flag(read=whole(0, 65535), metavar="PORT")] = 0
     max_restarts: Annotated[int, Flag(read=whole(0), metavar="N")] = 0
@@ -309,8 +323,10 @@ class LaunchCommand(Command, frozen=True):
         if match is None or self.standalone:
             return settings
         if self.rdzv_backend != "static":  # the endpoint need not be node 0, and its port is in use
+            has_store = settings.nodes > 1 and self.master_port == int(match[2] or _C10D_PORT)
+            port = self.master_port if not has_store and _is_free(self.master_port) else 0
             return msgspec.structs.replace(
-                settings, master_addr=self.local_addr, master_port=0, is_standalone=True
+                settings, master_addr=self.local_addr, master_port=port, is_standalone=True
             )
         return msgspec.structs.replace(
             settings, master_addr=match[1].strip("[]"), master_port=int(match[2] or 0)
@@ -353,12 +369,12 @@ class LaunchCommand(Command, frozen=True):
             node_rank = 0
         endpoint = self.rdzv_endpoint or f"{self.master_addr}:{self.master_port}"
         rendezvous = NodeRendezvous(node_rank, endpoint)
-        status, run = run_locally(self._apply_endpoint(settings), rendezvous, self.shutdown_timeout)
+        # A value from the command line is another object, even if it equals the default.
+        timeout = None if self.shutdown_timeout is SHUTDOWN_SECONDS else self.shutdown_timeout
+        status, run = run_locally(self._apply_endpoint(settings), rendezvous, timeout)
         return {"status": status, "run": str(run)}
 
     def _settings(self) -> ScriptLaunch:
-        from mpidl.launch.settings import LogSettings, ScriptLaunch, has_python_header
-
         script = self.script if self.module else locate_script(self.script)
         if not self.module and not Path(script).is_file():
             remedy = meant(Path(script)) or "pass a Python script, a command on PATH, or -m MODULE"

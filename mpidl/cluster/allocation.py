@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.work import SavedWork
+from mpidl.compat import differences
 from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.notes import JobNotes
@@ -257,6 +258,8 @@ class SubmittedJob:
             result = replace(result, has_progressed=False)
         if result.has_progressed:
             self._work.set_aside = ""
+            if result.cause.startswith("SystemExit"):  # the script may have meant to end
+                differences.EXCEPTION_RESTARTS.warn(result.cause)
         return result
 
     def _print(self, output: IO[bytes]) -> None:

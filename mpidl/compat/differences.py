@@ -129,5 +129,59 @@ PROCESS_GROUP = Difference(
     "all processes of the group share the work, so each must take part",
     "each process works alone",
 )
+BACKGROUND_COMMITS = Difference(
+    "0.5.0",
+    "lists the folder of `State.loop` directly after a periodic commit",
+    "a file above 1 MiB appears later, though before any `restore` (no warning)",
+    "the loop waits for the file",
+)
+UNRESTORED_COMMITS = Difference(
+    "0.5.0",
+    "commits to a used folder without `restore`",
+    "the earlier checkpoints are kept as `*.superseded`",
+    "a commit replaces the file of its step",
+)
+RUN_RECORDS = Difference(
+    "0.5.0",
+    "shares checkpoints, or a `--checkpoints` pattern, between runs or the tasks of a job array",
+    "a hidden record beside the checkpoints makes a new run resume from them, or rejects it",
+    "there is no such record or lock, and a new run directory starts without `--restart-args`",
+)
+EXCEPTION_RESTARTS = Difference(
+    "0.5.0",
+    "is submitted, and exits with an error after a checkpoint",
+    "the job starts again, since the error may be transient",
+    "it ends",
+)
+SHUTDOWN = Difference(
+    "0.5.0",
+    "keeps running after `mpidl launch` got SIGTERM",
+    "the ranks are killed after `--shutdown-timeout`",
+    "only a second signal kills them",
+)
+TERMINAL = Difference(
+    "0.5.0",
+    "opens `/dev/tty` under `mpidl launch`",
+    "all ranks have the launcher's standard streams, but no controlling terminal",
+    "they have the terminal, and only rank 0 has stdin",
+)
+RECORD_ROWS = Difference(
+    "0.5.0",
+    "reads records from a CSV file",
+    "a numeric first row is a sample, and comments and confirmed totals are skipped",
+    "the first row is the header, and all others are samples",
+)
+RECORD_FIELDS = Difference(
+    "0.5.0",
+    "reads records with several id fields, or with Alpaca's fields beside `text`",
+    "all id fields follow the outputs, and presets apply",
+    "only one field is the id, and presets need `--template`",
+)
+REPEATED_NAME = Difference(
+    "0.6.0",
+    "reads concatenated CSV files whose only column is text",
+    "a text that equals the name of its column is a sample",
+    "it is skipped as a repeated header",
+)
 
 DIFFERENCES = tuple(value for value in globals().values() if isinstance(value, Difference))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import glob
-import hashlib
 import os
 import re
 import shlex
@@ -22,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl import sharedfs
+from mpidl.compat import differences
 from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
 from mpidl.fault.lock import LockFile, RunLockError, acquire_lock
@@ -76,7 +76,7 @@ def _record_paths(patterns: Sequence[str]) -> tuple[Path, Path]:
     )
     folder = Path(*(_ESCAPED.sub(r"\1", part) for part in literal))
     rest = "/".join(pattern.parts[len(folder.parts) :])  # tasks of a sweep may share the folder
-    name = f".{_hash_name(rest)[:8]}{identity.NAME}"
+    name = f".{identity.hash_name(rest)[:8]}{identity.NAME}"
     return folder.parent / f".{folder.name}{name}", folder / name
 
 
@@ -88,12 +88,13 @@ def lock_checkpoints(settings: ScriptLaunch, run: Path) -> None:
     Raises:
         ConfigError: Another job is running with the same pattern.
     """
-    if not settings.checkpoints or settings.notice:  # a batch script of 0.5.0 takes no lock
+    is_former = settings.notice or differences.RUN_RECORDS.is_restored  # 0.5.0 took no lock
+    if not settings.checkpoints or is_former:
         return
     pattern = min(map(os.path.realpath, _make_absolute(settings.checkpoints)))
-    folder = run.parent / f".checkpoints-{_hash_name(pattern)}.lock"
+    folder = run.parent / f".checkpoints-{identity.hash_name(pattern)}.lock"
     # The next attempt of a submitted job takes the lock over at once, also on another node.
-    owner = _hash_name(settings.notes) if settings.notes else os.urandom(8).hex()
+    owner = identity.hash_name(settings.notes) if settings.notes else os.urandom(8).hex()
     try:
         with suppress(OSError):  # only the run directory itself must be writable
             atexit.register(_unlock, acquire_lock(folder, owner))
@@ -107,10 +108,6 @@ def _unlock(lock: LockFile) -> None:
     lock.release()
     with suppress(OSError):  # a killed job may have created the folder
         lock.directory.rmdir()
-
-
-def _hash_name(name: str) -> str:
-    return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
 
 
 def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
@@ -133,7 +130,8 @@ def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
         if is_chosen and record.command.words[1:] != settings.arguments:
             return RunRecord()
         # The batch scripts of 0.5.0 cannot have either option.
-        if not known and settings.restart_args and not settings.notice:
+        is_former = settings.notice or differences.RUN_RECORDS.is_restored
+        if not known and settings.restart_args and not is_former:
             raise ConfigError(
                 f"{len(names)} file(s) of an unknown run match, and the script would start over "
                 f"and may overwrite them. The newest is {names[-1]}",

@@ -6,6 +6,7 @@ import hashlib
 import os
 import shlex
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -14,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from mpidl.comm import launcher
+from mpidl.compat import differences
 from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
 from mpidl.launch.supervisor.notes import JobNotes
@@ -24,6 +26,7 @@ from mpidl.usercode.imports import find_imports
 
 NAME = ".mpidl-run.json"
 KEPT = 100  # entries of the checkpoint history
+_BACKDATED = 2  # seconds, for file systems with coarse times
 _command: RunCommand | None = None  # of this process
 
 
@@ -55,14 +58,26 @@ class SavedFile(msgspec.Struct, frozen=True):
 
 
 class RunRecord(msgspec.Struct, frozen=True):
-    """The command that has last written to a run, and the run's checkpoints, oldest first."""
+    """The command that has last written to a run, and the run's checkpoints, oldest first.
+
+    Attributes:
+        place: The `hash_name` of the record's real path, which differs in a copy of the folder.
+    """
 
     command: RunCommand = RunCommand()
     checkpoints: tuple[SavedFile, ...] = ()
+    place: str = ""
+
+
+def hash_name(name: str) -> str:
+    """Return a short checksum of a path."""
+    return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
 
 
 def read_run_record(path: Path) -> RunRecord:
     """Return a record with the absolute paths of its remaining checkpoints; empty without any."""
+    if differences.RUN_RECORDS.is_restored:
+        return RunRecord()
     with suppress(OSError, ValueError, *UNDECODABLE):
         record = msgspec.json.decode(read_versioned(path), type=RunRecord)
         existing = tuple(
@@ -70,19 +85,29 @@ def read_run_record(path: Path) -> RunRecord:
             for saved in record.checkpoints
             if (file := path.absolute().parent / saved.path).exists()
         )
+        command = record.command
+        if record.place not in ("", hash_name(os.path.realpath(path))):
+            command = msgspec.structs.replace(command, task="")  # a copy belongs to no task
         if existing:
-            return RunRecord(record.command, existing)
+            return RunRecord(command, existing)
     return RunRecord()
 
 
 def write_run_record(path: Path, command: RunCommand, checkpoints: Sequence[SavedFile]) -> None:
     """Store a record with relative paths, so that it can be moved along with the checkpoints."""
+    if differences.RUN_RECORDS.is_restored:
+        return
     relative = tuple(
         msgspec.structs.replace(saved, path=as_unicode(os.path.relpath(saved.path, path.parent)))
         for saved in checkpoints[-KEPT:]
     )
-    with suppress(OSError), write_atomically(path, durable=False) as partial:
-        partial.write_bytes(msgspec.json.encode(add_version(RunRecord(command, relative))))
+    record = RunRecord(command, relative, hash_name(os.path.realpath(path)))
+    with suppress(OSError):
+        with write_atomically(path, durable=False) as partial:
+            partial.write_bytes(msgspec.json.encode(add_version(record)))
+        # A script may take the newest entry of this folder for its checkpoint or its latest run.
+        entry = path.parent / Path(relative[-1].path).parts[0]
+        os.utime(path, (time.time(), entry.stat().st_mtime - _BACKDATED))
 
 
 def find_script_code(script: str, *, is_module: bool) -> tuple[str, ...]:
@@ -178,7 +203,7 @@ def require_same_task(before: RunCommand, now: RunCommand, place: Path) -> None:
             f"({shlex.join(before.words)})",
             file=place,
             remedy="give each task its own folder: mpidl submit replaces %a in the script's "
-            "arguments by the task's index",
+            f"arguments by the task's index; {differences.RUN_RECORDS.remedy}",
         )
 
 
@@ -202,3 +227,5 @@ def record_checkpoint(path: Path, step: int) -> None:
     history = [saved for saved in read_run_record(record).checkpoints if saved.path != name]
     history.append(SavedFile(name, step, history[-1].number + 1 if history else 1))
     write_run_record(record, _current_command(), history)
+    with suppress(OSError):
+        path.chmod(path.stat().st_mode)  # its ctime, too, must not be older than the record's

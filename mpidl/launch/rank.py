@@ -20,6 +20,7 @@ from types import CodeType, ModuleType
 from typing import Any, NoReturn
 
 from mpidl.comm import launcher
+from mpidl.compat import differences
 from mpidl.errors import LOST, STOPPED, MpidlError, os_words
 from mpidl.launch import ending
 from mpidl.launch.ending import JobEnding
@@ -242,6 +243,8 @@ def _fail(
     frames = [frame for frame, _ in traceback.walk_tb(cause.__traceback__)]
     is_echo = ending.is_peer_lost(text)
     observer.close("error", f"RankLostError: {reason}" if is_echo else reason, frames[-1])
+    if isinstance(cause, OSError) and cause.filename == "/dev/tty":
+        differences.TERMINAL.warn(cause.filename)
     if is_echo:
         time.sleep(ECHO_DELAY)
         status = LOST

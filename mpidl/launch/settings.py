@@ -13,6 +13,7 @@ import msgspec
 from mpidl.errors import UNDECODABLE, PlatformError
 
 RUNS = "mpidl-runs"  # contains the default run directories
+SHUTDOWN_SECONDS = 30.0  # from SIGTERM until the ranks are killed, as with torchrun
 
 
 def has_python_header(path: str) -> bool:

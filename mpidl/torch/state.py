@@ -37,7 +37,7 @@ from mpidl.torch.resume.loop import LoopAction, ResumableLoop
 from mpidl.torch.resume.position import EpochPosition, Epochs, SizedIterator
 from mpidl.torch.resume.variables import LoopVariables
 from mpidl.torch.resume.verification import LoopVerification, NanWatch, saving_with_fingerprint
-from mpidl.torch.resume.writer import CommitWriter
+from mpidl.torch.resume.writer import CommitWriter, join_commits
 from mpidl.usercode import generators
 from mpidl.usercode.generators import Generators
 from mpidl.usercode.python_state import list_names
@@ -392,6 +392,7 @@ class State:
             CheckpointError: On all ranks, if the file belongs to another program.
         """
         context, folder = self._context, self._folder
+        join_commits()  # another State may be writing to this folder
         self._writer.wait()
         loops.require_permission("train", context)
         self._lock.before_restore(folder, context, will_save=True)

@@ -29,6 +29,7 @@ from mpidl.data.records.template import (
     INPUTS,
     RecordTemplate,
     detect_preset,
+    find_record_preset,
     has_field,
     show_content,
     split_path,
@@ -109,19 +110,26 @@ def _peek(paths: Sequence[Path], options: Mapping[str, Any] | None = None) -> St
         return RecordTable(files.head)
 
 
-def _find_preset(table: StoredTable, roles: Roles) -> tuple[str, ...]:
+def _find_preset(
+    path: Path, table: StoredTable, roles: Roles, options: Mapping[str, Any]
+) -> tuple[str, ...]:
     """Return the template of a well-known layout, unless the user has chosen the columns."""
     preset = detect_preset({split_path(name)[0] for name in table.names})
-    paths = [path for path in RecordTemplate.parse(preset).paths if path in table.names]
-    kinds = [table.schema.field(path).type for path in paths]
+    if not preset or roles.features or roles.labels:
+        return ()
+    with RecordFiles([path], None, options) as files:
+        preset = find_record_preset(files.head, files.names)
+    template = RecordTemplate.parse(preset)
+    paths = [name for name in template.paths if name in table.names]
+    kinds = [table.schema.field(name).type for name in paths]
     is_table = any(map(is_number_type, kinds)) or any(roles.plan.column(p).kind for p in paths)
-    return () if is_table or roles.features or roles.labels else preset
+    return () if is_table or template.find_missing(files.head) else preset
 
 
 def find_csv_preset(path: Path, roles: Roles, options: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the template of a CSV file that has a well-known layout; () for a table."""
     with suppress(DataError):  # the table reader reports it
-        return _find_preset(_peek([path], options), roles)
+        return _find_preset(path, _peek([path], options), roles, options)
     return ()
 
 
@@ -133,7 +141,7 @@ def choose_format(path: Path, roles: Roles) -> str | None:
     if any(plan.why for plan in columns.values()):  # read the file like the training data
         return "huggingface" if is_record_plan(roles.plan) else None
     table = _peek([path])
-    if _find_preset(table, roles):
+    if _find_preset(path, table, roles, {}):
         return "huggingface"
     records = [*_image_columns(table, roles), *_find_example_columns(table, roles)]
     if any(name in roles.features or not roles.features for name in records):
@@ -215,7 +223,8 @@ def _choose_texts(
     head = _peek(paths, reading)
     if not (texts or roles.features or _image_columns(head, roles)):
         texts = _find_example_columns(head, roles)
-        entries = () if texts or is_record_plan(roles.plan) else _find_preset(head, roles)
+        if not (texts or is_record_plan(roles.plan)):
+            entries = _find_preset(paths[0], head, roles, reading)
     if chats := [name for name in texts if name != MESSAGES and _has_messages(head, name)]:
         what = f"the column {min(chats)!r} must hold strings, but holds lists of messages"
         remedy = "name the column with all messages of a record: --template 'messages={NAME}'"

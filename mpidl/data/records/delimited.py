@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 from msgspec import structs
 
+from mpidl.compat import differences
 from mpidl.data.records.reader import (
     END,
     TOO_LONG,
@@ -25,7 +26,9 @@ from mpidl.data.records.reader import (
     TextFormat,
     TextReader,
 )
-from mpidl.data.records.record import FileRecord, is_unicode
+from mpidl.data.records.record import WARNING, FileRecord, is_unicode
+from mpidl.data.tables.columns.summaries import SUMMARY
+from mpidl.data.tables.text.blocks import TextRows
 from mpidl.data.tables.text.content import TextBytes
 from mpidl.data.tables.text.dialect import SAMPLE, Dialect, find_dialect
 from mpidl.data.tables.text.opening import WINDOWS, WINDOWS_NOTE, TextHints, detect_rows, is_windows
@@ -39,6 +42,7 @@ _NAME = re.compile(r"[\w.-]*")
 _SKIPPED = {
     "comments": "comment line(s) among the rows are skipped",
     "headers": "row(s) are skipped: repeated headers",
+    "names": "row(s) repeat the header: " + differences.REPEATED_NAME.message,
 }
 
 
@@ -72,6 +76,8 @@ class CsvFormat(msgspec.Struct, tag=True):
 
 def detect_csv(text: TextBytes, hints: TextHints) -> CsvFormat:
     """Detect the format of a table with free text."""
+    if differences.RECORD_ROWS.is_restored:
+        hints = _keeping_all_rows(hints)
     plan = hints.lines
     skipped = plan.header_row - 1 if plan.header_row else plan.skip_rows or 0
     raw = _read_sample(text, max(skipped, plan.skip_rows or 0))
@@ -91,7 +97,7 @@ def detect_csv(text: TextBytes, hints: TextHints) -> CsvFormat:
         hints = hints if header_line is None else structs.replace(hints, header=True)
     is_quoted = _find_quoting(lines[skipped + (header_line or 0) :]) if separator == "\t" else True
     hints = structs.replace(hints, separator=separator, lines=plan, quoted=is_quoted is not False)
-    rows = detect_rows(text, raw, hints, _SAMPLE_BYTES + 1000 * (plan.skip_footer or 0))
+    rows = _detect_records(text, raw, structs.replace(hints, has_text=True))
     names = list(rows.header.names)
     if not rows.header.named:
         names = [f"column{number + 1}" for number in range(len(names))]
@@ -112,6 +118,45 @@ def detect_csv(text: TextBytes, hints: TextHints) -> CsvFormat:
         guesses_quoting=is_quoted is None,
         guesses_encoding=hints.encoding is None,
     )
+
+
+def _keeping_all_rows(hints: TextHints) -> TextHints:
+    plan = hints.lines
+    plan = structs.replace(plan, comment=plan.comment or "none", skip_footer=plan.skip_footer or 0)
+    return structs.replace(hints, header=hints.header is not False, lines=plan)
+
+
+def _detect_records(text: TextBytes, raw: list[bytes], hints: TextHints) -> TextRows:
+    """Detect the rows, with a warning if the first or the last one may be misjudged."""
+    tail_bytes = _SAMPLE_BYTES + 1000 * (hints.lines.skip_footer or 0)
+    rows = detect_rows(text, raw, hints, tail_bytes)
+    notes = list(rows.header.notes)
+    if not rows.header.named and hints.header is None:
+        lines = (line.decode(rows.encoding, "replace") for line in raw[rows.lines :])
+        table = [rows.dialect.cells(line) for line in lines if not rows.dialect.is_skipped(line)]
+        if _has_numbered_header(table):
+            return _detect_records(text, raw, structs.replace(hints, header=True))
+        notes = [note for note in notes if "(--header" not in note]
+        notes.append(
+            f"{WARNING}the first row is read as a sample, with the fields column1, column2 and so "
+            "on; pass --header if it names the columns, or else --no-header"
+        )
+    if hints.lines.skip_footer is None and rows.dialect.width > 1 and not rows.dialect.counted:
+        offset, line = rows.last_line
+        if any(map(SUMMARY.fullmatch, rows.dialect.cells(line)[:1])):
+            what = "is skipped as a total; --skip-footer 0 keeps it"
+            if offset < rows.stop:
+                what = "is read as a sample; if it is a total, pass --skip-footer 1"
+            notes.append(f"{WARNING}the last row {what}")
+    return replace(rows, header=replace(rows.header, notes=tuple(notes)))
+
+
+def _has_numbered_header(table: Sequence[list[str]]) -> bool:
+    """Return whether row one is 0, 1, 2, ... (from pandas) above other kinds of values."""
+    if len(table) < 2 or table[0] != list(map(str, range(len(table[0])))):
+        return False
+    are_integers = [cell.lstrip("+-").isdecimal() for row in table[1:] for cell in row if cell]
+    return not (any if len(table[0]) == 1 else all)(are_integers)
 
 
 def _read_sample(text: TextBytes, skipped: int) -> list[bytes]:
@@ -228,6 +273,7 @@ class _RowLines:
                 self.row += ["", ""] if is_open else [""]
                 raise csv.Error(TOO_LONG)
             text = self._reader.decode(data)
+            self._reader.has_bom = text.startswith("\ufeff")
             if self.row or not self._reader.is_skipped(text := text.removeprefix("\ufeff")):
                 self.row.append(text)
                 return text
@@ -238,6 +284,9 @@ class _CsvReader(TextReader):
     def __init__(self, path: Path, detected: CsvFormat) -> None:
         super().__init__(path, detected.text)
         self.format = detected
+        self.has_bom = False  # whether the current row has one, and so begins a concatenated file
+        is_text_only = len(detected.names) == 1 and not detected.dialect.counted
+        self._may_repeat_name = is_text_only and not differences.REPEATED_NAME.is_restored
         self.can_split &= not detected.is_multiline
 
     def decode(self, data: bytes) -> str:
@@ -313,7 +362,9 @@ class _CsvReader(TextReader):
         stripped = tuple(map(str.strip, cells))
         if not any(stripped):
             return None
-        if stripped in self.format.above:
+        if stripped in self.format.above and self._may_repeat_name and not self.has_bom:
+            self.seen["names"] += 1
+        elif stripped in self.format.above:
             self.seen["headers"] += 1
             return None
         problem = "" if is_unicode("".join(cells)) else self.encoding_problem

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
+from mpidl.compat import differences
 from mpidl.data.records.binary import ColumnarFormat, ColumnarReader, ImageList, detect_columnar
 from mpidl.data.records.delimited import CsvFormat, detect_csv
 from mpidl.data.records.index import FILE, NUMBER, OFFSET, WEIGHT, RecordScanner, Summarize, Weigh
@@ -238,6 +239,16 @@ class RecordFiles:
         scalars = [name for name in self.names if isinstance(values[name], int | float | str)]
         usual = [name for name in scalars if is_id(name, plan.column(name)) and "/" not in name]
         self.keys = named or sorted(usual, key=lambda name: len(name) > 4)
+        self._named_keys = named
+        if differences.RECORD_FIELDS.is_restored:
+            del self.keys[1:]
+        cells = ((key, record.fields.get(key)) for record in self.head for key in self.keys)
+        self._drop_keys({key for key, value in cells if len(encode_id(value)) > ID_BYTES})
+
+    def _drop_keys(self, overlong: Collection[str]) -> None:
+        """Treat further fields that only have the name of an id, such as "text_id", as data."""
+        if not self._named_keys:
+            self.keys[1:] = [key for key in self.keys[1:] if key not in overlong]
 
     def lacks(self, name: str, option: str) -> DataError:
         """Return the error for a field that the files do not have."""
@@ -283,7 +294,8 @@ class RecordFiles:
             self.head = self._share_head()
         self._marks = index.marks
         self._summaries = index.summaries
-        self.id_dtypes = {key: summary.dtype for key, summary in index.ids.items()}
+        self._drop_keys([key for key, summary in index.ids.items() if summary.has_overlong])
+        self.id_dtypes = {key: index.ids[key].dtype for key in self.keys}
         return self
 
     def summaries(self) -> Iterator[str]:

@@ -40,6 +40,7 @@ class IdSummary(msgspec.Struct):
 
     size: int = 0
     is_integer: bool = True
+    has_overlong: bool = False
 
     def add(self, size: int, is_integer: bool) -> None:
         """Include further values."""
@@ -176,6 +177,8 @@ class RecordScanner:
                 value = record.fields.get(key)
                 if (size := len(encode_id(value))) <= ID_BYTES:
                     summary.add(size, type(value) is int and abs(value) < 1 << 63)
+                else:
+                    summary.has_overlong = True
         scan.stop = reader.position[0]
         scan.lines = reader.position[1] - first_line
         scan.marks = marks.tobytes()
@@ -207,6 +210,7 @@ class RecordScanner:
             seen[segment.file].update(scan.seen)
             for key, summary in scan.ids.items():
                 ids[key].add(summary.size, summary.is_integer)
+                ids[key].has_overlong |= summary.has_overlong
         parts.append(np.array([[records, len(self._readers), 0, 0, weight]]))
         data = np.concatenate(parts).T.tobytes()
         return RecordIndex(data, ids, [dict(each) for each in seen], b"".join(summaries))

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from mpidl.compat import differences
 from mpidl.data.records.record import FileRecord
 from mpidl.errors import ConfigError, DataError
 from mpidl.pretrained.limits import find_nesting_problem
@@ -177,10 +178,29 @@ def _convert_turns(turns: Any) -> Any:
     return messages
 
 
+def find_record_preset(head: Sequence[FileRecord], names: Collection[str]) -> tuple[str, ...]:
+    """Return the result of `detect_preset` for those fields whose values a preset can use."""
+    usable = {
+        name for record in head for name, value in record.fields.items() if _fits(name, value)
+    }
+    return detect_preset(usable.intersection(names))
+
+
+def _fits(name: str, value: object) -> bool:
+    if name == "conversations":
+        turns = _convert_turns(value)
+        return isinstance(turns, list) and any(isinstance(turn, dict) for turn in turns)
+    if name == "body":
+        return isinstance(value, dict) and not value.keys().isdisjoint(
+            ("messages", "prompt", "input")
+        )
+    return name not in ("instruction", "input") or not isinstance(value, list | dict | bytes)
+
+
 def detect_preset(names: Collection[str]) -> tuple[str, ...]:
     """Return the preset whose fields the records have, as the value of --template; or ()."""
     fields = set(names)
-    if fields & {"messages", "prompt"}:
+    if fields & {"messages", "prompt"} or differences.RECORD_FIELDS.is_restored:
         return ()
     if "conversations" in fields:
         return ("sharegpt",)

@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.formats.tabular import CsvImporter
 from mpidl.data.records.files import RECORD_OPTIONS, RecordFiles, split_names
-from mpidl.data.records.record import CORRECT, FileRecord, count_bytes
+from mpidl.data.records.record import CORRECT, WARNING, FileRecord, count_bytes
 from mpidl.data.records.template import (
     INPUTS,
     RecordTemplate,
     describe_ignored,
-    detect_preset,
+    find_record_preset,
     has_field,
     look_up,
 )
@@ -96,7 +96,8 @@ class RecordMapping:
         notes = files.scan(weigh).notes()
         files.select(self.paths or None)
         for note in notes if context.is_root else ():
-            logger.notice(note)
+            log = logger.warning if WARNING in note else logger.notice
+            log(note.replace(WARNING, ""))
 
     def describe(self, files: RecordFiles) -> str:
         """Describe which fields are used and ignored."""
@@ -195,14 +196,16 @@ def _choose_template(
     if (
         stored
         and not {"text", "prompt", "messages"} & set(files.names)
-        and not detect_preset(files.names)
+        and not find_record_preset(files.head, files.names)
     ):
         return files.check_template(stored, inputs)
     if stored and predictor.position.rank == 0:
         logger.notice(f"the records lack the fields of the run's template {stored.entries[0]!r}")
     if any(field in files.names for name, field in predictor.fields.items() if name in inputs):
         return _NO_TEMPLATE
-    preset = RecordTemplate.parse(detect_preset(files.names)).select(inputs, files.head)
+    preset = RecordTemplate.parse(find_record_preset(files.head, files.names)).select(
+        inputs, files.head
+    )
     return _NO_TEMPLATE if preset.find_missing(files.head) else preset
 
 

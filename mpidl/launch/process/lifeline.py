@@ -1,8 +1,9 @@
 """Ties the ranks on a machine to their launcher, even if mpirun stands between them.
 
 Each rank connects to the launcher's socket, and receives the launcher's standard streams and the
-read end of a pipe. When the launcher closes that pipe or dies, the kernel kills the rank's process
-group. That needs no thread, so it also works for a rank that hangs or is stopped.
+read ends of two pipes. When the launcher closes the first or dies, the kernel kills the rank's
+process group. That needs no thread, so it also works for a rank that hangs or is stopped. The
+second pipe shows the launcher that the rank or a child of it is alive.
 """
 
 from __future__ import annotations
@@ -16,6 +17,10 @@ import socket
 import struct
 import sys
 from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+
+from mpidl.compat import differences
 
 # Blocked in mpirun, which would kill the ranks if a batch system signals all processes of the job
 BLOCKED = (signal.SIGTERM, signal.SIGUSR1)
@@ -35,7 +40,8 @@ class Lifelines:
         self._server = socket.socket(socket.AF_UNIX)
         self._server.bind(f"\0{self.address}")
         self._server.listen(socket.SOMAXCONN)
-        self._pipes: dict[int, int] = {}  # the write end for each process
+        self._pipes: dict[int, int] = {}  # the write end of the second pipe of each process
+        self._triggers: list[tuple[int, int]] = []  # both ends of each first pipe
 
     @property
     def count(self) -> int:
@@ -51,24 +57,53 @@ class Lifelines:
             if user != os.geteuid():
                 return
             reader, self._pipes[process] = os.pipe()
+            self._triggers.append(os.pipe())
             try:
-                socket.send_fds(connection, [b"."], [*self._streams, reader])
+                socket.send_fds(connection, [b"."], [*self._streams, self._triggers[-1][0], reader])
             finally:
                 os.close(reader)
 
     def send(self, number: int) -> None:
         """Signal the ranks. SIGINT, as from a terminal, and SIGKILL reach their children too."""
-        kill = os.killpg if number in (signal.SIGINT, signal.SIGKILL) else os.kill
+        is_shared = shares_terminal()
+        if is_shared and number == signal.SIGINT and _foreground_group() == os.getpgrp():
+            return  # the terminal has sent it
+        kill = os.killpg if number in (signal.SIGINT, signal.SIGKILL) and not is_shared else os.kill
         for process, pipe in self._pipes.items():
             if not _is_broken(pipe):  # otherwise the id may belong to another process by now
                 with suppress(ProcessLookupError):
                     kill(process, number)
 
+    def has_handler(self, number: int) -> bool:
+        """Return whether a running rank catches a signal."""
+        for process in self._pipes:
+            with suppress(OSError, LookupError):
+                status = Path(f"/proc/{process}/status").read_bytes()
+                if int(status.partition(b"SigCgt:")[2].split()[0], 16) >> (number - 1) & 1:
+                    return True
+        return False
+
+    def release(self) -> None:
+        """Let the background commands of the ranks outlive the launcher."""
+        for reader, _ in self._triggers:
+            fcntl.fcntl(reader, fcntl.F_SETFL, 0)
+
     def close(self) -> None:
         """Close all connections, which kills the remaining ranks."""
         self._server.close()
-        for descriptor in (*self._pipes.values(), *self._streams):
+        for descriptor in (*chain(*self._triggers), *self._pipes.values(), *self._streams):
             os.close(descriptor)
+
+
+def shares_terminal() -> bool:
+    """Return whether the ranks stay in the session of the launcher's terminal."""
+    return differences.TERMINAL.is_restored and _foreground_group() is not None
+
+
+def _foreground_group() -> int | None:
+    with suppress(OSError), open("/dev/tty", "rb") as terminal:
+        return os.tcgetpgrp(terminal.fileno())
+    return None
 
 
 def _copy_stream(number: int) -> int:
@@ -88,16 +123,17 @@ def _is_broken(pipe: int) -> bool:
 def attach_to_launcher(address: str) -> None:
     """Use the launcher's standard streams, and die with it. Exit if it has already ended."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED)
-    if os.getpgrp() != os.getpid():
+    is_shared = shares_terminal()
+    if os.getpgrp() != os.getpid() and not is_shared:
         os.setpgid(0, 0)
     descriptors: list[int] = []
     with suppress(ConnectionError), socket.socket(socket.AF_UNIX) as connection:
         connection.connect(f"\0{address}")
-        descriptors = socket.recv_fds(connection, 1, 4)[1]
+        descriptors = socket.recv_fds(connection, 1, 5)[1]
     if not descriptors:
         sys.exit(1)
-    *streams, pipe = descriptors
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
+    *streams, pipe, _ = descriptors
+    fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid() if is_shared else -os.getpid())
     fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
     if _is_broken(pipe):
@@ -105,7 +141,8 @@ def attach_to_launcher(address: str) -> None:
     for number, stream in enumerate(streams):
         # MPICH's mpirun takes a closed stream for the end of the rank.
         os.set_inheritable(_copy_stream(number), True)
-        os.dup2(stream, number)
+        if number or not is_shared:  # only the foreground process group may read a terminal
+            os.dup2(stream, number)
         os.close(stream)
     for text in (sys.stdout, sys.stderr):
         if isinstance(text, io.TextIOWrapper) and not text.isatty():

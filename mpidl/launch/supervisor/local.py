@@ -19,14 +19,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.compat import differences
 from mpidl.environment import outside_job
 from mpidl.errors import LOST, STOPPED
 from mpidl.fault import flight
 from mpidl.fault.diagnosis import diagnose
 from mpidl.launch.checkpoints import PLACEHOLDER, CheckpointTracker
 from mpidl.launch.ending import read_job_ending
-from mpidl.launch.process.lifeline import BLOCKED, Lifelines
-from mpidl.launch.settings import ScriptLaunch
+from mpidl.launch.process.lifeline import BLOCKED, Lifelines, shares_terminal
+from mpidl.launch.settings import SHUTDOWN_SECONDS, ScriptLaunch
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.nodes import NodeLaunchers, NodeRendezvous
 from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult
@@ -44,16 +45,18 @@ OPEN_MPI = {
 }
 POLL_SECONDS = 0.02
 DUPLICATE_SECONDS = 0.5  # `timeout` and batch systems may deliver one signal twice
+HANDLER_SECONDS = 600.0  # replaces SHUTDOWN_SECONDS for a script that handles the signal
 CLEANUP_SECONDS = 5.0  # for the other ranks to exit after a failure, and for mpirun after them
 
 
 def run_locally(
-    settings: ScriptLaunch, rendezvous: NodeRendezvous, shutdown_timeout: float
+    settings: ScriptLaunch, rendezvous: NodeRendezvous, shutdown_timeout: float | None
 ) -> tuple[int, Path]:
     """Run this node's ranks of a script; return the exit status and the run directory.
 
     Args:
-        shutdown_timeout: Seconds from SIGTERM or SIGHUP until the ranks are killed.
+        shutdown_timeout: Seconds from SIGTERM or SIGHUP until the ranks are killed. If it is
+            None, the time depends on whether the script handles the signal.
     """
     nodes = NodeLaunchers(settings, rendezvous)
     with collect_signals() as signals:
@@ -75,6 +78,8 @@ def _rank_commands(settings: ScriptLaunch, ranks: range) -> list[list[str]]:
 def _spawn(command: list[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
     try:
+        if shares_terminal():
+            return subprocess.Popen(command, env=environment)
         return subprocess.Popen(
             command, env=environment, stdin=subprocess.DEVNULL, start_new_session=True
         )
@@ -85,7 +90,9 @@ def _spawn(command: list[str], environment: dict[str, str]) -> subprocess.Popen[
 class _LocalJob:
     """The attempts of `mpidl launch`."""
 
-    def __init__(self, nodes: NodeLaunchers, signals: deque[int], shutdown_timeout: float) -> None:
+    def __init__(
+        self, nodes: NodeLaunchers, signals: deque[int], shutdown_timeout: float | None
+    ) -> None:
         self._nodes = nodes
         self._signals = signals
         self._shutdown_timeout = shutdown_timeout
@@ -139,6 +146,8 @@ class _LocalJob:
             commands = _rank_commands(settings, self._nodes.ranks)
             processes = [_spawn(command, OPEN_MPI | outside_job(*step)) for command in commands]
             status = self._wait(processes, ranks)
+            if not status:
+                ranks.release()
         for process in processes:
             with suppress(subprocess.TimeoutExpired):  # mpirun removes its shared memory
                 process.wait(CLEANUP_SECONDS)
@@ -158,13 +167,23 @@ class _LocalJob:
                 self._nodes.report_failure(status, is_canceled=self._is_canceled())
                 ranks.send(signal.SIGTERM)
                 may_save = status == STOPPED or self._is_canceled()
-                self._kill_after(self._shutdown_timeout if may_save else CLEANUP_SECONDS)
+                timeout = self._choose_timeout(is_handled=False)
+                self._kill_after(timeout if may_save else CLEANUP_SECONDS)
             if None not in codes:
                 return status
         if not status:
             logger.notice(f"killing the ranks after {signal.Signals(self._canceled_by).name}")
+            if time.monotonic() > self._canceled_at + SHUTDOWN_SECONDS:
+                differences.SHUTDOWN.warn("mpidl launch")
         ranks.send(signal.SIGKILL)
         return status or 128 + self._canceled_by
+
+    def _choose_timeout(self, *, is_handled: bool) -> float:
+        if differences.SHUTDOWN.is_restored:
+            return math.inf
+        if self._shutdown_timeout is not None:
+            return self._shutdown_timeout
+        return HANDLER_SECONDS if is_handled else SHUTDOWN_SECONDS
 
     def _kill_after(self, seconds: float) -> None:
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
@@ -177,10 +196,11 @@ class _LocalJob:
         elif not self._canceled_by:
             self._canceled_by = number
             self._canceled_at = time.monotonic()
+            is_handled = ranks.has_handler(number)
             ranks.send(number)
             if ranks.count < len(self._nodes.ranks):  # the script has not begun
                 self._kill_after(0)
             elif number == signal.SIGINT:
                 logger.notice("waiting for the script to stop; press Ctrl-C again to kill it")
             else:
-                self._kill_after(self._shutdown_timeout)
+                self._kill_after(self._choose_timeout(is_handled=is_handled))

@@ -1,4 +1,4 @@
-"""The restart rule of all jobs, as a pure function."""
+"""The restart rule of all jobs."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
+
+from mpidl.compat import differences
 
 MOST_IDLE = 5  # attempts in a row without progress after which a job ends
 # "killed" includes crashes and hangs; "evicted" is a preemption or a lost node.
@@ -101,6 +103,8 @@ def decide_restart(
         if result.outcome == "stopped" or history.attempts > max_restarts:
             return RestartDecision("end", history)
         return RestartDecision("restart", continued, falls_back)
+    if result.outcome == "exception" and differences.EXCEPTION_RESTARTS.is_restored:
+        return RestartDecision("end", history)
     if bug and not falls_back:
         return RestartDecision("end", history, reason=bug)
     if not result.can_resume and result.outcome != "evicted":

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -23,9 +24,11 @@ from mpidl.comm import launcher, mpi, objects
 from mpidl.comm.binding import Cores
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.encryption import has_traffic, requested_scope
+from mpidl.compat import differences
 from mpidl.environment import CHANNEL
 from mpidl.errors import ConfigError
 
+_WAIT_SECONDS = 20.0  # after which other processes probably do not use State
 _PMI_RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK")
 # The script's default group, and its context; None if MPI connects its ranks
 _chosen: tuple[ref[Any], Context | None] | None = None
@@ -98,6 +101,8 @@ class GlooCommunicator:
 def loop_context() -> Context:
     """Return the context of the ranks that save together. The first call is collective."""
     global _chosen
+    if differences.PROCESS_GROUP.is_restored:
+        return job.init()
     has_group = c10d.is_available() and c10d.is_initialized()
     if has_group and (_chosen is None or _chosen[0]() is not c10d.group.WORLD):
         context = None if _mpi_connects(c10d.get_world_size()) else _connect_gloo()
@@ -133,7 +138,12 @@ def _mpi_connects(size: int) -> bool:
 
 def _connect_gloo() -> Context:
     job.hold_environment()
-    comm: Any = GlooCommunicator()
+    waiting = threading.Timer(_WAIT_SECONDS, differences.PROCESS_GROUP.warn, ["State is waiting"])
+    waiting.start()
+    try:
+        comm: Any = GlooCommunicator()
+    finally:
+        waiting.cancel()
     rank = comm.Get_rank()
     hosts = objects.allgather(comm, socket.gethostname(), str)
     nodes = list(dict.fromkeys(hosts))

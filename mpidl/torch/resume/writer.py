@@ -19,6 +19,7 @@ from mpidl.checkpoint import Snapshot, Writing, begin_writing
 from mpidl.checkpoint.snapshot.pieces import ALIGNMENT
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.compat import differences
 from mpidl.data.loading.training import read_memory_limit
 from mpidl.environment import TRIAL
 from mpidl.patches.private import before_thread_shutdown
@@ -43,16 +44,17 @@ def free_host_memory(local_ranks: int) -> int:
         return 0
 
 
+def join_commits() -> None:
+    """Wait for the background writes of every `State` of this process."""
+    for thread in threading.enumerate():
+        if thread.name == THREAD_NAME:
+            thread.join()
+
+
 @cache
 def _join_at_exit() -> None:
     """Complete the writes before Python shuts its thread pools down, which precedes `atexit`."""
-
-    def join() -> None:
-        for thread in threading.enumerate():
-            if thread.name == THREAD_NAME:
-                thread.join()
-
-    before_thread_shutdown(join)
+    before_thread_shutdown(join_commits)
 
 
 class CommitWriter:
@@ -81,6 +83,7 @@ class CommitWriter:
         background: bool,
     ) -> None:
         """Write a file, and call `finish` on rank 0 once it is durable. Collective."""
+        background = background and not differences.BACKGROUND_COMMITS.is_restored
         copy = self._copy_if_possible(snapshot, context) if background else None
         if copy is None:
             begin_writing(path, snapshot, context, finish).finish()

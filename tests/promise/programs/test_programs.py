@@ -3,10 +3,12 @@
 import pytest
 
 from tests.jobs.helpers import require
-from tests.promise.programs import PROGRAMS, RANKS, SCRIPTS, read_results
+from tests.promise.programs import HERE, PROGRAMS, RANKS, SCRIPTS, apply_corrections, read_results
 from tests.promise.rounding import approximately
 
 RESULTS = read_results()
+apply_corrections(RESULTS, (HERE / "corrections.toml").read_text())
+QUICK = "commands", "fleet", "model", "subclass", "data_index", "train_max_steps"
 PACKAGES = {"torch": "torch", "state": "torch", "transformers": "transformers"}  # by name prefix
 
 
@@ -18,7 +20,7 @@ def test_the_programs_are_those_that_were_recorded():
     assert {name for results in RESULTS.values() for name in results} == set(PROGRAMS)
 
 
-@pytest.mark.quick(*[name for name in PROGRAMS if not needed_package(name)])
+@pytest.mark.quick(*[name for name in PROGRAMS if name.startswith(QUICK)])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_gives_the_results_of_its_releases(name, run_on_ranks, tmp_path, monkeypatch):
     if package := needed_package(name):
@@ -28,3 +30,12 @@ def test_a_program_gives_the_results_of_its_releases(name, run_on_ranks, tmp_pat
     for release, results in RESULTS.items():
         if name in results:
             assert job.result == approximately(results[name], 2e-4), release
+
+
+def test_a_correction_needs_a_reason():
+    results = {"r": {"p": {"k": 1}}}
+    text = 'correction = [{release = "r", program = "p", key = "k", value = 2, reason = "%s"}]'
+    with pytest.raises(AssertionError):
+        apply_corrections(results, text % "")
+    apply_corrections(results, text % "It counted the header.")
+    assert results == {"r": {"p": {"k": 2}}}

@@ -29,3 +29,24 @@ def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):
             patch.setattr(mpidl, "__version__", "0.5.0")
         train(1)
     assert train(2) == train(3) == (not is_old)
+
+
+@pytest.mark.parametrize("release", ["", "0.4.0", "0.5.0", "0.6.0"])
+def test_the_variable_selects_the_update_rule(context, folder, monkeypatch, capfd, release):
+    monkeypatch.setenv("MPIDL_COMPAT", release)
+    tree = {
+        "data": {"train": f"{folder}/train"},
+        "model": {"name": "mlp", "hidden": [8]},
+        "optim": {"name": "adam"},
+        "sync": {"strategy": "hogwild"},
+        "train": {"epochs": 1, "global_batch": 12, "output": f"{folder}/as-{release}"},
+    }
+    trainer = mpidl.Trainer(build_config(tree, "test"), context, observers=[])
+    trainer.prepare()
+    trainer.run()
+    strategy = trainer.parts.strategy
+    factor = strategy._corrections.rate_factor(strategy.optimizer)
+    trainer.close()
+    assert strategy._corrections.is_enabled == (release != "0.5.0")
+    assert release != "0.5.0" or factor == 1
+    assert capfd.readouterr().err.count("MPIDL_COMPAT") == (context.is_root and release < "0.5.0")

@@ -126,3 +126,37 @@ def test_a_commit_without_a_restore_overwrites_nothing():
     content = State("out", value=1).commit().read_bytes()
     State("out", value=2).commit()
     assert [path.read_bytes() for path in Path("out").glob("*.superseded")] == [content]
+
+
+def test_a_task_may_train_a_copy_and_the_record_is_not_the_newest_file(monkeypatch):
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    identify("--lr=1")
+    Path("out").mkdir()
+    Path("out/1").write_text("weights")
+    identity.record_checkpoint(Path("out/1"), 1)
+    assert max(Path("out").iterdir(), key=os.path.getmtime).name == "1"
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
+    identify("--lr=2")
+    identity.check_identity(Path(shutil.copytree("out", "copy")), will_train=True)
+
+
+def test_runs_of_0_5_have_no_record(monkeypatch):
+    monkeypatch.setenv("MPIDL_COMPAT", "0.5.0")
+    save(begin(run_dir="run"), 10)
+    assert (source(begin()), source(begin(run_dir="run"))) == ("", "10")
+    assert not list(Path().rglob(f"*{identity.NAME}"))
+
+
+@pytest.mark.parametrize("release", ["", "0.5.0"])
+def test_a_second_state_finds_the_latest_periodic_commit(release, monkeypatch):
+    torch = pytest.importorskip("torch")
+    from mpidl.torch import State
+
+    monkeypatch.setenv("MPIDL_COMPAT", release)
+    monkeypatch.setattr("mpidl.torch.state.stops.listen", lambda after: None)
+    state, second = (State("out", model=torch.nn.Linear(600, 600), epochs=0) for _ in range(2))
+    for epoch in state.loop(range(3), every_steps=1):
+        assert not release or len(list(Path("out").glob("*.h5"))) == epoch
+        second.restore()
+        assert second.epochs == epoch
+        state.epochs += 1

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.cli.main import main, parse
-from mpidl.launch.settings import ScriptLaunch
+from mpidl.launch.settings import SHUTDOWN_SECONDS, ScriptLaunch
 from tests.jobs.helpers import LIMIT, environment, require, wait_until
 
 
@@ -219,3 +219,52 @@ def test_an_unwritable_log_directory_is_named(capfd):
     Path("train.py").touch()
     assert main(["launch", "--log-dir=train.py/logs", "train.py"]) == 1
     assert "--log-dir" in capfd.readouterr().err
+
+
+def test_a_background_command_outlives_a_successful_script():
+    os.mkfifo("go")
+    Path("train.py").write_text("import os\nos.system('(cat go; touch done) &')")
+    assert main(["launch", "--node_rank=", "train.py"]) == 0
+    wait_until(lambda: os.close(os.open("go", os.O_RDWR)) or Path("done").exists())
+
+
+SLOW_HANDLER = """
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, {})
+os.kill(os.getppid(), signal.SIGTERM)
+time.sleep(600)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("handler", "status"), [("lambda *_: sys.exit(time.sleep(0.5))", 0), ("signal.SIG_IGN", 143)]
+)
+def test_only_a_handler_gets_more_than_the_default_timeout(handler, status, monkeypatch):
+    monkeypatch.setattr("mpidl.launch.supervisor.local.SHUTDOWN_SECONDS", 0)
+    Path("train.py").write_text(SLOW_HANDLER.format(handler))
+    assert main(["launch", "train.py"]) == status
+    explicit = parse(["launch", "--shutdown-timeout=30", "train.py"])[1]
+    assert explicit.shutdown_timeout is not SHUTDOWN_SECONDS
+
+
+@pytest.mark.full
+def test_the_master_port_applies_beside_an_endpoint_if_it_is_free(capfd):
+    Path("train.py").write_text("import os\nprint(os.environ['MASTER_PORT'])")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        line = f"launch --rdzv-backend c10d --rdzv-endpoint localhost --master-port {port} train.py"
+        assert main(line.split()) == 0 and int(capfd.readouterr().out) != port
+    assert main(line.split()) == 0 and int(capfd.readouterr().out) == port
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_ranks_of_0_5_have_the_terminal(ranks, monkeypatch):
+    monkeypatch.setenv("MPIDL_COMPAT", "0.5.0")
+    Path("train.py").write_text("print('shown', file=open('/dev/tty', 'w'), flush=True)")
+    master, terminal = os.openpty()
+    with launched(f"--nproc {ranks}", ["setsid", "--ctty", "--wait"], stdin=terminal) as process:
+        assert process.wait(LIMIT) == 0 and b"shown" in os.read(master, 4096)
+    os.close(terminal)
+    os.close(master)

@@ -78,6 +78,7 @@ class TextRows:
         lines: Number of lines before the first row.
         stop: Byte offset of the end of the last row.
         size: `TextBytes.size` when the file was opened.
+        last_line: The offset and text of the last nonempty line, which may be in the footer.
     """
 
     text: TextBytes
@@ -88,6 +89,7 @@ class TextRows:
     lines: int = 0
     stop: int = 0
     size: int | None = None
+    last_line: tuple[int, str] = (0, "")
 
     def read(self, start: int, stop: int) -> Iterator[WholeRows]:
         """Yield the rows between two byte offsets in blocks.

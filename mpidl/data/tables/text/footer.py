@@ -73,11 +73,14 @@ def count_remarks(tail: Tail, dialect: Dialect) -> int:
     return count
 
 
-def count_summaries(rows: TextRows, tail: Tail) -> int:
+def count_summaries(rows: TextRows, tail: Tail, *, has_text: bool = False) -> int:
     """Return the number of last lines that hold summary rows, such as "Total".
 
     A summary row is recognized by its label, but only if it cannot be data: the label is in a
     numeric column, or the row's numbers are the sums or means of the rows above it.
+
+    Args:
+        has_text: Whether such a label is a valid text, so that an unconfirmed row is a sample.
 
     Raises:
         DataError: A row has the label of a summary, but its numbers do not confirm that.
@@ -104,13 +107,17 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
     statistics = _column_statistics(replace(rows, stop=min(summaries)), column, labels)
     if statistics is None or len(set(labels)) < len(labels):
         return 0
+    # The review "Average" with 3 stars is near the mean by chance.
+    must_be_exact = has_text and count == 1 and _has_usual_values(last, column, tail, dialect)
     for cells in summaries.values():
         for form, (sums, counts) in zip((POINT, COMMA), statistics, strict=True):
             numbers = to_numpy(to_numbers(to_texts(cells), form))
             fits = counts.sum() == statistics[:, 1].sum(axis=1).max()  # the file's decimal mark
+            if must_be_exact:
+                fits &= (np.isclose(numbers * counts, sums) | np.isclose(numbers, sums)).any()
             if fits and summarized(cells[column], numbers, sums, counts).any():
                 return count
-    if not is_plain:
+    if has_text or not is_plain:
         return 0
     pieces = rows.read(rows.start, min(summaries))
     line = rows.lines + sum(count_lines(piece.data) for piece in pieces)
@@ -123,6 +130,13 @@ def count_summaries(rows: TextRows, tail: Tail) -> int:
         + suggest_option(f"--skip-footer {count}")
         + " to drop the summary, or --skip-footer 0 to keep it",
     )
+
+
+def _has_usual_values(last: Sequence[str], label: int, tail: Tail, dialect: Dialect) -> bool:
+    """Return whether the cells beside the label are single digits that also occur above."""
+    above = {pair for _, line in tail[:-1] for pair in enumerate(dialect.cells(line))}
+    values = [(column, cell) for column, cell in enumerate(last) if column != label]
+    return above.issuperset(values) and all(len(cell) == 1 for _, cell in values)
 
 
 def _column_statistics(rows: TextRows, column: int, labels: Sequence[str]) -> NDArray[Any] | None:

@@ -31,6 +31,7 @@ WINDOWS = "cp1252"
 WINDOWS_NOTE = (
     "the text is not in UTF-8, and is read as Windows-1252, as Excel writes it (--encoding)"
 )
+_WORD = re.compile(r"(?i)\s(?!jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec|utc|gmt)[^\W\d]{3}")
 _FEW = 20  # minimum number of rows that are examined at each end of the file
 
 
@@ -45,6 +46,7 @@ class TextHints(msgspec.Struct, frozen=True):
         lines: The user's choice of the sheet and the lines that hold the table.
         inherited: The attributes of `lines` that come from a trained model, not from the user.
         quoted: See `Dialect`.
+        has_text: Whether cells may hold free text, so that their content alone skips no row.
     """
 
     header: bool | None = None
@@ -54,6 +56,7 @@ class TextHints(msgspec.Struct, frozen=True):
     lines: LinePlan = LinePlan()
     inherited: Collection[str] = ()
     quoted: bool = True
+    has_text: bool = False
 
 
 OPEN = TextHints()
@@ -108,9 +111,16 @@ def detect_rows(text: TextBytes, raw: list[bytes], said: TextHints, tail_bytes: 
         return note_windows(
             detect_rows(text, raw, structs.replace(said, encoding=WINDOWS), tail_bytes)
         )
+    if (
+        said.has_text
+        and dialect.counted
+        and _begins_with_text(sample(footer), dialect, header, said)
+    ):
+        dialect = replace(dialect, counted=False, strict=plan.comment not in (None, "none"))
+        footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     rows = TextRows(text, dialect, header, encoding, offsets[lines], lines, end, size)
     if plan.skip_footer is None:
-        footer += count_summaries(rows, tail[: len(tail) - footer])
+        footer += count_summaries(rows, tail[: len(tail) - footer], has_text=said.has_text)
     upper = [line.decode(encoding, "replace") for line in raw[bool(told) : above]]
     lower = [line for _, line in tail[len(tail) - footer :]]
     _check_inherited(rows, said, "skip_rows", upper[named:] if named or not header.named else [])
@@ -118,7 +128,20 @@ def detect_rows(text: TextBytes, raw: list[bytes], said: TextHints, tail_bytes: 
     del upper[named - 1 - bool(told) : named - bool(told) if named else 0]
     notes = (*text.notes, *note_skipped(upper, "at the top"), *header.notes)
     header = replace(header, notes=(*notes, *note_skipped(lower, "below the table")))
-    return replace(rows, header=header, stop=max(rows.start, tail[-footer][0] if footer else end))
+    stop = max(rows.start, tail[-footer][0] if footer else end)
+    return replace(rows, header=header, stop=stop, last_line=tail[-1] if tail else (end, ""))
+
+
+def _begins_with_text(
+    lines: Sequence[str], dialect: Dialect, header: TableHeader, said: TextHints
+) -> bool:
+    """Return whether a first column whose cells begin with digits holds text, such as "5 stars"."""
+    cells = [cell for line in lines[header.lines :] for cell in dialect.cells(line)[:1]]
+    cells = [cell for cell in cells if cell[:1].isdigit()]
+    if 2 * sum(map(dialect.is_number, cells)) >= len(cells):
+        return False
+    is_named = header.names[0].lower() in map(str.lower, said.expected)
+    return is_named or 4 * sum(_WORD.search(cell) is not None for cell in cells) > len(cells)
 
 
 def _find_header(

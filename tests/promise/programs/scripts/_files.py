@@ -37,6 +37,7 @@ def write_hdf5(name, arrays, attributes=None):
 def read_dataset(folder):
     with mpidl.Reader(folder) as reader:
         arrays = reader.read([(0, len(reader))])
+        arrays = {name: np.nan_to_num(array, nan=-99) for name, array in arrays.items()}
         return {
             name: [reader.fields[name].role, str(array.dtype), [*array.shape], *summarize(array)]
             for name, array in arrays.items()

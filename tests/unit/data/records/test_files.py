@@ -162,3 +162,49 @@ def test_default_json_of_pandas_is_explained(tmp_path):
     with raises(DataError, file=path) as caught:
         RecordFiles([path])
     assert "orient" in caught.value.remedy
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_text_is_dropped_for_its_content(tmp_path, seed):
+    random = np.random.default_rng(seed)
+    name = str(random.choice(["text", "review"]))
+    usual = [f"{n} stars" if seed % 2 else f"about {n}" for n in range(12)]
+    odd = [name, "Total", "Average", "Sum", "# 1 seller", "% off", "// so", "Source: me"]
+    texts = [*usual, *map(str, random.permutation(odd)[:5])]
+    columns = [[name], [name, "n"], ["n", name]][seed % 3]
+    rows = [{name: text, "n": n % 4} for n, text in enumerate(texts, seed)]
+    (path := tmp_path / "a.csv").write_text(to_csv([{c: r[c] for c in columns} for r in rows]))
+    with RecordFiles([path], None, {"text": name} if seed % 5 else {}).scan() as files:
+        assert [record.text(name) for record in files] == texts
+
+
+@pytest.mark.parametrize(
+    ("content", "release", "count", "option"),
+    [
+        ("0,1\n0.5,2\n3,4\n", "", 2, ""),
+        ("0,1\ngood,2\nbad,4\n", "", 2, ""),
+        ("0\ngood\nbad\n", "", 2, ""),
+        ("0,1\n1,0\n3,4\n", "", 3, "--header"),
+        ("400,410\n0.5,0.2\n0.3,0.4\n", "", 3, "--header"),
+        ("400,410\n0.5,0.2\n0.3,0.4\n", "0.5.0", 2, ""),
+        ("text,n\na,1\nb,2\nTotal,3\n", "", 2, "--skip-footer 0"),
+        ("text,n\na,1\nb,2\nTotal,3\n", "0.5.0", 3, ""),
+        ("text,n\na,4\n" + "b,3\n" * 40 + "Average,3\n", "", 42, "--skip-footer 1"),
+        ("text\na\ntext\nb\n", "0.6.0", 2, ""),
+        ("text\na\n\ufefftext\nb\n", "", 2, ""),
+    ],
+)
+def test_doubtful_rows_get_a_warning(tmp_path, monkeypatch, content, release, count, option):
+    monkeypatch.setenv("MPIDL_COMPAT", release)
+    (path := tmp_path / "a.csv").write_text(content)
+    with RecordFiles([path]).scan() as files:
+        warnings = "".join(note for note in files.notes() if "warning: " in note)
+        assert len(files) == count and option in warnings and bool(option) == bool(warnings)
+
+
+@pytest.mark.parametrize("before", [0, 300])
+def test_a_long_text_is_no_further_id(tmp_path, before):
+    rows = [{"id": 1, "text_id": text} for text in [*["a"] * before, "kata " * 300]]
+    (path := tmp_path / "a.jsonl").write_text(to_jsonl(rows))
+    with RecordFiles([path]).scan() as files:
+        assert files.keys == ["id"] and [record.checked() for record in files] == rows
