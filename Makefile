@@ -17,13 +17,13 @@ RANKS ?= 2
 LIMIT ?= 900
 MPIRUN := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun -n $(RANKS)
 SAMPLE := data/fashion-mnist
-CONFIG ?= examples/fashion-mnist/cnn.toml
 
 .PHONY: help setup setup-run setup-torch setup-peers data train test test-rest \
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
-        test-wheels test-versions test-all test-cluster test-pretrained shards
+        test-wheels test-versions test-all test-cluster test-pretrained shards setup-tests \
+        train-config
 
 MAIN_TARGETS := train|test|setup-torch|docs|bench
 list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
@@ -34,7 +34,7 @@ help: ## list the targets
 	@echo 'Further tests:'; $(call list_targets,grep '^test-')
 	@echo 'Other targets:'; $(call list_targets,grep -vE '^(test-|($(MAIN_TARGETS)):)')
 
-setup: ## create .venv: system and Python packages, parallel h5py, mpidl (idempotent)
+setup: ## the developers' .venv: all locked packages and parallel h5py (USE_SUDO=1: system packages)
 	@scripts/setup.sh
 
 setup-run: ## a smaller setup for `make train`: fewer packages and a prebuilt h5py
@@ -45,26 +45,48 @@ data: shards $(addprefix $(SAMPLE)/shared/,$(SPLITS)) ## shard Fashion-MNIST for
 
 shards: setup-run $(addprefix $(SAMPLE)/,$(SPLITS))
 
+# Shards the split $* of Fashion-MNIST; the publisher calls the test set t10k.
+shard_split = raw=$$($(PY) scripts/fashion_mnist.py) && $(MPIRUN) mpidl shard \
+  "$$raw/$(subst test,t10k,$*)"-{images-idx3,labels-idx1}-ubyte.gz --out $(@D) --overwrite
+
 # Shard again where the format of manifests may have changed
-$(SAMPLE)/%/manifest.json: mpidl/data/schema/manifest.py
-	@scripts/fashion_mnist.sh $* $(dir $@)
+$(SAMPLE)/%/manifest.json: mpidl/data/schema/manifest.py | setup-run
+	@$(shard_split)
 
 # One file for all ranks, which MPI-IO needs
-$(SAMPLE)/shared/%/manifest.json: mpidl/data/schema/manifest.py
-	@scripts/fashion_mnist.sh $* $(dir $@) --shared
+$(SAMPLE)/shared/%/manifest.json: mpidl/data/schema/manifest.py | setup-run
+	@$(shard_split) --shared
+
+data/digits/train/manifest.json: mpidl/data/schema/manifest.py | setup-run
+	@scripts/setup.sh digits
+	@$(PY) examples/digits/make_data.py data/digits.npz
+	@$(MPIRUN) mpidl shard data/digits.npz --split 0.8,0.2 --stratify --out data/digits --overwrite
 
 # Only this machine's kernels are compiled before the run; a cluster gets the other levels after it.
+# Status 3 of fashion_mnist.py means that no source is available.
+MAKE_NEXT = $(MAKE) --no-print-directory -o setup-run
 train: KERNEL_LEVELS = native
-train: shards ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run)
-	$(MPIRUN) mpidl train $(CONFIG) --overwrite
+train: setup-run ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run)
+	+@if [ -n '$(CONFIG)' ]; then $(MAKE_NEXT) train-config; \
+	elif $(MAKE_NEXT) -q shards || $(PY) scripts/fashion_mnist.py >/dev/null; then \
+	  $(MAKE_NEXT) train-config CONFIG=examples/fashion-mnist/cnn.toml; \
+	elif [ $$? = 3 ]; then \
+	  echo "[data] training on scikit-learn's 1,797 handwritten digits instead"; \
+	  $(MAKE_NEXT) train-config CONFIG=examples/digits/run.toml; \
+	else exit 1; fi
 	@scripts/setup.sh run
 
+if_config_reads = $(if $(CONFIG),$(shell grep -qs '$(1)' $(CONFIG) && echo $(2)))
+train-config: $(call if_config_reads,fashion-mnist,shards) \
+              $(call if_config_reads,data/digits/train,data/digits/train/manifest.json)
+	$(MPIRUN) mpidl train $(CONFIG) --overwrite
+
 # The longest sections come first
-test: setup-torch ## the quick tier: mpidl with plain PyTorch, within 10 minutes (SEED=N: random order)
+test: setup-tests ## the quick tier: mpidl with plain PyTorch (SEED=N: random order)
 	@scripts/test.sh --tier quick jobs unit mpi devices cuda slurm static style
 
-test-rest: setup-torch ## the rest of test-full: test matrices, other MPIs, CUDA, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm unit cuda mpi devices types versions peer data docs
+test-rest: setup-tests ## the rest of test-full: test matrices, other MPIs, CUDA, PyTorch, types
+	@scripts/test.sh --tier rest jobs slurm account unit cuda mpi devices types versions peer data docs
 
 test-full: test ## what CI runs: make test, then make test-rest
 	@$(MAKE) --no-print-directory test-rest
@@ -77,8 +99,9 @@ test-all: setup ## make test-full, the matrices that CI omits, Chromium, KServe,
 	@$(MAKE) --no-print-directory test-versions
 
 # With these variables every Python process records its lines, also ranks under mpirun
-TRACED = COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml COVERAGE_FILE=$(CURDIR)/build/coverage/data
-coverage: setup-torch ## line coverage of mpidl/ by make test, then by both tiers (TIERS=test)
+TRACED = COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" \
+         COVERAGE_FILE="$(CURDIR)/build/coverage/data"
+coverage: setup-tests ## line coverage of mpidl/ by make test, then by both tiers (TIERS=test)
 	rm -rf build/coverage && mkdir -p build/coverage
 	for tier in $(or $(TIERS),test test-rest); do \
 	  $(TRACED) $(MAKE) --no-print-directory $$tier && \
@@ -87,13 +110,13 @@ coverage: setup-torch ## line coverage of mpidl/ by make test, then by both tier
 	    --include='mpidl/*' --format=total --precision=1) % of lines" || exit 1; \
 	done
 
-test-unit: setup-torch ## unit tests of both tiers (no MPI launcher)
+test-unit: setup-tests ## unit tests of both tiers (no MPI launcher)
 	@scripts/test.sh unit static
 
-test-mpi: setup-torch ## tests on 1 to 4 ranks and end-to-end jobs, of both tiers
+test-mpi: setup-tests ## tests on 1 to 4 ranks and end-to-end jobs, of both tiers
 	@scripts/test.sh jobs mpi
 
-test-fresh: setup-torch ## end-to-end jobs with a new mpirun for each command (JOBS="-k ..." selects)
+test-fresh: setup-tests ## end-to-end jobs with a new mpirun for each command (JOBS="-k ..." selects)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)
 
 test-interpreter: setup ## the real CuPy on the PTX interpreter: all kernel variants and models
@@ -117,7 +140,7 @@ test-links: setup ## train across simulated hosts with delayed, lossy or cut lin
 	@scripts/setup.sh cluster
 	$(MPI_ENV) MPIDL_TEST_LINKS=1 $(PY) -m pytest -q -s tests/jobs/exchange/test_links.py
 
-test-cluster: setup-torch ## jobs on simulated hosts: each file system, TRIALS=5 power losses (needs root)
+test-cluster: setup-tests ## jobs on simulated hosts: each file system, TRIALS=5 power losses (needs root)
 	@scripts/setup.sh cluster
 	$(MPI_ENV) MPIDL_TEST_CLUSTER=$(or $(TRIALS),5) $(PY) -m pytest -q -rP tests/jobs/hosts
 	@$(MAKE) --no-print-directory test-links
@@ -136,8 +159,12 @@ test-wheels: ## test the GPU extras alongside PyTorch's CUDA wheels (10 GB of di
 bench-gpu: ## benchmark GPU all-reduces, matmuls and steps against PyTorch (ARGS=--dry: no GPU)
 	@$(GPU_PY) scripts/bench/gpu/run.py $(ARGS)
 
-setup-torch: setup ## install PyTorch, to train PyTorch modules
+setup-torch: setup-run ## install mpidl with PyTorch, for the three routes of the README
 	@scripts/setup.sh torch
+	@scripts/setup.sh h5py
+
+setup-tests: setup
+	@scripts/setup.sh torch-if-possible
 
 setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning, Paddle and the trackers for tests
 	@scripts/setup.sh peers
@@ -201,8 +228,8 @@ lock: ## update the lock files requirements/*.txt (needs uv)
 	$(LOCK) --extra run -c requirements/dev.txt -o requirements/run.txt
 
 clean: ## remove build outputs, runs and caches (keeps .venv)
-	rm -rf build *.egg-info runs $(SAMPLE) .pytest_cache .mypy_cache .ruff_cache .hypothesis \
-	  .import_linter_cache
+	rm -rf build *.egg-info runs $(SAMPLE) data/digits{,.npz} .pytest_cache .mypy_cache \
+	  .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -not -path './.venv/*' -exec rm -rf {} +
 
 distclean: clean ## also remove .venv and the compiled kernels

@@ -179,9 +179,9 @@ class BuildKernels(build_ext):
 
 
 setup(
-    # kernels/ is the package mpidl._kernels, which no search below mpidl/ can find
+    # kernels/ and docs/ are installed as packages, which no search below mpidl/ can find
     packages=find_packages(include=["mpidl", "mpidl.*"], exclude=["mpidl._kernels"])
-    + ["mpidl._kernels"],
+    + ["mpidl._kernels", "mpidl._docs"],
     ext_modules=[
         Extension(f"mpidl._kernels.libmpidl_cpu_{level}", SOURCES, optional=True)
         for level in LEVELS

@@ -11,6 +11,7 @@ from typing import Self
 
 import msgspec
 
+from mpidl.installed import locate_pages
 from mpidl.messages import MessageText, SettingName
 
 # Raised by msgspec for malformed, mistyped or too deeply nested input
@@ -69,7 +70,7 @@ class MpidlError(Exception):
     ) -> None:
         super().__init__(what)
         self.what = what
-        self.remedy = remedy
+        self.remedy = remedy and locate_pages(remedy)
         self.agreed = agreed
         self.setting = setting
         self.file = str(file)

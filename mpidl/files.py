@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError, DataError, errno_of, os_remedy, os_words, strerror, unreadable
+from mpidl.installed import locate_pages
 
 COLUMNS = 100
 
@@ -41,9 +42,14 @@ def write_value(value: Any) -> str:
 
 def write_comment(text: str) -> list[str]:
     """Wrap text as comment lines, replacing non-printable characters with "?"."""
-    shown = "".join(letter if letter.isprintable() else "?" for letter in text)
+    shown = "".join(letter if letter.isprintable() else "?" for letter in locate_pages(text))
     return textwrap.wrap(
-        shown, COLUMNS, initial_indent="# ", subsequent_indent="#   ", break_on_hyphens=False
+        shown,
+        COLUMNS,
+        initial_indent="# ",
+        subsequent_indent="#   ",
+        break_on_hyphens=False,
+        break_long_words=False,
     )
 
 

@@ -1,4 +1,4 @@
-"""Import hooks that find mpidl's compiled kernels, and reduce file system calls at start-up.
+"""Finds mpidl's compiled kernels and its manual, and reduces file system calls at start-up.
 
 In a clone, Python imports the local sources, but `pip install .` puts the compiled kernels only
 into the environment.
@@ -98,6 +98,28 @@ def reduce_path_lookups() -> None:
     if is_rank and machinery.PathFinder in sys.meta_path:
         # Just before `PathFinder`, so that other import hooks keep their priority
         sys.meta_path.insert(sys.meta_path.index(machinery.PathFinder), ListingFinder())
+
+
+def locate_pages(text: str) -> str:
+    """Replace the manual's pages in a message, such as docs/how-to/serving.md, by their real paths.
+
+    A path that can be opened from the working directory stays, as in the root of a clone.
+    """
+    if "docs/" not in text:
+        return text
+    import re
+
+    package = os.path.dirname(os.path.realpath(__file__))
+    manual = os.path.join(package, "_docs")
+    if not os.path.isdir(manual):
+        manual = os.path.join(os.path.dirname(package), "docs")
+
+    def locate(match: re.Match[str]) -> str:
+        path = os.path.join(manual, match[1])
+        return path if os.path.isfile(path) and not os.path.exists(match[0]) else match[0]
+
+    located = re.sub(r"(?<![\w/.-])docs/([\w-]+/[\w/-]+\.md)", locate, text)
+    return text if located == text else located  # a `MessageText` keeps its type
 
 
 def find_kernels() -> ModuleSpec | None:

@@ -20,6 +20,8 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from mpidl.installed import locate_pages
+
 T = TypeVar("T")
 Writer = Callable[[str], object]
 
@@ -69,6 +71,7 @@ class _Logger:
         if level >= self._logger.level:
             extra = {"label": label, "framed": framed}
             name = self._logger.name
+            text = locate_pages(text)
             # Not Logger.log: logging.disable and dictConfig, which programs use to silence other
             # libraries, must not hide why a job has failed.
             self._logger.callHandlers(

@@ -16,6 +16,8 @@ from typing import Self
 
 import msgspec
 
+from mpidl.installed import locate_pages
+
 
 class Option(msgspec.Struct, frozen=True, tag=True):
     """A reference to a command-line option, such as `--missing mean`."""
@@ -70,6 +72,7 @@ class MessageText(str):
 
     def __new__(cls, *parts: str | Reference) -> Self:
         """Concatenate strings, references to options or settings, and other messages."""
+        parts = tuple(locate_pages(part) if type(part) is str else part for part in parts)
         message = super().__new__(cls, "".join(map(str, parts)))
         message.parts = tuple(inner for part in parts for inner in parts_of(part))
         return message

@@ -16,6 +16,9 @@ export TMPDIR
 logs=$(mktemp -d)
 touch "$logs/results" "$logs/missing"
 trap 'for job in $(jobs -pr); do kill -- "-$job"; done; wait; rm -rf "$TMPDIR"' EXIT
+export FASHION_MNIST_URL= # no test downloads it
+# In a batch job, mpirun would start its ranks through the site's scheduler.
+unset "${!SLURM_JOB@}" "${!PBS_@}" "${!LSB_@}" "${!FLUX_@}"
 export PYTHONDONTWRITEBYTECODE= # else every process would compile the tests again
 # A rank that waits with sched_yield takes CPU time from the other sections
 export MPI_ENV="${MPI_ENV:-$(make -s mpi-env)} OMPI_MCA_threads_pthreads_yield_strategy=nanosleep"
@@ -33,10 +36,12 @@ on_devices=(tests/ranks/{devices,custom_step,large,optimization}
 # --- dependencies ---
 
 needs() {  # needs TESTS REASON COMMAND...: if the command fails, record that the tests cannot run
-    local result=skipped
     "${@:3}" >/dev/null 2>&1 && return
-    [ "${CI:-}" != true ] || result=FAILED
-    printf '%10s%-7s %s: %s\n' '' "$result" "$1" "$2" >>"$logs/missing"
+    if [ "${CI:-}" = true ]; then
+        printf '%10sFAILED  %s: %s\n' '' "$1" "$2" >>"$logs/results"
+    else
+        printf '%6s  %s: %s\n' all "$1" "$2" >>"$logs/missing"
+    fi
     return 1
 }
 
@@ -44,12 +49,10 @@ installed() {  # installed MODULE...
     python -c 'import importlib.util as u, sys; assert all(map(u.find_spec, sys.argv[1:]))' "$@"
 }
 
-can_emulate() { installed torch && hash g++; }
-
 has_slurm() { [ "$(id -u)" = 0 ] && hash slurmctld slurmd munged; }
 
 check_libraries() {  # the tests that need these are spread over the sections, and skip themselves
-    needs "tests of the C kernels" "they were not built (install gcc, then make setup)" \
+    needs "tests of the C kernels" "they were not built, which needs a C compiler" \
         python -c 'from mpidl.backend.kernels import load_library; assert load_library()'
     needs "tests with PyTorch" "it is not installed (make setup-torch)" installed torch
     needs "tests on the mock GPU" "g++ is not installed" hash g++
@@ -62,7 +65,8 @@ check_libraries() {  # the tests that need these are spread over the sections, a
 run_section() {  # run_section NAME COMMAND...: run it, then print its output and record the result
     local begin=$SECONDS result=passed log="$logs/$1.log"
     "${@:2}" >"$log" 2>&1 || result=FAILED
-    printf '\n=== %s: %s\n%s\n' "$1" "$result" "$(tr -d '\000' <"$log")" # pytest-mpi prints NULs
+    # pytest-mpi prints NULs, and the summary lists the skips
+    printf '\n=== %s: %s\n%s\n' "$1" "$result" "$(tr -d '\000' <"$log" | grep -av '^SKIPPED \[')"
     printf '%6d s  %-7s %s\n' $((SECONDS - begin)) "$result" "$1" >>"$logs/results"
 }
 
@@ -94,7 +98,7 @@ version_tests() {  # version_tests VERSION: in the environment that setup_versio
 }
 
 start_sections() {  # start_sections NAME
-    local ranks counts=(4 3 2 1) mpis version mode
+    local ranks counts=(4 3 2 1) mpis version mode reason paths
     case $1 in
     style | types | docs) section "$1" make --no-print-directory -o setup "$1" ;;
     static) section "static tests" tests --tier=both tests/static ;; # one process parses the tree
@@ -111,14 +115,19 @@ start_sections() {  # start_sections NAME
         if [ "$tier" != quick ]; then
             scripts/setup.sh mpi mpich@5.0.2
             needs "jobs under MPICH" "it could not be installed" test -d "$venv/mpi/mpich@5.0.2"
-            scripts/setup.sh cluster
+            [ "$(id -u)" != 0 ] || scripts/setup.sh cluster
             needs "jobs on several hosts" "they need root, namespaces and FUSE" \
                 scripts/netns/cluster.sh possible
         fi
         section "jobs under mpirun" tests --timeout=400 "${workers[@]}" tests/jobs
         ;;
     devices)
-        needs "tests on the emulated GPU" "they need PyTorch and g++" can_emulate || return 0
+        reason=$(python -c 'from tests.emulated import find_obstacle; print(find_obstacle())') ||
+            exit
+        if [ -n "$reason" ]; then
+            echo "SKIPPED [0] tests/ranks/devices: $reason" >"$logs/devices.log"
+            return
+        fi
         case $tier in
         quick) section "emulated GPU: rocm" device_tests rocm quick tests/ranks/devices ;;
         exhaustive)
@@ -136,9 +145,16 @@ start_sections() {  # start_sections NAME
         esac
         ;;
     data)
-        needs "sample data" "the package dataset-fashion-mnist is not installed" \
-            dpkg -L dataset-fashion-mnist &&
+        needs "sample data" "Fashion-MNIST is not installed" python scripts/fashion_mnist.py &&
             section "sample data" make --no-print-directory -o setup-run data
+        ;;
+    account)
+        scripts/setup.sh account
+        section "an ordinary account" scripts/test_account.sh
+        ;;
+    sample)
+        read -ra paths <<<"$ONLY"
+        section "selected tests" tests --timeout=400 -m "not mpi" "${paths[@]}"
         ;;
     fresh)
         MPIDL_TEST_POOL=0 section "jobs without the rank pool" \
@@ -152,11 +168,12 @@ start_sections() {  # start_sections NAME
             tests --timeout=400 tests/jobs/exchange/test_mpis.py
         ;;
     slurm)
-        scripts/setup.sh slurm
+        [ "$(id -u)" != 0 ] || scripts/setup.sh slurm
         needs SLURM "it needs root and the packages slurm-wlm and munge" has_slurm &&
             section SLURM tests --timeout=400 -m slurm tests/unit/cluster
         ;;
     cuda)
+        needs "CuPy without a GPU" "gcc is not installed" hash gcc || return 0
         scripts/setup.sh cuda
         needs "CuPy without a GPU" "CuPy could not be installed" test -x "$venv/cuda/bin/python" ||
             return 0
@@ -185,15 +202,19 @@ start_sections() {  # start_sections NAME
     esac
 }
 
-list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reason
-    find "$logs" -name '*.log' -exec sed -nE 's/^SKIPPED \[([0-9]+)\] [^ ]+ /\1\t/p' {} + |
-        awk -F '\t' '{ n[$2] += $1 } END { for (r in n) printf "%6d  %s\n", n[r], r }' | sort -rn
+skip_lines() { find "$logs" -name '*.log' -exec grep -ah '^SKIPPED \[' {} +; }
+
+list_skips() {  # add up pytest's lines "SKIPPED [COUNT] PLACE: REASON" by reason; 0 is a section
+    cat "$logs/missing"
+    skip_lines | sed -E 's/^SKIPPED \[([0-9]+)\] ([^:]|:[^ ])+: /\1\t/' |
+        awk -F '\t' '{ n[$2] += $1 }
+            END { for (r in n) printf "%6s  %s\n", n[r] ? n[r] : "all", r }' |
+        sort -rn
 }
 
 check_skips() {  # record each skip that tests/skips.txt does not list as a missing dependency
     local place reason
-    find "$logs" -name '*.log' \
-        -exec sed -nE "s/^SKIPPED \[[0-9]+\] ([^ :]+)[^ ]* /$tier \1: /p" {} + | sort -u |
+    skip_lines | sed -E "s/^SKIPPED \[[0-9]+\] ([^ :]+)[^ ]* /$tier \1: /" | sort -u |
         grep -avEf <(grep -vE '^(#|$)' tests/skips.txt) |
         while read -r _ place reason; do
             needs "${place%:}" "$reason (not in tests/skips.txt)" false
@@ -216,13 +237,13 @@ python -m compileall -q -j 0 -x '/test_' mpidl tests >/dev/null
 check_libraries
 for name in "$@"; do start_sections "$name"; done
 wait
-check_skips
+[ "${CI:-}" != true ] || check_skips
 
+printf '\n=== sections (%d s in total)\n' "$SECONDS"
+cat "$logs/results"
 printf '\n=== skipped tests, by reason\n'
 list_skips | grep . || echo "  none"
-printf '\n=== sections (%d s in total)\n' "$SECONDS"
-cat "$logs/results" "$logs/missing"
-failed=$(cat "$logs/results" "$logs/missing" | grep -c ' FAILED ')
+failed=$(grep -c ' FAILED ' "$logs/results")
 if [ "$failed" != 0 ]; then
     printf '\n%s section(s) failed\n' "$failed"
     list_failures | head -n 12

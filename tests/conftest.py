@@ -110,6 +110,16 @@ def _reject_races() -> Generator[None]:
     assert not races, "\n".join(races)
 
 
+@pytest.fixture(autouse=os.environ.get("MPIDL_TEST_GPU") != "1", scope="session")
+def _hide_gpu_drivers(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep mpidl's advice independent of the GPUs that this machine has."""
+    from mpidl import extras
+    from mpidl.backend import select
+
+    select.DRM = tmp_path_factory.mktemp("no-gpus")
+    extras.NVIDIA_DRIVER = select.DRM / "version"
+
+
 def _cupy_ops() -> Any:
     if os.environ.get("MPIDL_TEST_GPU") != "1":
         from tests.standin import device, fake_cupy

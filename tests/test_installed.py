@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import shutil
+import subprocess
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -11,7 +13,13 @@ import pytest
 
 from mpidl import installed
 from mpidl.environment import RANK_VARIABLES
+from mpidl.doctor.examine import BINDINGS, check_bindings
+from mpidl.errors import MpidlError
 from mpidl.installed import ListingFinder, find_kernels
+from mpidl.messages import MessageText, Option
+from mpidl.usercode.local import is_installed
+from tests.jobs.helpers import environment
+from tests.jobs.manual.clone import copy_package
 from tests.paths import ROOT
 
 
@@ -55,3 +63,38 @@ def test_the_listing_finder_agrees_with_python() -> None:
     assert compared > 100
     assert finder.find_spec("pytest") is None
     assert all(name.endswith(installed.RANK_SUFFIXES) for name in RANK_VARIABLES)
+
+
+def test_every_page_that_the_source_names_opens_from_another_folder(tmp_path, monkeypatch):
+    sources = "".join(path.read_text() for path in (ROOT / "mpidl").rglob("*.py"))
+    monkeypatch.chdir(tmp_path)
+    for page in set(re.findall(r"docs/[\w-]+/[\w/-]+\.md", sources)):
+        assert Path(MpidlError("wrong", remedy=page).remedy).is_file()
+        assert Path(MessageText(page, Option("--x")).parts[0]).is_file()
+    assert installed.locate_pages("docs/mine/notes.md") == "docs/mine/notes.md"
+
+
+@pytest.mark.full
+def test_an_installed_package_has_its_manual(tmp_path):
+    clone = tmp_path / "clone"
+    copy_package(clone)
+    site = tmp_path / "site"
+    env = environment(CC="false", MPIDL_KERNELS="optional", PYTHONPATH=str(site))
+    options = "--no-build-isolation", "--no-deps", "--no-compile", "--target", site
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, clone], env=env, check=True)
+    command = [sys.executable, "-m", "mpidl", "train", "--help"]
+    output = subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
+    pages = [Path(page) for page in re.findall(r"[^ (]+\.md", output)]
+    assert pages and all(page.is_file() and page.is_relative_to(site) for page in pages)
+
+
+@pytest.mark.parametrize(("name", "header"), [("bind", "Python.h"), ("seal", "OpenSSL")])
+def test_doctor_reports_a_missing_binding(monkeypatch, name, header):
+    assert set(BINDINGS) == {path.stem for path in ROOT.glob("kernels/python/*.c")}
+    monkeypatch.setitem(sys.modules, f"mpidl._kernels.{name}", None)
+    (finding,) = check_bindings()
+    assert finding.state == "note" and header in finding.advice
+
+
+def test_the_entry_point_for_pytorch_is_not_user_code():
+    assert is_installed(ROOT / "mpidl_autoload.py")

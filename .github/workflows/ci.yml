@@ -19,13 +19,21 @@ jobs:
     # Debian has the sample data and a parallel HDF5; `make setup` installs both
     container:
       image: debian:12
-      options: --privileged # for the namespaces and FUSE mounts of the simulated cluster
+      # For the namespaces and FUSE mounts of the simulated cluster, for reaping orphaned ranks, and
+      # for MPI's shared memory, which Docker limits to 64 MB
+      options: --privileged --init --shm-size=4g
+    env:
+      # By default pip installs PyTorch's CUDA build, as for users, and the tests on the emulated
+      # GPU are skipped. To run them, set this repository variable to PyTorch's index of CPU builds.
+      PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX }}
+      PIP_NO_CACHE_DIR: "1" # the disk is small
     steps:
       - name: Install what a checkout and make need
         run: |
           apt-get update
           apt-get install -y --no-install-recommends \
-              ca-certificates g++ git make python3 python3-venv
+              ca-certificates g++ git libssl-dev make procps python3 python3-dev python3-venv
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
       # For the CPU build of the oldest PyTorch. Without it, pip installs the CUDA build.
       - uses: mamba-org/setup-micromamba@v2

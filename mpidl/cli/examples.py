@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import textwrap
+
+from mpidl.installed import locate_pages
 
 TITLE = "examples:"
 EXAMPLES: dict[str, tuple[str, ...]] = {
@@ -130,7 +133,13 @@ def write_examples(command: str) -> str:
 
 
 class HelpFormatter(argparse.HelpFormatter):
-    """Help formatter that preserves the line breaks of the examples."""
+    """Help formatter that preserves the line breaks of the examples, and keeps paths whole."""
+
+    def _split_lines(self, text: str, width: int) -> list[str]:
+        text = locate_pages(" ".join(text.split()))
+        return textwrap.wrap(text, width, break_on_hyphens=False, break_long_words=False)
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
-        return text if text.startswith(TITLE) else super()._fill_text(text, width, indent)
+        if text.startswith(TITLE):
+            return text
+        return "\n".join(indent + line for line in self._split_lines(text, width - len(indent)))

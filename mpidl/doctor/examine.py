@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -65,6 +66,34 @@ def check_kernels() -> list[Finding]:
             f"pip install -e {clone} (with a C compiler), or start mpidl from another folder"
         )
     return [Finding("C kernels", "none could be loaded, pure NumPy is used", "note", advice)]
+
+
+# The optional extension modules in `mpidl._kernels`, and what each makes faster
+BINDINGS = {
+    "bind": "kernel calls",
+    "product": "small matmuls",
+    "fast_shared": "small all-reduces",
+    "seal": "encryption",
+}
+
+
+def check_bindings() -> list[Finding]:
+    """Report the extension modules that were not compiled, or cannot be loaded."""
+    missing = []
+    for name, purpose in BINDINGS.items():
+        try:
+            import_module(f"mpidl._kernels.{name}")
+        except ImportError:
+            missing.append(purpose)
+    if not missing:
+        return [Finding("C bindings", "all compiled")]
+    needed = []
+    if missing != [BINDINGS["seal"]]:
+        needed.append("a C compiler and Python.h (python3-dev, or a module's or conda's Python)")
+    if BINDINGS["seal"] in missing:
+        needed.append("OpenSSL's headers (libssl-dev)")
+    advice = f"slower code replaces them; reinstall mpidl with {', and '.join(needed)}"
+    return [Finding("C bindings", f"missing for {', '.join(missing)}", "note", advice)]
 
 
 def list_pytorch_gpus() -> tuple[str, ...]:
@@ -274,7 +303,8 @@ def check_hdf5(probe: dict[str, Any]) -> list[Finding]:
             value,
             "note",
             "per-rank shards and reading a shared file work, but the mpio drivers do not, and "
-            f"only rank 0 writes shared files. To enable parallel HDF5, {REBUILD}",
+            f"only rank 0 writes shared files. For parallel HDF5, take h5py from conda-forge "
+            f"(docs/start/installation.md), or {REBUILD}",
         )
     ]
 
@@ -289,6 +319,7 @@ def examine_machine() -> list[Finding]:
         *check_hdf5(probe),
         *check_blas(),
         *check_kernels(),
+        *check_bindings(),
         *check_gpu(),
         *check_cuda_versions(),
         *check_threads(),

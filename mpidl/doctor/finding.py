@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from mpidl.installed import locate_pages
+
 State = Literal["ok", "note", "problem"]
 
 
@@ -22,3 +24,6 @@ class Finding:
     value: str
     state: State = "ok"
     advice: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "advice", locate_pages(self.advice))

@@ -98,7 +98,7 @@ def mapped_libraries(pattern: str) -> list[str]:
         lines = Path("/proc/self/maps").read_text().splitlines()
     except OSError:
         return []
-    return sorted({line.split()[-1] for line in lines if re.search(pattern, line)})
+    return sorted({line.split(maxsplit=5)[-1] for line in lines if re.search(pattern, line)})
 
 
 def _has_ulfm(MPI: Any) -> bool:

@@ -13,9 +13,11 @@ def is_installed(path: Path) -> bool:
     """Return whether a file belongs to Python, an installed package or mpidl."""
     if not {"site-packages", "dist-packages"}.isdisjoint(path.parts):
         return True
-    return any(map(path.resolve().is_relative_to, _library_folders()))
+    return any(map(path.resolve().is_relative_to, _library_paths()))
 
 
 @cache
-def _library_folders() -> tuple[Path, ...]:
-    return _MPIDL, Path(sysconfig.get_path("stdlib")).resolve()
+def _library_paths() -> tuple[Path, ...]:
+    # In an editable installation, the entry point that PyTorch imports is in the clone.
+    entry_point = _MPIDL.with_name("mpidl_autoload.py")
+    return _MPIDL, entry_point, Path(sysconfig.get_path("stdlib")).resolve()

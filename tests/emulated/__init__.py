@@ -36,6 +36,22 @@ waits = Counter()  # host synchronizations, by place in the code
 collectives = Counter()  # calls of NCCL, by name
 
 
+def find_obstacle():
+    """Return why the device cannot be emulated on this machine, or "" if it can."""
+    from mpidl.extras import find_torch_vendor
+
+    if importlib.util.find_spec("torch") is None:
+        return "the emulated GPU needs PyTorch"
+    if find_torch_vendor():  # it registers its own hooks and kernels for the device
+        return "the emulated GPU needs a CPU build of PyTorch"
+    try:
+        command = ["g++", "-std=c++20", "-fsyntax-only", "-xc++", "-"]
+        subprocess.run(command, input=b"#include <concepts>", check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        return "the emulated GPU needs g++ with C++20"
+    return ""
+
+
 def build():
     """Compile the device against the installed PyTorch, and return the path of the library."""
     root = Path(importlib.util.find_spec("torch").origin).parent
@@ -46,6 +62,8 @@ def build():
     target = cache / f"{key[:20]}.so"
     if target.exists():
         return target
+    if obstacle := find_obstacle():
+        sys.exit(obstacle)
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not target.exists():

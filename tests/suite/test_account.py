@@ -8,6 +8,7 @@ from pathlib import Path
 from tests.jobs.helpers import environment
 from tests.paths import ROOT
 from tests.support.account import MARKER
+from tests.support.mock_commands import executable
 
 PROGRAM = """
 from tests.support.account import isolate_account
@@ -34,3 +35,16 @@ def test_the_configuration_of_the_account_is_hidden_and_kept(tmp_path):
 def test_jobs_share_the_temporary_home_of_the_tests():
     assert Path.home().name.startswith("mpidl-home")
     assert environment()["HOME"] == os.environ["HOME"]
+
+
+def test_the_scheduler_and_gpus_of_the_site_are_out_of_reach(tmp_path):
+    for name in ("sbatch", "qsub"):
+        executable(tmp_path / name, f"#!/bin/sh\necho {name} $SLURM_CONF\n")
+    env = environment(SLURM_JOB_ID="7", SLURM_CONF="site", CUDA_VISIBLE_DEVICES="0")
+    env["PATH"] = f"{tmp_path}:{env['PATH']}"
+    del env[MARKER]
+    commands = "sbatch; qsub; export SLURM_CONF=local; sbatch; qsub; "
+    commands += "echo $SLURM_JOB_ID $CUDA_VISIBLE_DEVICES"
+    program = f"from tests.support.account import *; isolate_account(); os.system({commands!r})"
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=env, text=True)
+    assert output.split() == ["sbatch", "local"]

@@ -109,6 +109,24 @@ def test_without_a_tier_only_explicit_rank_counts_apply(collect):
     assert collect(5, "-m", "mpi") == {"default"}
 
 
+@pytest.mark.parametrize(
+    ("marks", "tier", "ranks", "is_imported"),
+    [
+        ("mark.mpi", "quick", 2, True),
+        ("mark.mpi", "rest", 3, False),
+        ("[mark.mpi, mark.ranks(2, 3)]", "quick", 2, False),
+        ("[mark.mpi, mark.ranks(2, 3)]", "rest", 2, True),
+        ("[mark.mpi, mark.ranks(*range(5))]", "rest", 4, True),
+        ("[\n    mark.mpi,\n    mark.full,\n]", "quick", 2, False),
+    ],
+)
+def test_files_are_selected_before_the_import(collect, pytester, marks, tier, ranks, is_imported):
+    source = f"from pytest import mark\npytestmark = {marks}\nopen('imported', 'w').close()"
+    pytester.makepyfile(test_suite=source)
+    collect(ranks, f"--tier={tier}", "-m", "mpi")
+    assert (pytester.path / "imported").exists() == is_imported
+
+
 def test_an_unknown_case_id_is_an_error(pytester):
     pytester.makepyfile(test_suite=SUITE.replace('quick("b")', 'quick("gone")'))
     result = pytester.runpytest_inprocess(*OPTIONS, "--tier=quick")
@@ -129,9 +147,9 @@ esac
     [
         ("true", 0, "no IPv6", 0, 0, "passed  unit tests"),
         ("", 0, "no IPv6", 1, 1, "FAILED  unit tests"),
-        ("", 1, "no IPv6", 0, 0, "skipped tests with PyTorch"),
+        ("", 1, "no IPv6", 0, 0, "all  tests with PyTorch"),
         ("true", 1, "no IPv6", 0, 1, "FAILED  tests with PyTorch"),
-        ("", 0, "unlisted", 0, 0, "skipped a.py: unlisted"),
+        ("", 0, "unlisted", 0, 0, "5  unlisted"),
         ("true", 0, "unlisted", 0, 1, "FAILED  b.py: unlisted"),
     ],
 )

@@ -1,11 +1,18 @@
-"""Gives the tests, and the processes that they start, the home directory of a new account."""
+"""Gives the tests, and the processes that they start, the environment of a new account.
+
+It has an empty home directory, and can use neither the batch scheduler nor the GPUs of the machine.
+"""
 
 import atexit
+import hashlib
 import os
 import shutil
 import site
 import tempfile
+from contextlib import suppress
 from pathlib import Path
+
+from tests.paths import cache_folder
 
 MARKER = "TEST_ACCOUNT_IS_ISOLATED"
 # Download and build caches outlive a test run. The cache of mpidl itself holds state, and does not.
@@ -15,10 +22,19 @@ CACHES = {
     "MPLCONFIGDIR": "matplotlib",
     "PIP_CACHE_DIR": "pip",
 }
+SCHEDULER_PREFIXES = "SLURM_", "SLURMD_", "SBATCH_", "SRUN_", "SQUEUE_", "PBS_", "LSB_", "FLUX_"
+SCHEDULER_COMMANDS = (
+    *("sbatch", "srun", "salloc", "scancel", "scontrol", "sinfo", "squeue", "sacct", "sacctmgr"),
+    *("qsub", "qdel", "qsig", "qrerun", "qstat", "pbsnodes"),
+    *("bsub", "bkill", "brequeue", "bjobs", "bqueues", "jsrun", "flux"),
+)
+GUARD = Path(__file__).with_name("cluster") / "site_guard.sh"
+# For NVIDIA, AMD and Intel
+NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "", "ONEAPI_DEVICE_SELECTOR": "*:cpu"}
 
 
 def isolate_account():
-    """Point HOME to a temporary directory, unless a parent process has done so."""
+    """Change this process's environment, unless a parent process has done so."""
     if MARKER in os.environ:
         return
     home = _create_home()
@@ -28,7 +44,28 @@ def isolate_account():
     os.environ.setdefault("PYTHONUSERBASE", site.getuserbase())  # of pip install --user
     for kind in ("CACHE", "CONFIG", "DATA", "STATE"):
         os.environ.pop(f"XDG_{kind}_HOME", None)
-    os.environ |= {"HOME": str(home), MARKER: "1"}
+    os.environ |= {"HOME": str(home), MARKER: "1", "FASHION_MNIST_URL": ""}
+    if os.environ.get("MPIDL_TEST_GPU") != "1":
+        os.environ |= NO_GPUS
+    _hide_scheduler()
+
+
+def _hide_scheduler():
+    """Leave an enclosing batch job, and put a guard in front of each scheduler command on PATH."""
+    for name in list(os.environ):
+        if name.startswith(SCHEDULER_PREFIXES) and name != "SLURM_TEST_PORT":
+            del os.environ[name]
+    commands = list(filter(None, map(shutil.which, SCHEDULER_COMMANDS)))
+    # Not in TMPDIR, because simulated hosts share the temporary folders that are on PATH
+    key = hashlib.sha256(repr((GUARD, commands)).encode()).hexdigest()
+    folder = cache_folder("scheduler-guards") / key[:20]
+    (folder / "real").mkdir(parents=True, exist_ok=True)
+    for command in commands:
+        name = Path(command).name
+        for link, target in ((folder / "real" / name, command), (folder / name, GUARD)):
+            with suppress(FileExistsError):  # another process has created it
+                link.symlink_to(target)
+    os.environ["PATH"] = f"{folder}:{os.environ['PATH']}"
 
 
 def _create_home():

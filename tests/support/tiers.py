@@ -5,18 +5,54 @@ their union. `--tier exhaustive` is what `make test-all` adds, which CI does not
 option, pytest runs whatever it is given. tests/README.md describes the markers.
 """
 
+import re
 from collections import defaultdict
+from functools import cache
 
 import pytest
 
 from mpidl.comm import launcher
 
 DEFAULT_RANKS = (2,)
+LATER_MODULE = re.compile(r"^pytestmark = (\[[^]]*|.*)mark\.(full|peer|exhaustive)", re.MULTILINE)
 
 
 def pytest_addoption(parser):
     tiers = "quick", "rest", "both", "exhaustive"
     parser.addoption("--tier", choices=tiers, help="see tests/README.md")
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import a file whose source shows that none of its tests will be selected."""
+    tier = config.getoption("--tier")
+    if tier is None or not collection_path.match("test_*.py"):
+        return None
+    ranks = launcher.size() if config.getoption("-m") == "mpi" else None
+    return None if _may_have_tests(collection_path, tier, ranks) else True
+
+
+@cache
+def _may_have_tests(path, tier, ranks):
+    """Return whether a file can have tests of this tier, and for this rank count if it is given."""
+    source = path.read_text()
+    if tier == "quick" and LATER_MODULE.search(source) and "mark.quick" not in source:
+        return False
+    if ranks is None or "tests.ranks.counts" in source:
+        return True
+    counts = re.findall(r"mark\.ranks\(([^)]*)", source)
+    if not all(re.fullmatch(r"[\d, ]+", listed) for listed in counts):
+        return True  # the counts are computed
+    lists = [{int(count) for count in re.findall(r"\d+", listed)} for listed in counts]
+    if not re.search(r"^pytestmark = .*mark\.ranks", source, re.MULTILINE):
+        lists.append(set(DEFAULT_RANKS))
+    if tier == "quick":
+        return ranks in map(_quick_count, lists)
+    return any(ranks in listed for listed in lists)
+
+
+def _quick_count(counts):
+    """Return the one rank count of a quick test: 3 if possible, where nothing divides evenly."""
+    return 3 if 3 in counts else 2
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -37,6 +73,8 @@ def _select(cases, tier, ranks):
     if tier is None:
         return [case for case in cases if ranks in _rank_counts(case, default=(ranks,))]
     _check_ids(cases)
+    if tier != "quick":
+        _check_visible(cases)
     seen = defaultdict(list)
     wanted = ("quick", "rest") if tier == "both" else (tier,)
     repeated = _repeated(cases, ranks)
@@ -81,11 +119,8 @@ def _rank_counts(item, default=DEFAULT_RANKS):
 
 def _is_quick(item, ranks):
     """Return whether `make test` includes a case on this number of ranks."""
-    if item.get_closest_marker("mpi"):
-        # Once for each test. An odd count comes first, because nothing divides evenly there.
-        quick_count = 3 if 3 in _rank_counts(item) else 2
-        if ranks != quick_count:
-            return False
+    if item.get_closest_marker("mpi") and ranks != _quick_count(_rank_counts(item)):
+        return False
     marker = item.get_closest_marker("quick")
     if marker is not None:
         return not marker.args or item.callspec.id in marker.args
@@ -98,6 +133,14 @@ def _check_ids(cases):
     for marker in filter(None, map(cases[0].get_closest_marker, ("quick", "exhaustive"))):
         if unknown := set(marker.args) - ids:
             raise pytest.UsageError(f"{cases[0].nodeid}: no case has the id {sorted(unknown)}")
+
+
+def _check_visible(cases):
+    """Reject a marker that `_may_have_tests` overlooks: another section would omit the test."""
+    for case in cases:
+        for ranks in _rank_counts(case) if case.get_closest_marker("mpi") else [None]:
+            if not _may_have_tests(case.path, _tier(case, ranks), ranks):
+                raise pytest.UsageError(f"{case.nodeid}: its markers must be written in its file")
 
 
 def _runs_on(item, ranks, seen):

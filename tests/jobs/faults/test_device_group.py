@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from tests.emulated import find_obstacle
 from tests.jobs.helpers import MODULE, finish, has_line, mpidl, start
-from tests.standin.compiler import require_compiler
 from tests.support.jobs.fault_tolerance import SHRINK, train
 
 pytest.importorskip("torch")
@@ -34,8 +34,9 @@ model(torch.ones(4, device="cuda")).backward()
 
 
 @pytest.fixture(autouse=True)
-def _compiler():
-    require_compiler()
+def _emulator():
+    if obstacle := find_obstacle():
+        pytest.skip(obstacle)
 
 
 def run_loop(folder, select, gpus):

@@ -30,6 +30,14 @@ def make_clone(terminal: Terminal) -> None:
     terminal.env["FASHION_MNIST"] = str(source)
 
 
+def copy_package(folder):
+    """Copy the files that `pip install` needs."""
+    for name in ("mpidl", "kernels", "docs"):
+        shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("*.so", "*.pyc"))
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", "mpidl_autoload.py"):
+        shutil.copy(ROOT / name, folder)
+
+
 def shrink(terminal: Terminal, name: str, **sizes: int) -> None:
     """Lower settings of a TOML file, or defaults of a script's options, in the copied examples."""
     path = terminal.folder / "examples" / name

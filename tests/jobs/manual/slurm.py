@@ -26,9 +26,11 @@ class MockSlurm:
     """Installs the commands. Jobs start when submitted, unless `hold` was called."""
 
     def __init__(self, terminal: Terminal) -> None:
+        from tests.support.mock_commands import PYTHON_SHEBANG  # the commands cannot import it
+
         self.terminal = terminal
         for name in ("sbatch", "scancel", "sinfo", "squeue", "sacct", "srun", "scontrol"):
-            terminal.install(name, f"#!{sys.executable} -SE\n{Path(__file__).read_text()}")
+            terminal.install(name, PYTHON_SHEBANG + Path(__file__).read_text())
 
     def hold(self) -> None:
         """Leave jobs pending from now on, until `release` starts one."""

@@ -18,6 +18,7 @@ import pytest
 
 from tests.jobs.helpers import FRESH, POOLS, STARTUP, Job, environment, wait_until
 from tests.jobs.manual.pages import Block, output_pattern
+from tests.support.mock_commands import executable
 
 TIME_LIMIT = 390  # seconds per block
 # The reader has no settings of mpidl, no enclosing batch job, and only the default directories
@@ -172,8 +173,7 @@ class Terminal:
 
     def install(self, name: str, script: str) -> None:
         """Put a mock command on PATH."""
-        (self.bin / name).write_text(script)
-        (self.bin / name).chmod(0o755)
+        executable(self.bin / name, script)
 
     def customize_python(self, code: str) -> None:
         """Run `code` at the start of every Python process of later commands."""

@@ -41,6 +41,11 @@ def fashion_mnist(name, terminal):
     return [f"examples/fashion-mnist/{name}.toml"]
 
 
+def digits(terminal):
+    terminal.run("make data/digits/train/manifest.json")
+    return ["examples/digits/run.toml"]
+
+
 def minimal(terminal):
     terminal.run("make data")
     return ["examples/minimal/run.toml"]
@@ -110,6 +115,7 @@ JOBS = {
         name: lambda terminal, name=name: [f"examples/{name}/run.toml"]
         for name in ("potential", "diffusion", "pinn")
     },
+    "digits": digits,
     "ratings": ratings,
     **{job.__name__: job for job in (lora, module, custom_step, readme, net, table, photos, text)},
 }

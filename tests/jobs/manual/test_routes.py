@@ -17,7 +17,7 @@ def accuracy(terminal, name):
     return (predicted == pd.read_csv(terminal.folder / "plants.csv")["species"]).mean()
 
 
-@pytest.mark.exhaustive
+@pytest.mark.full
 @pytest.mark.timeout(600)
 @needs_torch
 @checks("README.md", commands="mpidl launch")
@@ -25,7 +25,7 @@ def test_script(terminal, slurm, commands):
     copy_files(terminal)
     output = terminal.run(commands)
     assert has_line(output, "signal", "passed") and has_line(output, "kill", "passed")
-    assert "epoch 7:" in output
+    assert "epoch 7:" in output and "warning" not in output
     assert "epoch 0:" not in slurm.wait(slurm.jobs[0])  # it finds the run finished
 
 
@@ -45,7 +45,7 @@ def test_script_with_a_bug(terminal, shown):
 @checks("README.md", commands="train net.toml")
 def test_model(terminal, commands):
     copy_files(terminal)
-    terminal.run_pooled(commands)
+    assert "warning" not in terminal.run_pooled(commands)
     terminal.prepare("predict runs/net plants.csv --out net.csv")
     assert accuracy(terminal, "net.csv") > 0.9
 
@@ -53,5 +53,5 @@ def test_model(terminal, commands):
 @checks("README.md", commands="mpidl init")
 def test_data(terminal, commands):
     copy_files(terminal)
-    terminal.run(commands)
+    assert "warning" not in terminal.run(commands)
     assert accuracy(terminal, "predictions.csv") > 0.9

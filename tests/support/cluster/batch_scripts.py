@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.mock_commands import executable
+
 REACH_LIMIT = "kill -USR1 $PPID\n"  # the warning before the time limit, to the supervisor
 # A mock mpirun: its first start waits for the signal and saves, its second start finishes
 TRAINER = f"""#!/bin/bash
@@ -16,11 +18,6 @@ echo "$@" >>"$FOLDER/started"
 [ -f "$FOLDER/saved" ] && echo '{{"status": 0}}' && exit 0
 {REACH_LIMIT}for _ in $(seq 1000); do sleep 0.05; done
 """
-
-
-def executable(path: Path, text: str) -> None:
-    path.write_text(text)
-    path.chmod(0o755)
 
 
 @pytest.fixture

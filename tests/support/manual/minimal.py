@@ -2,6 +2,9 @@
 
 import re
 
+import pytest
+
+from scripts.fashion_mnist import UnavailableError, find_or_download
 from tests.jobs.manual.clone import make_clone
 
 
@@ -13,5 +16,8 @@ def prepare(terminal, real):
     """Make a clone with only this example's data: the real Fashion-MNIST, or a tiny one."""
     make_clone(terminal)
     if real:
-        del terminal.env["FASHION_MNIST"]
+        try:
+            terminal.env["FASHION_MNIST"] = str(find_or_download().resolve())
+        except UnavailableError:  # tests do not download it
+            pytest.skip("Fashion-MNIST is not installed")
     terminal.run("RANKS=1 make data/fashion-mnist/shared/{train,test}/manifest.json")

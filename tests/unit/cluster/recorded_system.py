@@ -61,14 +61,16 @@ def merge(old: Record, new: Record) -> Record:
 
 def install(name: str, folder: Path) -> Record:
     """Put the commands of a record into a folder; the record."""
+    from tests.support.mock_commands import PYTHON_SHEBANG, executable  # not in the commands
+
     record = load(name)
     (folder / RECORD).write_text(json.dumps(record))
     (folder / "recorded_system.py").write_text(Path(__file__).read_text())  # is compiled once
     commands = {key.split()[0] for key, value in record.items() if isinstance(value, dict)}
     for command in commands - set(record.get("absent", "").split()):
-        path = folder / command
-        path.write_text(f"#!{sys.executable} -SE\nimport recorded_system\nrecorded_system.run()\n")
-        path.chmod(0o755)
+        executable(
+            folder / command, f"{PYTHON_SHEBANG}import recorded_system\nrecorded_system.run()"
+        )
     return record
 
 

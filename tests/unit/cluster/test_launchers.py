@@ -21,9 +21,9 @@ from mpidl.environment import RANK_VARIABLES
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.log import route_notes
 from tests.paths import ROOT
-from tests.support.cluster.batch_scripts import executable
 from tests.support.cluster.reports import report
 from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.support.mock_commands import executable
 from tests.support.raising import raises
 from tests.unit.cluster.recorded_system import install, started
 

@@ -20,10 +20,11 @@ from mpidl.launch.supervisor.rule import MOST_IDLE
 from mpidl.observe.verification import store_finding
 from tests.jobs.helpers import finish
 from tests.jobs.helpers import start as start_ranks
-from tests.support.cluster.batch_scripts import AGAIN, JOBS, executable
+from tests.support.cluster.batch_scripts import AGAIN, JOBS
 from tests.support.cluster.batch_scripts import folder as stand_ins  # noqa: F401
 from tests.support.cluster.mock_scheduler import calls, folder, listed  # noqa: F401
 from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.support.mock_commands import executable
 from tests.support.raising import REMEDY
 
 # mpirun with one rank

@@ -21,9 +21,9 @@ from tests.support.cluster.batch_scripts import (
     AGAIN,
     JOBS,
     REACH_LIMIT,
-    executable,
     folder,  # noqa: F401
 )
+from tests.support.mock_commands import executable
 
 STORED = Path(__file__).parent / "scripts"
 REQUEST = JobRequest("sweep", nodes=4, ranks=2, cores=8, gpus=2, partition="gpu", account="me")

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.paths import ROOT
-from tests.support.cluster.batch_scripts import executable
 from tests.support.cluster.slurm import signal_when_paused
 from tests.support.cluster.submission import follow, mpidl
 from tests.support.jobs.small_run import run_folder  # noqa: F401
+from tests.support.mock_commands import executable
 
 pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(600)]
 TOOLS = "bash cat grep ls mktemp rm sacct sbatch scancel scontrol sed sinfo sleep squeue srun"

@@ -9,15 +9,18 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
 
 from tests.paths import ROOT
+from tests.support.mock_commands import executable
+from tests.support.raising import REMEDY
 
 BARE = {  # a machine on which nothing may be installed, without Debian's packages
     "dpkg-query": "exit 1",
-    "sudo": "exit 1",
+    "sudo": "echo sudo $* >&2",
     "id": "echo 1000",
     "apt-get": "echo apt-get was called >&2; exit 1",
 }
@@ -27,7 +30,7 @@ import os, sys
 with open(os.environ["PIP_CALLS"], "a") as file:
     file.write(" ".join(sys.argv[1:]) + "\\n")
 if os.environ.get("PIP_FAILS", "none") in sys.argv:
-    sys.exit("pip fails")
+    sys.exit(os.environ.get("PIP_SAYS", "pip fails"))
 """
 
 
@@ -48,7 +51,7 @@ class SetUp:
         self._write(python, bare)
         self.env = os.environ | {
             "PATH": f"{self.commands}:{os.environ['PATH']}",
-            **dict.fromkeys(("LOADEDMODULES", "MPIDL_MPI"), ""),
+            **dict.fromkeys(("LOADEDMODULES", "MPIDL_MPI", "USE_SUDO", "CC"), ""),
             "MPIDL_VENV": str(self.venv),
             "PYTHON": str(python),
             "PYTHONPATH": str(pip.parent),
@@ -58,8 +61,7 @@ class SetUp:
         }
 
     def _write(self, path: Path, body: str) -> None:
-        path.write_text(f"#!/bin/sh\n{body}\n")
-        path.chmod(0o755)
+        executable(path, f"#!/bin/sh\n{body}\n")
 
     def run(
         self, commands: dict[str, str], *words: str, **env: str
@@ -135,20 +137,39 @@ def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) ->
 
 
 @pytest.mark.full
-def test_without_root_or_sudo_it_lists_what_is_missing_and_goes_on(own: SetUp) -> None:
-    done = own.run(BARE)
-    assert done.returncode == 0, done.stderr
-    for words in (
-        "Missing:",
-        "libhdf5-openmpi-dev",
-        "dataset-fashion-mnist",
-        "apt-get install",
-        "module load",
-        "pip install .",
-    ):
-        assert words in done.stdout
-    assert "apt-get was called" not in done.stderr
-    assert "install ." in own.installed
+def test_without_root_or_a_compiler_it_installs_and_calls_no_sudo(own):
+    done = own.run(BARE | {"cc": "exit 127"})
+    assert done.returncode == 0 and done.stderr == ""
+    assert "NumPy kernels" in done.stdout and "install ." in own.installed
+
+
+def test_sudo_is_used_only_on_request(own):
+    assert own.run(BARE, "slurm").stderr == ""
+    assert "slurm-wlm" in own.run(BARE, "slurm", USE_SUDO="1").stderr
+
+
+@pytest.mark.parametrize(
+    ("pip_says", "term"),
+    [
+        ("OSError: [Errno 122] Disk quota exceeded", "TMPDIR"),
+        ("(from versions: none)\nNo matching distribution", "PIP_INDEX_URL"),
+        ("(from versions: 2.6.0)\nNo matching distribution", "PYTHON"),
+        ("surprise", "surprise"),
+    ],
+)
+def test_missing_pytorch_fails_with_its_cause_except_for_tests(own, pip_says, term):
+    venv.create(own.venv, symlinks=True)
+    failure = {"PIP_FAILS": "install", "PIP_SAYS": pip_says}
+    done = own.run(BARE, "torch", **failure)
+    cause, remedy = done.stderr.splitlines()[-2:]
+    assert done.returncode != 0 and "torch" in cause and REMEDY in remedy and term in cause + remedy
+    assert own.run(BARE, "torch-if-possible", **failure).returncode == 0
+
+
+def test_any_other_failure_ends_with_a_remedy(own):
+    own.venv.write_text("not a folder")
+    done = own.run(BARE, "run")
+    assert done.returncode != 0 and REMEDY in done.stderr.splitlines()[-1]
 
 
 def test_no_python_is_said_clearly(own: SetUp) -> None:
