@@ -1,40 +1,51 @@
-"""The stored files of earlier releases, which models have made with these releases.
+"""The files that earlier releases have stored.
 
-An archive a release, with paths relative to its folder: data sets in `d` or `data`, a
-configuration and a run folder of the same name in `configs` and `runs`, and `expected.json`, the
-losses of that release:
+`releases/RELEASE.tar.xz` has datasets, configurations, runs, unfinished jobs and programs.
+`releases/RELEASE.json` has that release's results for them, by the name of the check (`checks.py`).
+Up to 0.4.0, an archive's `expected.json` has further losses:
 
 - evaluate: of the newest checkpoint on its test data;
-- resume: of the steps after it, or of the test data 5 steps later, on 2 ranks.
-
-The archive of 0.5.0 has other checks; see `test_unfinished.py`.
+- resume: of the steps after it, or of the test data 5 steps later, on 2 ranks (0.4.0: on one).
 """
 
 from __future__ import annotations
 
 import json
+import os
 import tarfile
 from pathlib import Path
 from typing import Any
 
-FIRST, SECOND, THIRD, FOURTH = RELEASES = "0.1.0", "0.2.0", "0.3.0", "0.4.0"
+FOLDER = Path(__file__).parent / "releases"
+RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))}
+FIRST, SECOND, THIRD, FOURTH = RELEASES = "0.1.0", "0.2.0", "0.3.0", "0.4.0"  # with expected.json
 
 
 def unpack(release: str, folder: Path) -> dict[str, Any]:
-    """Unpack the files of a release.
-
-    Returns:
-        What is expected of them.
-    """
-    with tarfile.open(Path(__file__).parent / f"{release}.tar.xz") as archive:
+    """Unpack the files of a release, and return its `expected.json`, if it has one."""
+    with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
         if hasattr(tarfile, "data_filter"):  # from Python 3.11.4 on
             archive.extraction_filter = tarfile.data_filter
         archive.extractall(folder)
-    found: dict[str, Any] = json.loads((folder / "expected.json").read_text())
-    return found
+    _relocate(folder.absolute())
+    return json.loads((folder / "expected.json").read_text()) if release in RELEASES else {}
+
+
+def _relocate(folder: Path) -> None:
+    """Adjust the absolute paths and file times in indexes and in a script's run directory."""
+    for manifest in folder.glob("place/*/manifest.json"):
+        tree = json.loads(manifest.read_text())
+        for shard in tree["shards"]:
+            shard["file"] = str(folder / "place" / Path(shard["file"]).name)
+            os.utime(shard["file"], ns=(shard["mtime_ns"],) * 2)
+        manifest.write_text(json.dumps(tree))
+    for record in folder.glob("script/run/checkpoints.json"):
+        record.write_text(record.read_text().replace("/srv/stored", str(folder)))
+        for name, (mtime, _) in json.loads(record.read_text())["files"].items():
+            os.utime(name, ns=(mtime, mtime))
 
 
 def read_losses(run: Path) -> dict[str, float]:
-    """The losses of all steps in the metrics of a run, by step."""
+    """Return the loss of each step in the metrics of a run."""
     records = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
-    return {str(one["step"]): one["loss"] for one in records if one["kind"] == "step"}
+    return {str(record["step"]): record["loss"] for record in records if record["kind"] == "step"}

@@ -1,6 +1,6 @@
 """Files of earlier releases open as they are, and give the same numbers.
 
-Some of each kind; `make test-promise` opens all.
+`test_releases.py` opens all files; these tests look at some more closely.
 """
 
 from __future__ import annotations
@@ -130,6 +130,23 @@ def test_a_resumed_run_keeps_its_order_seeds_and_micro_batches(
     settings = ["--set", "train.epochs=3", "--set", f"train.max_steps={newest + 5}"]
     result, _ = run(capsys, "train", f"configs/{name}.toml", "--resume", *settings)
     assert result["loss"] == pytest.approx(expected["resume"][name], rel=1e-4)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("release", [FIRST, SECOND, THIRD], indirect=True)
+def test_all_runs_continue_with_their_losses(expected, run_on_ranks):
+    for name, loss in expected["evaluate"].items():
+        result = run_on_ranks(2, "evaluate", f"runs/{name}", "--json").result
+        assert result["loss"] == pytest.approx(loss, abs=2e-3), name
+    for name, wanted in expected["resume"].items():
+        newest = max(int(path.stem[5:]) for path in Path("runs", name).glob("*/step-*.h5"))
+        steps, epochs = (len(wanted), 4) if isinstance(wanted, dict) else (5, 3)
+        settings = f"--set train.max_steps={newest + steps} --set train.epochs={epochs}"
+        line = f"train configs/{name}.toml --resume --json {settings}"
+        actual = run_on_ranks(2, *line.split()).result["loss"]
+        if isinstance(wanted, dict):
+            actual = {step: read_losses(Path("runs", name))[step] for step in wanted}
+        assert actual == pytest.approx(wanted, abs=2e-3), name
 
 
 def read_csv(path: str) -> list[list[str]]:

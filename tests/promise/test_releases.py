@@ -1,0 +1,168 @@
+"""Every file that a release has stored opens, and gives the results of that release."""
+
+import re
+import shlex
+import subprocess
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from mpidl.checkpoint import read_checkpoint
+from mpidl.checkpoint.settings import read_stored_config
+from mpidl.cli.main import main
+from mpidl.collectives.dispatch import load_table
+from mpidl.config import load_config
+from mpidl.data import Reader
+from mpidl.launch.identity import read_run_record
+from mpidl.models.weights.safetensors import read_tensors
+from mpidl.serving.settings import load_settings
+from tests.jobs.helpers import LIMIT, Job, environment, finish, require, start
+from tests.promise.checks import find_check
+from tests.promise.stored import RESULTS, unpack
+
+TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
+# These start several processes, and open no file that CI does not open otherwise.
+EXHAUSTIVE = re.compile(r"[34].0: program|[23].0: serve|loop (ddp|fsdp|gloo)|script (that|found)")
+READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
+PACKAGES = {
+    "peft": "chat|reviews|replies|template|alpaca|plain|titles",
+    "lightning": "lightning",
+    "accelerate": "transformers",
+    "torch": r"^0\.[3-9]\.0: (?!data|resume blocks|run dir)",
+}
+FRACTIONS = "accuracy", "macro_f1", "mean_iou"  # which one sample changes by a whole step
+
+
+class Runner:
+    """Runs "ARGUMENTS of mpidl", "SCRIPT.py ARGUMENTS", or "env COMMAND" in new processes."""
+
+    def __init__(self, run_on_ranks, monkeypatch, capsys):
+        self.expected = {}
+        self._run_on_ranks = run_on_ranks
+        self._monkeypatch = monkeypatch
+        self._capsys = capsys
+
+    def enter(self, folder):
+        self._monkeypatch.chdir(folder)
+        self._code = ":".join(map(str, [*folder.glob("*.py"), *folder.glob("runs/**/code")]))
+        self._monkeypatch.setenv("MPIDL_CODE", self._code)
+
+    def __call__(self, line, ranks=1, status=0):
+        """Return the JSON result, with the messages as "log"."""
+        job = self._start(shlex.split(line), ranks)
+        assert job.status == status, job.err
+        return (job.result if re.search(r'^\{"', job.out, re.M) else {}) | {"log": job.err}
+
+    def _start(self, words, ranks):
+        if words[0] == "env" and ranks > 1:
+            return finish(start(ranks, *words))
+        if words[0] == "env":
+            done = subprocess.run(words, env=environment(), capture_output=True, timeout=LIMIT)
+            return Job(done.returncode, done.stdout.decode(), done.stderr.decode())
+        if not words[0].endswith(".py"):
+            words.append("--json")
+            if ranks == 1:
+                return Job(main(words), *self._capsys.readouterr())
+        with self._monkeypatch.context() as patch:
+            patch.delenv("MPIDL_CODE")  # another environment would start another pool
+            return self._run_on_ranks(ranks, *words, MPIDL_CODE=self._code)
+
+
+@pytest.fixture
+def run(run_on_ranks, monkeypatch, capsys):
+    return Runner(run_on_ranks, monkeypatch, capsys)
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory):
+    """Return a function that gives the folder of a release, for tests that change nothing."""
+
+    @cache
+    def folder_of(release):
+        folder = tmp_path_factory.mktemp("stored")
+        unpack(release, folder)
+        return folder
+
+    return folder_of
+
+
+def open_stored_file(path, run):
+    if path.name == "manifest.json":
+        with Reader(path.parent) as reader:
+            assert reader.read([(0, len(reader))]).keys() == reader.fields.keys()
+    elif re.fullmatch(r"(step-\d+|best|small)\.h5", path.name):
+        checkpoint = read_checkpoint(path, inference=path.stem == "small")  # which is quantized
+        read_stored_config(checkpoint.meta, path)
+    elif path.name == "metrics.jsonl":
+        run(f"top {path.parent} --once")
+    elif path.name == "models.toml":
+        assert load_settings(path).models
+    elif path.name == "run.toml" or path.match("configs/*.toml"):
+        load_config(path)
+    elif path.name == "tune.json":
+        assert load_table(path)
+    elif path.name.endswith(".mpidl-run.json"):
+        assert read_run_record(path).checkpoints
+    elif path.suffix == ".safetensors":
+        assert read_tensors(path)
+
+
+@pytest.mark.quick("0.1.0")
+@pytest.mark.parametrize("release", RESULTS)
+def test_every_file_opens(release, run, unpacked):
+    """Journals, fingerprints and the states of callbacks are opened by the checks below."""
+    if release > "0.2.0":
+        require("peft")
+    run.enter(unpacked(release))
+    failures = {}
+    for path in sorted(Path().rglob("*")):
+        try:
+            open_stored_file(path, run)
+        except Exception as error:
+            failures[str(path)] = error
+    assert not failures, failures
+
+
+def choose_tolerance(title, key):
+    if title.startswith("0.1.0"):
+        return {"abs": 1e-4}
+    relative = 0.01 if key in FRACTIONS or "resume chat" in title else 2e-3  # chat has bfloat16
+    return {"rel": relative, "abs": relative / 20}
+
+
+@pytest.mark.quick("0.5.0: resume blocks on 1 rank(s)", "0.5.0: run directory of launch")
+@pytest.mark.exhaustive(*[title for title in TITLES if not EXHAUSTIVE.search(title)])
+@pytest.mark.parametrize("title", TITLES)
+def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tmp_path):
+    release, _, name = title.partition(": ")
+    for package, pattern in PACKAGES.items():
+        if re.search(pattern, title):
+            require(package)
+    if READ_ONLY.search(title):
+        run.enter(unpacked(release))
+    else:
+        unpack(release, tmp_path)
+        run.enter(tmp_path)
+    run.expected = RESULTS[release][name]
+    check, arguments = find_check(title)
+    actual = check(run, *arguments)
+    for key, expected in run.expected.items():
+        if key.startswith("/") and isinstance(expected, list):  # a later release may add some
+            assert set(expected) <= set(actual[key])
+        elif isinstance(expected, float):
+            assert actual[key] == pytest.approx(expected, **choose_tolerance(title, key)), key
+        else:
+            assert actual[key] == expected, key
+
+
+@pytest.mark.full
+def test_a_chat_run_keeps_its_template_and_records_it_when_resumed(run, tmp_path):
+    require("peft")
+    unpack("0.5.0", tmp_path)
+    run.enter(tmp_path)
+    line = "generate runs/chat --prompt a --prompt b --max-tokens 4 --temperature 0 --ignore-eos"
+    default, chat, plain = (run(f"{line} {flag}")["texts"] for flag in ("", "--chat", "--no-chat"))
+    assert default == chat != plain
+    result = run("train configs/chat.toml --resume --set train.max_steps=7")
+    assert read_checkpoint(Path(result["checkpoint"])).meta.uses_chat_template is True
