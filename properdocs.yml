@@ -80,6 +80,7 @@ nav:
       - Custom datasets: reference/datasets.md
       - Optimizers: reference/optimization.md
       - Strategies: reference/strategies.md
+      - reference/combinations.md
       - Jobs on several nodes: reference/nodes.md
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md

@@ -31,7 +31,7 @@ class StepContext:
         samples: Dataset indices of the samples of the micro-batch.
         split: The dataset that the samples come from.
         epoch_steps: Number of steps in an epoch.
-        total_steps: Number of steps in all epochs; `train.max_steps` does not change it.
+        total_steps: Number of steps of the run; `train.max_steps` does not change it.
         epochs: Number of epochs in the run.
         rank: The rank that runs the call, for output; results should not depend on it.
         ranks: Number of ranks of the run.
@@ -114,3 +114,16 @@ def activate(context: StepContext, gatherer: Gatherer | None = None) -> Iterator
         yield
     finally:
         _active.reset(token)
+
+
+def passes_per_rank(micro_batches: int, ranks: int, *, round_up: bool = False) -> int:
+    """Return how many of a step's micro-batches each rank runs.
+
+    Args:
+        round_up: If the ranks do not divide the count, add passes, so that none gets larger.
+            Otherwise each rank then runs a single pass.
+    """
+    each, rest = divmod(micro_batches, ranks)
+    if not rest:
+        return each
+    return each + 1 if round_up else 1

@@ -45,7 +45,8 @@ SETTINGS = {
     "optim.name": "optimizer optim optim.type",
     "optim.lr": "lr learning_rate base_lr max_lr",
     "optim.schedule": "scheduler lr_scheduler lr_scheduler_type lr_schedule",
-    "optim.warmup_epochs": "warmup warmup_steps num_warmup_steps warmup_ratio",
+    "optim.warmup_epochs": "warmup warmup_ratio",
+    "optim.warmup_steps": "warmup_steps num_warmup_steps warmup_iters",
     "optim.floor": "min_lr eta_min",
     "optim.milestones": "step_size",
     "optim.clip_norm": "max_grad_norm max_norm gradient_clip_val gradient_clipping grad_clip "
@@ -59,7 +60,8 @@ SETTINGS = {
     "optim.ema": "use_ema ema_decay ema_momentum",
     "train": "trainer training training_args",
     "train.epochs": "epochs num_epochs n_epochs max_epochs num_train_epochs",
-    "train.max_steps": "max_steps max_iters num_steps train.steps",
+    "train.max_steps": "max_steps",
+    "train.steps": "max_iters num_steps total_steps num_training_steps",
     "train.global_batch": "batch batch_size global_batch_size train_batch_size "
     "per_device_train_batch_size",
     "train.micro_batches": "gradient_accumulation gradient_accumulation_steps "

@@ -29,8 +29,13 @@ import tomllib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
+from itertools import groupby
 from pathlib import Path
 from typing import Any
+
+from mpidl.sync import STRATEGIES
+from mpidl.sync.conflicts import CONFLICTS, FEATURES, ActiveFeatures, find_conflicts
+from mpidl.sync.strategy import describe_strategy
 
 sys.path.append(str(Path(__file__).parent.parent))  # for the declared interface in tests/
 
@@ -68,6 +73,7 @@ PAGES = (
     PAGE,
     REFERENCE / "formats.md",
     REFERENCE / "models.md",
+    REFERENCE / "combinations.md",
     REFERENCE / "compatibility.md",
     ROOT / "docs" / "evidence" / "cost-model.md",
     REFERENCE / "api.md",
@@ -78,6 +84,14 @@ PAGES = (
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
 BLOCK = re.compile(r"(<!-- begin (\w+) -->\n).*?(<!-- end \2 -->)", re.DOTALL)
 Row = tuple[str, str, str]  # key, default, meaning
+IMPLIED = {  # a run with one of these features also has the listed ones
+    "measured": ["shares"],
+    "chunks": ["parallel"],
+    "zero_bubble": ["parallel"],
+    "encrypted_nodes": ["encrypted"],
+    "other_optimizer": ["module_optimizers"],
+    "closure": ["other_optimizer"],
+}
 SHARED = 3  # commands that have an argument in common, so that it is described once
 
 
@@ -114,6 +128,8 @@ def tables() -> dict[str, str]:
         "names": names(),
         "formats": formats(),
         "differences": differences(),
+        "matrix": strategy_matrix(),
+        "conflicts": conflicts(),
         "packages": packages(),
         "kernels": kernels(),
         "api": api_reference.index(),
@@ -127,6 +143,46 @@ def differences() -> str:
     for row in DIFFERENCES:
         lines.append(f"| `{row.release}` | {row.program} | {row.default} | {row.earlier} |")
     return "\n".join(lines) + "\n"
+
+
+def strategy_features() -> dict[str, ActiveFeatures]:
+    """Return the features that each strategy has with its default options."""
+    columns = {}
+    for name in STRATEGIES:
+        kind = STRATEGIES[name]
+        for options in [{"stage": n} for n in (1, 2, 3)] if name == "zero" else [{}]:
+            features = describe_strategy(kind, kind.Options(**options))
+            title = " ".join([f"`{name}`", *map(str, options.values())])
+            columns[title] = features | {"averaging": kind.averages_locally}
+    return columns
+
+
+def strategy_matrix() -> str:
+    """Return a row for each feature that some strategy excludes."""
+    columns = strategy_features()
+    lines = [f"| | {' | '.join(columns)} |", "| --- " * (len(columns) + 1) + "|"]
+    for name, feature in FEATURES.items():
+        active = dict.fromkeys([name, *IMPLIED.get(name, ())], True)
+        cells = ["no" if find_conflicts(each | active) else "" for each in columns.values()]
+        if any(cells):
+            lines.append(f"| {plain_brackets(feature.title)} | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
+
+
+def conflicts() -> str:
+    """Return the conflicts that the matrix does not show, with one row for each reason."""
+    shown = {name for each in strategy_features().values() for name in each if each[name]}
+    shown.remove("altered_sums")  # options of allreduce have it too
+    rows = [row for row in CONFLICTS if shown.isdisjoint(row[:2])]
+    lines = ["| these | conflict with | because |", "| --- | --- | --- |"]
+    for (second, reason), group in groupby(rows, lambda row: row[1:3]):
+        firsts = "; ".join(FEATURES[row.first].title for row in group)
+        lines.append(plain_brackets(f"| {firsts} | {FEATURES[second].title} | {reason} |"))
+    return "\n".join(lines) + "\n"
+
+
+def plain_brackets(text: str) -> str:
+    return re.sub(r"\[\w+\]", r"`\g<0>`", text)
 
 
 def commands() -> str:

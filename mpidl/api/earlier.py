@@ -88,6 +88,12 @@ class Earlier:
         drop_checksums(tree, {"train", "validation", "test", *given.get("data", ())})
         for limit in ("max_steps", "output"):
             tree["train"].pop(limit, None)
+        if "epochs" in given.get("train", {}):
+            tree["train"].pop("steps", None)
+        if "micro_batches" in given.get("train", {}):
+            tree["train"].pop("round_micro_batches", None)
+        elif "micro_batches" in tree["train"]:
+            tree["train"].setdefault("round_micro_batches", False)
         for name, section in given.items():
             tree.setdefault(name, {}).update(section)
         tree["model"]["weights"] = str(self._file.absolute())

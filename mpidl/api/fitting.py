@@ -427,7 +427,7 @@ def _resume_settings(path: Path, call: FitCall, sections: Tree) -> Tree:
             remedy = f'give x as well, or name a dataset: data={{"{split}": FOLDER}}'
             raise ConfigError(f"{split} cannot be given without x", where=WHERE, remedy=remedy)
     epochs = call.given.get("epochs")
-    if about.complete and not epochs:
+    if about.complete and not (epochs or "steps" in sections.get("train", {})):
         raise ConfigError(
             f"nothing to resume: the run is complete after {about.epoch} epoch(s)",
             file=path,
@@ -435,7 +435,7 @@ def _resume_settings(path: Path, call: FitCall, sections: Tree) -> Tree:
         )
     tree = {name: dict(section) for name, section in about.settings.items()}
     if epochs:
-        for limit in ("max_steps", "patience"):  # the run may have ended by them
+        for limit in ("steps", "max_steps", "patience"):  # the run may have ended by them
             tree["train"].pop(limit, None)
     drop_checksums(tree, sections.get("data", ()))
     for name, section in sections.items():

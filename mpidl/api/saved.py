@@ -91,6 +91,8 @@ def look_at(path: Path) -> About:
         meta = read_meta(checkpoint, file)
     epoch = meta.epoch + (meta.epoch_step > 0)
     complete = meta.epoch >= meta.config["train"]["epochs"]
+    if steps := meta.config["train"].get("steps"):
+        complete = meta.step >= steps
     settings = essential(stored_settings(meta, file))
     if (security := settings.get("security", {})).get("seal_for") and is_sealed(file):
         from mpidl.storage import update_names

@@ -263,10 +263,18 @@ def choose_settings(
     tree["optim"] = {} if _has_optimizers(given) else tree["optim"]
     for name, section in given.items():
         tree[name] = _merge(name, tree.get(name, {}), section)
+    steps = tree["train"].get("steps")
     if "warmup_epochs" in tree["optim"] and "warmup_epochs" not in given.get("optim", {}):
         epochs = tree["train"]["epochs"]
-        if isinstance(epochs, int | float) and epochs > 0:  # else `build` reports the epochs
+        if tree["optim"].get("warmup_steps"):
+            del tree["optim"]["warmup_epochs"]
+        elif isinstance(steps, int) and steps > 0:
+            del tree["optim"]["warmup_epochs"]
+            tree["optim"].setdefault("warmup_steps", steps // 20)
+        elif isinstance(epochs, int | float) and epochs > 0:  # else `build` reports the epochs
             tree["optim"]["warmup_epochs"] = min(0.5, epochs / 20)
+    if steps and "epochs" not in given["train"]:
+        del tree["train"]["epochs"]
     return tree
 
 

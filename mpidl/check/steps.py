@@ -17,7 +17,7 @@ from mpidl.nn.rows import TableRows
 from mpidl.nn.specs import Slot
 from mpidl.optim import EMA
 from mpidl.train.assemble import Parts
-from mpidl.train.optimization.module_optimizers import ModuleOptimizers
+from mpidl.train.optimization.module_optimizers import GradientRecorder, ModuleOptimizers
 from mpidl.train.state.saver import Saver
 
 Tensors = dict[str, NDArray[Any]]
@@ -112,7 +112,8 @@ class StepCapture:
         self._parts = parts
         self._saver = saver
         self._used: Tensors | None = None
-        if isinstance(parts.rate, ModuleOptimizers):
+        is_recorded = isinstance(parts.step.optimizer, GradientRecorder)  # not with ZeRO
+        if isinstance(parts.rate, ModuleOptimizers) and is_recorded:
             self._used = {}
             parts.rate.on_gradients = self._note_phase
 

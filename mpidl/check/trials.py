@@ -225,7 +225,9 @@ class Trials:
         trainer = Trainer(config, self.context, say=current_writer(), observers=[])
         trainer.callbacks.disable()
         if not self.config.train.sets_micro_batches:  # the first run is the job as it is given
-            self.config = with_micro_batches(self.config, trainer.config.train.micro_batches)
+            chosen = trainer.config.train
+            split = chosen.micro_batches, chosen.round_micro_batches
+            self.config = with_micro_batches(self.config, *split)
         with _closing(trainer):
             trainer.prepare(resume=resume)
             parts, recorder = trainer.parts, _Recorder(trainer)

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, UntrustedCheckpoint
-from mpidl.checkpoint.file.reader import frozen_files, read_step
+from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.errors import CheckpointError
 from mpidl.files import meant, partial_path, sync
@@ -20,6 +20,7 @@ from mpidl.log import logger, route_messages
 from mpidl.messages import MessageText, Option
 from mpidl.storage import signature_path
 
+SCHEDULED_BEST = "best-scheduled.h5"  # see `link_final_as_best`
 _NAME = re.compile(r"step-(\d{8,})\.h5")
 
 
@@ -90,6 +91,34 @@ def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None
 def link_best(path: Path) -> None:
     """Link a checkpoint as best.h5."""
     _link(path, path.with_name(BEST))
+
+
+def link_final_as_best(path: Path) -> None:
+    """Link as best.h5 the last checkpoint of a run that has ended between two validations.
+
+    A longer run would not have evaluated that step, so the previous best.h5 is kept for a resume.
+    """
+    best = path.with_name(BEST)
+    scheduled = path.with_name(SCHEDULED_BEST)
+    if best.is_file() and not (scheduled.exists() or best.samefile(path)):
+        _link(best, scheduled)
+    if not (best.is_file() and best.samefile(path)):
+        link_best(path)
+    sync(path.parent)
+
+
+def restore_scheduled_best(folder: Path, step: int) -> None:
+    """Undo `link_final_as_best` for a run that resumes at `step`."""
+    best = folder / BEST
+    scheduled = folder / SCHEDULED_BEST
+    if read_step(scheduled) > step:
+        _set_aside(scheduled, step)
+    elif scheduled.is_file():
+        rename_checkpoint(scheduled, best)
+        scheduled.unlink(missing_ok=True)  # renaming does nothing if both are links to one file
+    elif read_step(best) == step and read_best_score(folder) is None:
+        best.unlink()
+        signature_path(best).unlink(missing_ok=True)
 
 
 def keep_former(path: Path) -> None:

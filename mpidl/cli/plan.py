@@ -311,6 +311,7 @@ def _read_work(args: PlanCommand) -> Work:
         algorithm=args.algorithm,
         zero_stage=args.zero_stage,
         micro_batches=args.micro_batches,
+        rounds_up=args.micro_batches != Work.micro_batches,
     )
     _check_algorithm(work)
     return work

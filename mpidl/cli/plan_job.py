@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict
 
 from mpidl.config import Config, build_config
+from mpidl.config.plan import rounds_micro_batches
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError
 from mpidl.modeling.custom.build import is_custom
@@ -61,6 +62,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
         itemsize=4 if config.train.precision == "float32" else 2,
         zero=getattr(config.sync.options, "stage", 0),
         spread=spread,
+        rounds_up=rounds_micro_batches(config.train),
     )
     defers = _defers_gradients(blueprint)
     return job, lambda mesh: check_mesh(config, task, mesh, defers)

@@ -123,7 +123,7 @@ def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     tree["data"] = {"read_bytes": 0} | tree.get("data", {})  # absent if the windows did not grow
     given = {override(tree, text): text for text in args.overrides}
     tree = expand_settings(tree, (setting for setting in EXPANDED if setting in given))
-    train = dict(tree.get("train", {}))
+    train = {"round_micro_batches": False} | tree.get("train", {})
     tree["train"] = train | {"output": args.output, "max_steps": chosen.step}
     return build_config(tree, str(args.bundle), given)
 

@@ -88,6 +88,8 @@ def _row(run: TrainingRun, settings: dict[str, Any]) -> dict[str, str]:
 
     metrics = {name.replace("_", " "): format_metric(name, v) for name, v in run.metrics.items()}
     epochs = f"{run.best.get('epoch')} of {run.settings.get('train.epochs')}"
+    if run.settings.get("train.steps"):
+        epochs = str(run.best.get("epoch"))
     rest = {"best epoch": epochs, "seconds": f"{run.seconds:,.0f}", "settings": _settings(settings)}
     return {"run": str(run.folder)} | metrics | rest
 

@@ -124,7 +124,7 @@ class SubmitCommand(Command, frozen=True):
             else:
                 plan = plan_job(options, _load_profile(self))
         for text in notes:
-            print(f"note: {text}", file=sys.stderr)
+            print(text if text.startswith("plan: ") else f"note: {text}", file=sys.stderr)
         print(describe(plan), file=sys.stderr)
         output = next(iter(plan.submission.outputs), "")  # a Python script chooses its own
         result = {"script": plan.submission.script, "output": output}

@@ -133,6 +133,7 @@ class _Run:
             resume_from=self._args.resume_from,
             overwrite=self._args.overwrite,
         )
+        logger.status(trainer.parts.plan.describe(has_schedule=trainer.parts.has_schedule))
 
 
 def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
@@ -145,7 +146,7 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
     if figures := describe_report(report):
         logger.status(f"{trainer.config.sync.strategy}: {figures}")
     speed = _read_speed(trainer.output)
-    logger.status(_describe_result(result, trainer.output, speed))
+    logger.status(_describe_result(result, trainer.output, speed, trainer.config.train.steps))
     if result.checkpoint is not None:
         logger.status(_describe_model(result, Path(result.checkpoint)))
     logger.status(f"next: {_next_command(trainer, result)}")
@@ -157,6 +158,7 @@ def _describe_run(trainer: Trainer) -> str:
     context, parts = trainer.context, trainer.parts
     is_unsplit = parts.unsplit_reason and parts.feed.micro_batches == 1
     reason = f" ({parts.unsplit_reason})" if is_unsplit else ""
+    passes = parts.plan.passes * parts.plan.workers
     custom = "train" in trainer.config.data.custom_splits
     origin = (
         "in a custom dataset" if custom else f"in {len(parts.data.train.manifest.shards)} shard(s)"
@@ -165,7 +167,7 @@ def _describe_run(trainer: Trainer) -> str:
         f"{trainer.config.model.name}: {parts.model.parameters.whole.count:,} parameters"
         f"{_describe_layout(trainer)}; "
         f"{len(parts.data.train):,} samples {origin}; "
-        f"{parts.feed.micro_batches} micro-batch(es) per step{reason}; "
+        f"{min(parts.feed.micro_batches, passes)} micro-batch(es) per step{reason}; "
         f"{context.size} rank(s) on {context.nodes} node(s), {context.threads} thread(s) each, "
         f"on {context.cores.used} of {context.cores.allotted} allotted core(s); "
         f"{parts.model.ops.describe()}{_describe_channel(context.channel)}"
@@ -217,7 +219,7 @@ def _read_speed(output: Path) -> float:
         return 0.0
 
 
-def _describe_result(result: RunResult, output: Path, speed: float) -> str:
+def _describe_result(result: RunResult, output: Path, speed: float, steps: int = 0) -> str:
     from mpidl.observe.progress import write_rate
 
     rate = f", {write_rate(speed)} samples/s" if speed else ""
@@ -225,7 +227,8 @@ def _describe_result(result: RunResult, output: Path, speed: float) -> str:
     files = {"curves": output / "training.png", "report": output / "report.html"}
     shown = "; ".join(f"{name}: {path}" for name, path in files.items() if path.is_file())
     if not result.stopped and not result.samples_per_second:
-        more = f"--resume --set train.epochs={2 * result.epochs}"
+        length = f"steps={2 * steps}" if steps else f"epochs={2 * result.epochs}"
+        more = f"--resume --set train.{length}"
         shown += f"\nnothing was left to do; for more epochs: {more}"
     return (
         f"{'stopped' if result.stopped else 'done'} after {result.epochs} epoch(s): "

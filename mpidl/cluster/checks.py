@@ -16,6 +16,7 @@ from mpidl.cluster import sizing
 from mpidl.cluster.schedulers import JobRequest
 from mpidl.cluster.schedulers.base import Partition, clock
 from mpidl.config import Config
+from mpidl.config.plan import RunPlan
 from mpidl.data import LaneSampler
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.manifest import Manifest, load_manifest
@@ -24,7 +25,7 @@ from mpidl.data.storage.locations import is_remote
 from mpidl.data.storage.mixture import pool
 from mpidl.errors import ConfigError, DataError, DryRunError, MpidlError, SecurityError
 from mpidl.log import logger
-from mpidl.modeling.build import build_for_data
+from mpidl.modeling.build import build_for_data, check_built_model
 from mpidl.modeling.custom.build import build_step_model, is_custom
 from mpidl.modeling.custom.settings import check_settings, check_standard
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
@@ -33,6 +34,8 @@ from mpidl.nn.torch.tracking.failures import may_need_gpu
 from mpidl.storage import site_security
 from mpidl.task import regrid
 from mpidl.task.spec import CUSTOM
+from mpidl.train.micro_batches import plan_for_gpus
+from mpidl.train.optimization.build import find_configuring_layer
 from mpidl.train.rehearsal import plan_mesh, rehearse
 from mpidl.train.step.full_memory import is_out_of_memory
 
@@ -78,6 +81,7 @@ def check_run(
                     if isinstance(reader, CustomReader):
                         _read_ends(reader, has_step=parts.task.spec.task == CUSTOM)
                 count = parts.model.parameters.whole.count
+                _log_plan(parts.plan, has_schedule=parts.has_schedule)
     except Exception as error:
         if is_out_of_memory(error):
             logger.info("the run is not fully checked: this node lacks the memory for its model")
@@ -124,6 +128,7 @@ def _check_from_manifests(
     """
     has_step, data, sync = is_custom(config), config.data, config.sync
     config = replace(config, parallel=config.parallel.over(ranks), data=replace(data, workers=0))
+    config = plan_for_gpus(config) if on_gpus else config
     mesh, model = plan_mesh(config, ranks), None
     precision = "float32" if on_gpus else config.train.precision
     samples = sum(manifests[place].samples for place in data.folders if place in manifests)
@@ -145,18 +150,23 @@ def _check_from_manifests(
         for place in manifests.keys() & data.held_out.values():
             shapes = {name: field.shape for name, field in manifests[place].fields.items()}
             regrid(task, shapes).check(manifests[place], place)
-    is_collective = model is not None and model.needs_collective
-    run = config.run_info(
-        ranks=mesh.data,
-        needs_collective=is_collective,
-        host_memory=not on_gpus,
-        autocasts=None if model is None else model.autocasts,
-    )
-    sync.chosen.check(sync.options, run)
+    if model is None:
+        sync.chosen.check(sync.options, config.run_info(ranks=mesh.data, host_memory=not on_gpus))
+    else:
+        check_built_model(config, model, mesh.data, host_memory=not on_gpus)
     batch = config.train.global_batch
-    readers = sync.chosen.training_ranks(sync.options, mesh.data * mesh.expert)
-    LaneSampler(data.epoch_samples or samples or batch, batch, 0, readers)  # validates the batch
+    samples = data.epoch_samples or samples
+    plan = RunPlan.for_samples(config, samples, mesh.data * mesh.expert)
+    LaneSampler(samples or batch, batch, 0, plan.workers)  # validates the batch
+    if samples:
+        _log_plan(plan, has_schedule=model is None or find_configuring_layer(model) is None)
     return 0 if model is None else model.parameters.count
+
+
+def _log_plan(plan: RunPlan, *, has_schedule: bool) -> None:
+    logger.info(plan.describe(has_schedule=has_schedule))
+    for text in plan.find_unused(has_schedule=has_schedule):
+        logger.info(text)
 
 
 def _read_ends(reader: CustomReader, *, has_step: bool) -> None:

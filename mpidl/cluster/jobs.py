@@ -259,6 +259,8 @@ def read_progress(folder: Path) -> RunProgress:
             metric = _describe(record)
     train = _parse_object(_tail(folder / "config.json")).get("train", {})
     total, most = (int(train.get(key, 0)) for key in ("epochs", "max_steps"))
+    if steps := int(train.get("steps", 0)):
+        return RunProgress(step, epochs, 0, metric, min(steps, most or steps))
     return RunProgress(step, epochs, total, metric, most)
 
 

@@ -28,6 +28,7 @@ from mpidl.cluster.schedulers.base import ask
 from mpidl.cluster.script import JobKind, Script, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
 from mpidl.config import Config, load_config
+from mpidl.config.features import RunFeatures
 from mpidl.config.load import check_inputs
 from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
@@ -80,6 +81,9 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     configs = _read_configs(wish)
     request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]), configs)
     check_fault(configs)
+    for config in configs:
+        features = RunFeatures(config)
+        features.check(features.foresee_encryption(request.total, request.all_nodes))
     launcher = check_job_launcher(scheduler, profile.cluster, survives=request.survives)
     on_gpus = check_gpus(request, configs)
     runs = [*map(_in_task_folder, range(len(configs)), configs)] if wish.sweep else configs

@@ -558,4 +558,5 @@ class Watchdog(threading.Thread):
 
     def _abort(self) -> None:
         with ends_process(ABORT_LIMIT):
+            losses.exit_if_ranks_lost(LOST)
             self.comm.Abort(LOST)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 import numpy as np
 
 from mpidl.accelerator.gpus import explain_invalid_index
-from mpidl.comm import binding, launcher, mpi, objects
+from mpidl.comm import binding, launcher, losses, mpi, objects
 from mpidl.comm.activity import Activity, watched
 from mpidl.comm.binding import Cores
 from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set_limit
@@ -307,6 +307,7 @@ class Context:
         """Abort the whole job immediately. Use it for errors that cannot be raised on all ranks."""
         sys.stdout.flush()
         sys.stderr.flush()
+        losses.exit_if_ranks_lost(status)
         self.comm.Abort(status)
         os._exit(status)
 

@@ -87,3 +87,12 @@ def allow_waits() -> None:
     for activity in activities():
         activity.forget()
     STOP.value = 0
+
+
+def exit_if_ranks_lost(status: int) -> None:
+    """End this process, and so the job, if ranks have failed. Call it before `Abort`.
+
+    With ULFM, mpirun 5.0 exits with 0 if the last surviving rank calls `Abort`.
+    """
+    if reported() and (_count or mpi.load().COMM_WORLD.Get_failed().Get_size()):
+        os._exit(status)

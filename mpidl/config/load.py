@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs
+from mpidl.config.features import RunFeatures
 from mpidl.config.inputs import EXPANDED, check_input_paths, find_beside, follow_run_settings
 from mpidl.config.inputs import WRITER as WRITER
 from mpidl.config.sections import (
@@ -42,7 +43,7 @@ from mpidl.parallel.section import ParallelConfig
 from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.storage import Access, SecurityConfig, open_channel, site_security
-from mpidl.sync import AsynchronousStrategy, RunInfo
+from mpidl.sync import RunInfo
 from mpidl.task import AUTO, check_loss
 from mpidl.usercode.allowed import agreed, distrust, guarded
 from mpidl.usercode.code import Code
@@ -100,39 +101,14 @@ class Config(Section, frozen=True):
 
     def check(self, place: Place) -> None:
         """Reject combinations of settings from different sections that cannot work."""
-        if self.privacy.is_on:
-            self._check_private(place)
-        if self.fault.mode != "off":
-            self._check_survivable(place)
-        if self.checkpoint.memory_steps:
-            self._check_memory_checkpoints(place)
-        plateau = self.optim.schedule == "plateau"
-        if (self.train.patience or self.train.validate_every or plateau) and not self.data.held_out:
-            setting = "train.patience" if self.train.patience else "train.validate_every"
-            setting = "optim.schedule" if plateau else setting
-            what = 'the schedule "plateau"' if plateau else setting
-            raise place.error(
-                f"{what} needs a validation set to measure improvement",
-                setting,
-                remedy=f"set data.validation, or remove {setting}",
-            )
         self._check_warmup(place)
-        if self.optim.ema and issubclass(self.sync.chosen, AsynchronousStrategy):
-            what = f"optim.ema requires a synchronous strategy, not {self.sync.strategy!r}"
-            raise place.error(what, "optim.ema", remedy='set sync.strategy = "allreduce"')
         if self.task.best != AUTO and not self.data.held_out:
             place.note("task.best has no effect: it needs data.validation, which is not set")
         try:
+            RunFeatures(self).check()
             if self.task.name != AUTO:
                 check_loss(self.task.name, self.loss.name)
             self.sync.chosen.check(self.sync.options, self.run_info())
-            if self.train.shares != "even" and not self.sync.chosen.admits_unequal_shares:
-                raise ConfigError(
-                    f"train.shares requires a strategy that sums gradients over samples, which "
-                    f"{self.sync.strategy!r} does not do",
-                    setting="train.shares",
-                    remedy='set sync.strategy = "allreduce" or "zero", or remove train.shares',
-                )
         except ConfigError as error:
             setting = error.setting or error.where
             raise error.replace(where=place.origin(setting), setting=setting) from None
@@ -140,7 +116,8 @@ class Config(Section, frozen=True):
     def _check_warmup(self, place: Place) -> None:
         """Reject a warmup far longer than the run; warn if it is only somewhat longer."""
         epochs, warmup = self.train.epochs, self.optim.warmup_epochs
-        if warmup < epochs or self.optim.schedule == "one_cycle":
+        is_in_steps = self.train.steps or self.optim.warmup_steps  # see `RunPlan.find_unused`
+        if is_in_steps or warmup < epochs or self.optim.schedule == "one_cycle":
             return
         what = f"optim.warmup_epochs is {warmup:g}, but the run has {epochs} epoch(s)"
         if warmup > FAR * epochs:
@@ -151,47 +128,6 @@ class Config(Section, frozen=True):
             )
         if warmup > epochs:
             place.note(f"{what}: the learning rate only reaches {epochs / warmup:.0%} of optim.lr")
-
-    def _check_private(self, place: Place) -> None:
-        """Reject settings that would void the differential privacy guarantee."""
-        data = self.data
-        drawn = data.weights is not None or data.balance != "none" or data.epoch_samples is not None
-        reasons = {
-            "data.train": drawn and "data.weights, balance and epoch_samples repeat some samples",
-            "data.drop_last": data.drop_last and "its accounting does not cover shortened epochs",
-            "augment": self.augment.pairs
-            and "mixup and cutmix blend each sample into several inputs",
-            "train.precision": self.train.precision == "float16"
-            and "float16 skips steps whose gradients overflow",
-        }
-        for setting, reason in reasons.items():
-            if reason:
-                raise ConfigError(
-                    "differential privacy must bound each sample's influence on a step, but "
-                    f"{reason}",
-                    where=place.origin(setting) or setting,
-                    setting=setting,
-                    remedy="remove that setting, or the section [privacy]",
-                )
-
-    def _check_survivable(self, place: Place) -> None:
-        """Reject settings that cannot be combined with fault tolerance."""
-        what = ""
-        if self.security.channel.name != "off":
-            what, other = "a job with encrypted messages", 'security.channel = "off"'
-        elif self.sync.chosen.uses_windows:
-            what, other = f"strategy {self.sync.strategy!r}", "another sync.strategy"
-        if what:
-            remedy = f'set fault.mode = "off", or {other}'
-            what += " does not support fault tolerance: it cannot continue after a rank fails"
-            raise place.error(what, "fault.mode", remedy=remedy)
-
-    def _check_memory_checkpoints(self, place: Place) -> None:
-        """Reject in-memory checkpoints if checkpoints must be encrypted or signed."""
-        if self.security.seal_for or self.security.require_signatures:
-            what = "in-memory checkpoints cannot be encrypted or signed, which [security] requires"
-            remedy = f"remove {place.name('checkpoint.memory_steps')}"
-            raise place.error(what, "checkpoint.memory_steps", remedy=remedy)
 
     def within(self, site: SecurityConfig) -> Self:
         """Return this configuration with the site's security settings enforced.

@@ -158,6 +158,7 @@ class OptimConfig(Choice, frozen=True):
             the first group that matches. The schedule scales all learning rates by the same factor.
         ema: Decay of an exponential moving average (EMA) of the weights, such as 0.999; 0 disables
             it. The average is updated after each step and used for evaluation and inference.
+        warmup_steps: Learning rate warmup in steps. If not 0, it replaces warmup_epochs.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = OPTIMIZERS
@@ -172,6 +173,7 @@ class OptimConfig(Choice, frozen=True):
         "gamma": ("schedule", ("step",)),
         "floor": ("schedule", ("cosine",)),
         "warmup_epochs": ("schedule", ("cosine", "step", "plateau", "constant")),
+        "warmup_steps": ("schedule", ("cosine", "step", "plateau", "constant")),
         "plateau": ("schedule", ("plateau",)),
         "one_cycle": ("schedule", ("one_cycle",)),
     }
@@ -190,6 +192,7 @@ class OptimConfig(Choice, frozen=True):
     one_cycle: OneCycle.Options = OneCycle.Options()
     groups: tuple[dict[str, Any], ...] = ()
     ema: Share = 0.0
+    warmup_steps: NotNegative = 0
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
@@ -201,28 +204,15 @@ class OptimConfig(Choice, frozen=True):
         return super().read(tree, place)
 
     def check(self, place: Place) -> None:
-        """Check that the schedule and the parameter groups suit the optimizer."""
+        """Check the milestones and the parameter groups."""
         if self.schedule == "step" and not self.milestones:
             what = f"the step schedule needs {place.name('milestones')}"
             raise place.error(
                 what, "schedule", remedy="list the milestones, for example milestones = [3, 5]"
             )
-        if self.changes_momentum and not OPTIMIZERS[self.name].momentum_option:
-            what = f"{self.name} has no momentum that the one_cycle schedule could change"
-            remedy = "set optim.one_cycle.cycle_momentum = false, or choose another schedule"
-            raise place.error(what, "schedule", remedy=remedy)
-        self._check_groups(place)
-
-    def _check_groups(self, place: Place) -> None:
-        """Reject parameter groups that are malformed or would have no effect."""
-        if self.groups and self.chosen.reads_sums:
-            what = f"{self.name} does not support parameter groups"
-            raise place.error(what, "groups", remedy=f"remove {place.name('groups')}")
-        for _, _, options in self.read_groups(place):
-            if self.changes_momentum and self.chosen.momentum_option in options:
-                what = "a group cannot set the momentum, because the one_cycle schedule sets it"
-                remedy = "remove it from the group, or set optim.one_cycle.cycle_momentum = false"
-                raise place.error(what, "groups", remedy=remedy)
+        if self.warmup_steps and self.warmup_epochs:
+            place.note("optim.warmup_epochs has no effect: optim.warmup_steps replaces it")
+        list(self.read_groups(place))
 
     def read_groups(
         self, place: Place | None = None
@@ -251,7 +241,7 @@ class OptimConfig(Choice, frozen=True):
         """Return the settings, omitting unused schedules and features."""
         tree = super().to_tree()
         unused = {"plateau", "one_cycle"} - {self.schedule}
-        unused |= {key for key in ("groups", "ema") if not tree[key]}
+        unused |= {key for key in ("groups", "ema", "warmup_steps") if not tree[key]}
         return {key: value for key, value in tree.items() if key not in unused}
 
     def peak_rate(self, global_batch: int) -> float:
@@ -278,18 +268,19 @@ class TrainConfig(Section, frozen=True):
         epochs: Number of passes over the training data.
         global_batch: Global batch size: samples per optimizer step, summed over all ranks.
         micro_batches: Gradient accumulation: the global batch is split into this many
-            micro-batches, counted over all ranks. Must be a power of two. More micro-batches need
-            less activation memory. With the allreduce strategy, results are bitwise identical for
-            all rank counts that divide it. If it is not set, a new run uses 1 on GPUs and for
-            models with batch norm or with state that the forward pass changes, unless it uses
-            pipeline parallelism or differential privacy; a resumed run keeps its value.
+            micro-batches, counted over all ranks. If it is set, no pass has more than global_batch
+            / micro_batches samples (rounded up), on any number of ranks. With allreduce and a power
+            of two, results are bitwise identical for all rank counts that divide it. If it is not
+            set, a new run uses 1 on GPUs and for models with batch norm or with state that the
+            forward pass changes, unless it uses pipeline parallelism or differential privacy; a
+            resumed run keeps its value.
         precision: Mixed precision (AMP): dtype of activations and matmuls. Parameters and gradients
             stay float32. On CPUs, "bfloat16" casts only matmul operands. "float16" requires a GPU
             and uses loss scaling.
         seed: Random seed for parameter initialization and data order.
         output: Run directory, which receives checkpoints, metrics and the report.
         log_every: Steps between records in metrics.jsonl.
-        max_steps: Stop after this many steps. 0 means no limit.
+        max_steps: Stop after this many steps, without shortening the schedule. 0 means no limit.
         patience: Early stopping: stop after this many evaluations on the validation set without
             improvement. 0 disables it.
         shares: Load balancing for stragglers: how each batch is split among ranks. "even";
@@ -300,8 +291,13 @@ class TrainConfig(Section, frozen=True):
         callbacks: Callbacks and experiment trackers: "log.py:Tracker", "mlflow", "wandb", or tables
             with `name` and arguments (docs/reference/callbacks.md).
         validate_every: Also evaluate the validation set and save a checkpoint every this many
-            steps. These evaluations select best.h5 and count for train.patience, like those after
-            each epoch. 0 disables it.
+            steps. These evaluations select best.h5 and count for train.patience and the plateau
+            schedule, like those after each epoch. 0 disables it.
+        steps: Length of the run and of its learning rate schedule in optimizer steps. If not 0, it
+            replaces epochs.
+        round_micro_batches: If the ranks do not divide micro_batches, true rounds it up to a
+            multiple, and false runs one pass per rank. By default true if micro_batches is set; a
+            resumed run keeps its value unless micro_batches changes.
     """
 
     epochs: Positive = 1
@@ -317,6 +313,8 @@ class TrainConfig(Section, frozen=True):
     trace: str | None = None
     callbacks: tuple[str | dict[str, Any], ...] = ()
     validate_every: NotNegative = 0
+    steps: NotNegative = 0
+    round_micro_batches: bool | None = None
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
@@ -347,16 +345,14 @@ class TrainConfig(Section, frozen=True):
         """Return the settings, omitting those that earlier releases lack if they are not set."""
         is_set = {"callbacks": bool(self.callbacks), "micro_batches": self.sets_micro_batches}
         is_set["validate_every"] = bool(self.validate_every)
+        is_set["steps"] = bool(self.steps)
         return {key: value for key, value in super().to_tree().items() if is_set.get(key, True)}
 
     def check(self, place: Place) -> None:
-        """Check that `micro_batches` is a power of two and suits the batch size."""
+        """Check that `micro_batches` suits the batch size."""
+        if self.steps and self.epochs != 1:
+            place.note("train.epochs has no effect: train.steps replaces it")
         count, name = self.micro_batches, place.name("micro_batches")
-        if count & (count - 1):
-            remedy = "choose a power of two: 1, 2, 4, 8, ..."
-            raise place.error(
-                f"{name} is {count}, but must be a power of two", "micro_batches", remedy=remedy
-            )
         enough = max(4, 1 << (self.global_batch - 1).bit_length())
         if count <= enough:
             return

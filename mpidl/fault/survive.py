@@ -148,6 +148,7 @@ class Monitor(threading.Thread):
                 "ranks were lost, and a rank that does not answer is alone on its node, where no "
                 "other rank can end it\n  what to do: check the nodes, then resume with --resume"
             )
+            losses.exit_if_ranks_lost(1)
             mpi.load().COMM_WORLD.Abort(1)
         elif self._comm is not None:
             neighbors, end = self._ranks.neighbors(), self._ranks.end

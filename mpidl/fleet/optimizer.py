@@ -19,9 +19,10 @@ from mpidl.fleet import ranks
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
-from mpidl.modeling.build import build_strategy
+from mpidl.modeling.build import build_strategy, localize_batch_norm
 from mpidl.nn import Loss, Model
 from mpidl.optim import Optimizer, Stateful
+from mpidl.step import passes_per_rank
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
@@ -51,18 +52,15 @@ class BackwardPasses:
     """
 
     def __init__(self, model: Model, strategy: AnyStrategy, micro_batches: int) -> None:
-        each, rest = divmod(micro_batches, strategy.context.size)
-        self.count = 1 if rest else each
+        self.count = passes_per_rank(micro_batches, strategy.context.size)
+        if strategy.context.is_root and micro_batches > self.count * strategy.context.size:
+            logger.warning(
+                f"micro_batches={micro_batches} is not a multiple of the {strategy.context.size} "
+                "ranks, so each rank runs one backward pass per step"
+            )
         self.model = model
         self.strategy = strategy
         leaves = 1 if strategy.reduces_micro_batches else self.count
-        if leaves & (leaves - 1):
-            raise ConfigError(
-                f"the number of backward passes per rank must be a power of two, got {leaves} "
-                f"(micro_batches={micro_batches})",
-                where="mpidl.fleet",
-                remedy="change micro_batches, or use the strategy 'zero'",
-            )
         self._accumulator = GradientAccumulator(strategy.parameters, leaves, self._send)
         self._share: float | None = None  # local samples relative to an even split
         self.done = 0
@@ -178,7 +176,7 @@ class DistributedOptimizer:
             evaluate`, `mpidl predict` and `Predictor` can load the files that `save` writes.
         epoch_steps: Steps per epoch, for strategies that count epochs.
         micro_batches: Gradient accumulation: the number of backward passes per `step`, summed over
-            all ranks. The number per rank must be a power of two.
+            all ranks. If the ranks do not divide it, each runs one pass.
         seed: Seed for the strategy's random choices and for random layers such as dropout.
 
     Raises:
@@ -214,6 +212,7 @@ class DistributedOptimizer:
     ) -> None:
         self._settings = ranks.chosen()
         self.context = ranks.members()
+        localize_batch_norm(model, self._settings, self.context.size)
         run = RunInfo(
             ranks=self.context.size,
             epoch_steps=epoch_steps,
@@ -238,7 +237,7 @@ class DistributedOptimizer:
         self._passes = BackwardPasses(model, self.strategy, micro_batches)
         self._dynamic = DynamicParameters(self.strategy, optimizer, extra=False)
         self._finish = _UnlessIdle(self._passes, optimizer, self._dynamic)
-        self._shared = SharedState(model, self.context, seed)
+        self._shared = SharedState(model, self.context, seed, self.strategy)
         self._begin(0)
         for array in (values, model.parameters.state):
             broadcast(array, comm=self.strategy.group, name="parameters")

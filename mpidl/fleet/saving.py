@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint import loops
-from mpidl.checkpoint.file.format import version_for
+from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.lock.job import LoopLock
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, keep_usable, log_dropped
@@ -196,7 +196,7 @@ class LoopCheckpoints:
     def _meta(self, step: int) -> ckpt.Meta:
         config, inputs = describe_loop(self.model, self.loss, self.arrays.optimizer, self.sync)
         config["model"] = shorten(config["model"])
-        version = ckpt.VERSION if modules_of(self.model) else version_for(config)
+        version = SHARED_FILES_VERSION if modules_of(self.model) else version_for(config)
         origins = (self._origin,) if self.context.is_root else ()
         return self.arrays.describe(config, step, version=version, inputs=inputs, origins=origins)
 

@@ -247,7 +247,9 @@ class LoadedRun(LoadedModel):
         meta, epochs = self.meta, self.config.train.epochs
         steps = (meta.step - meta.epoch_step) // meta.epoch if meta.epoch else 0
         epoch = max(meta.epoch - (meta.epoch_step == 0), 0)
-        totals: dict[str, Any] = {"epoch_steps": steps, "total_steps": epochs * steps}
+        total = self.config.train.steps or epochs * steps
+        epochs = -(-total // steps) if steps else epochs
+        totals: dict[str, Any] = {"epoch_steps": steps, "total_steps": total}
         return replace(self.position, step=meta.step, epoch=epoch, epochs=epochs, **totals)
 
     @property

@@ -24,6 +24,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 1): "mpidl.migrations.checkpoint_1",
     ("checkpoint", 4): 5,
     ("checkpoint", 5): 6,
+    ("checkpoint", 6): 7,
 }
 
 

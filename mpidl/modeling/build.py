@@ -25,6 +25,7 @@ from mpidl.collectives.backend import create_ops_together
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
+from mpidl.config.features import RunFeatures, describe_layers
 from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, DryRunError, ShapeError
@@ -36,7 +37,9 @@ from mpidl.nn import LOSSES, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.layer import Shape
 from mpidl.optim import Optimizer, Parameters, RunState
-from mpidl.sync import AnyStrategy, RunInfo
+from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo
+from mpidl.sync.conflicts import reject_conflicts
+from mpidl.sync.strategy import describe_strategy
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.task import AUTO, Task
 from mpidl.usercode.code import is_code
@@ -430,6 +433,37 @@ def note_small_batch_norm(
         )
 
 
+def check_built_model(config: Config, model: Model, replicas: int, *, host_memory: bool) -> RunInfo:
+    """Reject the settings that conflict with a model, and return the run's properties so far."""
+    localize_batch_norm(model, config.sync, replicas)
+    run = config.run_info(
+        ranks=replicas,
+        needs_collective=model.needs_collective,
+        host_memory=host_memory,
+        autocasts=model.autocasts,
+    )
+    features = describe_layers(model)
+    features["collective_layers"] = model.needs_collective and replicas > 1
+    RunFeatures(config).check(features, run)
+    config.sync.chosen.check(config.sync.options, run)
+    return run
+
+
+def localize_batch_norm(model: Model, sync: SyncConfig, ranks: int) -> None:
+    """Make batch norm use each rank's own statistics if the strategy is asynchronous."""
+    layers = [each for each in model.walk() if each.has_batch_statistics and each.needs_collective]
+    if not (layers and ranks > 1 and issubclass(sync.chosen, AsynchronousStrategy)):
+        return
+    for layer in layers:
+        layer.needs_collective = False
+        layer.state_differs = layer.kind != TORCH  # `PythonReplicas` averages a module's buffers
+    model.needs_collective = any(layer.needs_collective for layer in model.walk())
+    logger.info(
+        f"batch norm is not synchronized, because the ranks of {sync.strategy} do not wait for "
+        "each other: each uses the statistics of its own samples"
+    )
+
+
 def note_synchronized_batch_norm(config: ModelConfig, model: Model, ranks: int) -> None:
     """Log what synchronized batch norm costs on several GPUs, and how to turn it off."""
     kinds = {
@@ -454,14 +488,8 @@ def build_optimizer(config: OptimConfig, parameters: Parameters, ops: Ops) -> Op
 
 def check_compression(config: SyncConfig, parameters: FlatParameters) -> None:
     """Raise ConfigError if the strategy would compress float64 gradients."""
-    compressor = getattr(getattr(config.options, "compression", None), "name", "none")
-    if compressor != "none" and parameters.dtype == np.float64:
-        raise ConfigError(
-            f"the compressor {compressor!r} takes float32 gradients, but the model is float64",
-            setting="sync.compression",
-            remedy="remove sync.compression, or convert the module with .float()",
-            agreed=True,
-        )
+    features = describe_strategy(config.chosen, config.options)
+    reject_conflicts(features | {"float64": parameters.dtype == np.float64}, agreed=True)
 
 
 def build_strategy(

@@ -10,12 +10,11 @@ import numpy as np
 from msgspec.structs import asdict
 
 from mpidl.backend import Ops
-from mpidl.config import Config, LossConfig
+from mpidl.config import LossConfig
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import ConfigError
 from mpidl.nn import Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, OF_LOSS
 from mpidl.task import Task
@@ -38,18 +37,6 @@ def parameter_layers(config: LossConfig, ops: Ops) -> list[Layer]:
         return []
     loss: Any = config.chosen(ops, **asdict(config.options))
     return list(loss.layers())
-
-
-def reject_conflicts(config: Config, layers: list[Layer]) -> None:
-    """Reject the settings with which the parameters of a loss cannot be trained."""
-    conflicts = {"privacy": config.privacy.is_on, "parallel": config.parallel.divides_model}
-    for section in (name for name, is_set in conflicts.items() if is_set and layers):
-        raise ConfigError(
-            f"the parameters of a loss cannot be trained with [{section}]",
-            where=config.loss.name,
-            setting=section,
-            remedy=f"remove [{section}], or call requires_grad_(False) on these parameters",
-        )
 
 
 def loss_of_model(model: Model) -> Loss | None:

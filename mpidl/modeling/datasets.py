@@ -12,6 +12,7 @@ import msgspec
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import require_same
 from mpidl.config import Config
+from mpidl.config.features import RunFeatures
 from mpidl.config.load import guard_code
 from mpidl.data.custom.dataset import Collate, CustomDataset, construct, load_seeded
 from mpidl.data.custom.names import find_object, is_length, is_object_name, require_object
@@ -45,21 +46,8 @@ def check_supported(config: Config) -> None:
     Raises:
         ConfigError: One of them is set.
     """
-    security, splits = config.security, config.data.custom_splits
-    conflicts = {
-        "stage.folder": config.stage.folder and "train" in splits,
-        "security.enforce_policy": security.enforce_policy,
-        "security.require_signatures": security.require_signatures,
-        "security.require_sealed": security.require_sealed,
-    }
-    for name in (name for name in splits.values() if not is_length(name)):
-        for setting in (setting for setting, is_set in conflicts.items() if is_set):
-            raise ConfigError(
-                f"{setting} cannot be applied to the custom dataset {name}, because mpidl does not "
-                "open its files",
-                setting=setting,
-                remedy=f"store the dataset with 'mpidl shard', or remove {setting}",
-            )
+    features = RunFeatures(config)
+    features.check(features.describe_custom_data())
 
 
 def open_collate(config: Config) -> Collate | None:

@@ -8,11 +8,12 @@ first rank that trains.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
+from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.comm.context import Context
 from mpidl.errors import FrozenWeightsError
@@ -194,6 +195,17 @@ def _array(data: bytes) -> np.ndarray[tuple[int], np.dtype[np.uint8]]:
     return np.frombuffer(data, np.uint8)
 
 
+def average_statistics(values: Array, group: Group, contributors: Sequence[int]) -> None:
+    """Give all ranks the mean of the flat `values` of the contributing ranks. Collective."""
+    if len(contributors) == group.size:
+        all_reduce(values, comm=group, op="mean", name="running statistics")
+        return
+    if group.rank not in contributors:
+        values[...] = 0
+    all_reduce(values, comm=group, name="running statistics")
+    values /= len(contributors)
+
+
 class PythonReplicas:
     """Keeps the Python attributes and buffers of modules and losses consistent across ranks.
 
@@ -202,6 +214,7 @@ class PythonReplicas:
 
     Attributes:
         has_modules: Whether the model contains a PyTorch module.
+        contributors: The ranks whose buffers are averaged.
         unfrozen: Names in the flat state that an optimizer updates, which needs no warning.
         constants: The frozen parameters that have not changed.
         is_private: Training is differentially private, so checkpoints get only the Python state
@@ -214,6 +227,7 @@ class PythonReplicas:
         self._group = group
         self._holders = modules_of(model)
         self.has_modules = bool(self._holders)
+        self.contributors: Sequence[int] = range(context.size)
         self._buffers = {
             name: name.removeprefix(f"{layer}.")
             for layer in self._holders
@@ -317,7 +331,7 @@ class PythonReplicas:
         for name in names:
             flat = self._model.parameters.value(name).reshape(-1)
             if self._holders[layer].is_averaged(name):
-                all_reduce(flat, comm=group, op="mean", name="running statistics")
+                average_statistics(flat, group, self.contributors)
             else:
                 broadcast(flat, comm=group, root=source, name="running statistics")
         return [self._buffers[name] for name in names]

@@ -151,6 +151,11 @@ def has_step_hooks(optimizer: Any) -> bool:
     return hasattr(optimizer, "_optimizer_step_pre_hooks")
 
 
+def runs_own_hooks(optimizer: object) -> bool:
+    """Return whether hooks are registered for the `step` of this optimizer alone."""
+    return any(getattr(optimizer, f"_optimizer_step_{when}_hooks", ()) for when in ("pre", "post"))
+
+
 def mark_step_called(optimizer: Any) -> None:
     """Keep schedulers from warning that they step before the optimizer."""
     optimizer._opt_called = True

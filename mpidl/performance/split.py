@@ -25,6 +25,7 @@ from mpidl.performance.machine import Machine
 from mpidl.performance.pricing import price_all_gather, price_all_reduce
 from mpidl.performance.stages import Blueprint, Divider, Kind, LayerMessage, Stage
 from mpidl.performance.step import USUAL, expected_slowest
+from mpidl.step import passes_per_rank
 
 FASTEST_VARYING = ("tensor", "sequence", "pipeline", "expert", "data")
 
@@ -119,6 +120,7 @@ class DividedTraining:
         itemsize: Bytes per activation element.
         zero: ZeRO stage (1 to 3), or 0 if ZeRO is not used.
         spread: Relative standard deviation of the compute time of ranks.
+        rounds_up: The setting `train.round_micro_batches`.
     """
 
     blueprint: Blueprint
@@ -128,6 +130,7 @@ class DividedTraining:
     itemsize: int = 4
     zero: int = 0
     spread: float = USUAL
+    rounds_up: bool = False
 
 
 @dataclass(frozen=True)
@@ -248,8 +251,7 @@ class _Plan:
         self.job, self.machine, self.mesh, self.stages = job, machine, mesh, stages
         self.links = Links(machine, mesh)
         replicas = mesh.data * mesh.expert
-        each, rest = divmod(job.micro_batches, replicas)
-        self.micro_batches = 1 if rest else each  # per replica, as in `Feed`
+        self.micro_batches = passes_per_rank(job.micro_batches, replicas, round_up=job.rounds_up)
         self.samples = job.global_batch / replicas / self.micro_batches
 
     def estimate(self) -> MeshPlan:
@@ -372,7 +374,7 @@ class _Plan:
         """Memory for parameters and gradients, as a multiple of the parameter size."""
         if self.job.zero:  # the unsharded buffers, plus one parameter and one gradient shard
             return 3 - self.job.zero + 2 / self.mesh.data
-        return 1 + self.micro_batches.bit_length()
+        return 2 + (self.micro_batches - 1).bit_length()
 
     def _memory(self, timeline: Timeline) -> Memory:
         """Return the memory use of the stage that needs the most."""

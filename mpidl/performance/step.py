@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from mpidl.errors import ConfigError
 from mpidl.performance import pricing
 from mpidl.performance.machine import Machine
+from mpidl.step import passes_per_rank
 from mpidl.sync.strategy import RunInfo
 
 USUAL = 0.02  # default relative standard deviation of a rank's compute time
@@ -89,6 +90,7 @@ class Work:
         algorithm: The setting `sync.algorithm`.
         zero_stage: ZeRO stage from 1 to 3, or 0 for the all-reduce strategy.
         micro_batches: The setting `train.micro_batches`, counted over all ranks.
+        rounds_up: The setting `train.round_micro_batches`.
     """
 
     gradient_bytes: int
@@ -101,6 +103,7 @@ class Work:
     algorithm: str = "auto"
     zero_stage: int = 0
     micro_batches: int = 4
+    rounds_up: bool = False
 
 
 @dataclass(frozen=True)
@@ -141,7 +144,7 @@ class Step:
 def plan_step(machine: Machine, size: int, work: Work) -> Step:
     """Predict a step on `size` ranks with the algorithms that a run would use."""
     nodes = machine.count_nodes(size)
-    local_batches = 1 if work.micro_batches % size else work.micro_batches // size
+    local_batches = passes_per_rank(work.micro_batches, size, round_up=work.rounds_up)
     overlaps = _overlaps(machine, nodes, work)
     count = max(1, -(-work.gradient_bytes // work.bucket_bytes))
     if not overlaps and not work.zero_stage:  # all gradients share one message
@@ -155,7 +158,8 @@ def plan_step(machine: Machine, size: int, work: Work) -> Step:
         gathering = gathers * pricing.price_all_gather(machine, size, bucket).seconds
         transfers = reductions * count + gathers
     else:
-        exact = RunInfo(ranks=size, micro_batches=work.micro_batches).exact
+        passes = local_batches * size if local_batches > 1 else work.micro_batches
+        exact = RunInfo(ranks=size, micro_batches=passes).exact
         price = pricing.price_all_reduce(machine, size, bucket, work.algorithm, exact=exact)
         times = pricing.compare_all_reduces(machine, size, bucket) | dict([price])
         reductions, gathering, transfers = 1, 0.0, 2 * count

@@ -18,6 +18,7 @@ from mpidl.nn import FlatParameters, Forward, Loss, Model
 from mpidl.privacy.passes import ClippedPasses
 from mpidl.privacy.section import Guarantee, Mechanism, PrivacyConfig, calibrate
 from mpidl.sync import Strategy
+from mpidl.sync.conflicts import reject_conflicts
 
 KEY_BITS = 128
 NOISE = 1 << 63  # Philox counter word for noise; sampling streams use the epoch number there
@@ -88,13 +89,7 @@ class PrivateSteps:
         """
         for layer in model.walk():
             if layer.has_batch_statistics:
-                raise ConfigError(
-                    f"layer {layer.name} normalizes over the batch: the gradient of one sample "
-                    "would depend on all others, and could not be clipped alone",
-                    setting="privacy.clip",
-                    remedy="choose a model without batch norm (cnn, mlp, transformer), or remove "
-                    "the section [privacy]",
-                )
+                reject_conflicts({"privacy": True, "batch_norm": True}, where=layer.name)
         clip, batch = self.mechanism.clip, self.mechanism.batch
         return ClippedPasses(model, loss, clip=clip, batch=batch, through=through)
 

@@ -336,9 +336,10 @@ def _total_samples(settings: Mapping[str, Any]) -> int:
         with suppress(MpidlError, OSError):
             each = folders if isinstance(folders, list) else [folders]
             samples = sum(load_manifest(str(path)).samples for path in each)
+    length = (settings["train.steps"], batch) if settings.get("train.steps") else (samples, epochs)
     totals = [
         size * count
-        for size, count in ((samples, epochs), (steps, batch))
+        for size, count in (length, (steps, batch))
         if type(size) is int and type(count) is int and size > 0
     ]
     return min(totals, default=0)

@@ -20,11 +20,11 @@ from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
 from mpidl.compat import provide_former_names, with_former_names
 from mpidl.compat.rows import find
-from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.specs import Slot
 from mpidl.optim import Optimizer, RunState
 from mpidl.options import Section
+from mpidl.sync.conflicts import ActiveFeatures, reject_conflicts
 from mpidl.sync.initial import initialize_together
 
 
@@ -250,29 +250,17 @@ class Strategy(ABC):
 
         Called when the configuration is read, and again once the ranks and the model are known.
         """
-        if run.parts > 1 and not cls.takes_parts:
-            raise ConfigError(
-                "this strategy does not support model parallelism, which [parallel] enables",
-                setting="sync.strategy",
-                remedy="use allreduce or zero, or remove the section [parallel]",
-            )
-        if run.needs_collective and run.ranks > 1 and not cls.runs_in_lockstep(options):
-            raise ConfigError(
-                "synchronized batch norm and expert parallelism need all ranks in lockstep, "
-                "which this strategy does not provide",
-                setting="sync.strategy",
-                remedy="use allreduce or zero (stage 1 or 2 with [parallel]); with batch norm "
-                "also local_sgd or gossip, or set synchronized = false in the model",
-            )
+        reject_conflicts(describe_strategy(cls, options, run))
 
-        if run.private and not cls.sums_gradients(options):
-            raise ConfigError(
-                "differential privacy cannot be used with these [sync] settings: it adds noise to "
-                "the exact sum of the gradients, which must not be altered or measured before",
-                setting="sync.strategy",
-                remedy='set sync.strategy = "allreduce" without compression and noise_scale, or '
-                '"zero" with stage = 1',
-            )
+    @classmethod
+    def _features(cls, options: Any) -> ActiveFeatures:
+        """Return the strategy's properties that occur in the table of conflicts."""
+        return {
+            "windows": cls.uses_windows,
+            "whole_replicas": not cls.takes_parts,
+            "equal_shares": not cls.admits_unequal_shares,
+            "altered_sums": not cls.sums_gradients(options),
+        }
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:
@@ -394,6 +382,31 @@ class Strategy(ABC):
     def report_sent(self) -> int:
         """Return the number of bytes that this rank has sent."""
         return self.sent
+
+
+def describe_strategy(
+    kind: type[Strategy], options: Any, run: RunInfo | None = None
+) -> ActiveFeatures:
+    """Return the features of a strategy and of its run, for the table of conflicts."""
+    features = kind._features(options)
+    if run is None:
+        return features
+    # Whole replicas gather parameters and batch statistics in the same order on every rank.
+    is_ordered = kind.runs_in_lockstep(options) or (features.get("zero") and run.parts == 1)
+    is_half = run.precision == "float16" or (run.precision != "float32" and not run.host_memory)
+    return features | {
+        "no_lockstep": run.ranks > 1 and not is_ordered,
+        "collective_layers": run.needs_collective,
+        "parallel": run.parts > 1,
+        "privacy": run.private,
+        "gpu": not run.host_memory,
+        "float16": run.precision == "float16",
+        "half_copies": is_half and run.autocasts is False,
+        "collective_reads": run.collective_reads,
+        "momentum_cycle": run.changes_momentum,
+        "per_tensor": run.per_tensor,
+        "dense_updates": not run.sparse_updates,
+    }
 
 
 provide_former_names(__name__)

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 from mpidl.backend import Ops
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, SyncConfig
+from mpidl.config.features import RunFeatures, describe_encryption
+from mpidl.config.plan import RunPlan
 from mpidl.data import Loader, Reader
 from mpidl.data.admission import DataAccess, readers_of
 from mpidl.data.loading.training import (
@@ -26,6 +28,7 @@ from mpidl.log import logger
 from mpidl.modeling.build import (
     build_for_data,
     build_strategy,
+    check_built_model,
     check_same_activations,
     check_same_model,
     create_model_ops,
@@ -34,7 +37,6 @@ from mpidl.modeling.build import (
 )
 from mpidl.modeling.custom_loss import (
     parameter_layers,
-    reject_conflicts,
 )
 from mpidl.modeling.inputs import Inputs, choose_task
 from mpidl.modeling.normalization import keep_pretrained_normalization
@@ -75,6 +77,7 @@ class Parts:
     """The components of a run.
 
     Attributes:
+        plan: The length, schedule and batch split, with the configuration in use.
         task: The learning task, which defines inputs, targets and metrics.
         teacher: The teacher model for distillation, if any.
         feed: Yields the training batches on the device.
@@ -85,9 +88,10 @@ class Parts:
         private: The differential privacy mechanism, if any.
         ema: The moving average of the weights; None without `optim.ema`.
         unsplit_reason: Why one micro-batch is chosen for a new run that does not set
-            `train.micro_batches`; otherwise empty. `feed.micro_batches` is the number in use.
+            `train.micro_batches`; otherwise empty.
     """
 
+    plan: RunPlan
     data: DataSets
     task: Task
     teacher: Teacher | None
@@ -112,6 +116,11 @@ class Parts:
     def steps(self) -> int:
         """Number of steps per epoch."""
         return self.feed.loader.steps
+
+    @property
+    def has_schedule(self) -> bool:
+        """Whether the learning rate comes from `[optim]`, and not from the module."""
+        return isinstance(self.rate, Rates)
 
     def evaluation_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the model has the weights to evaluate. Collective.
@@ -151,6 +160,7 @@ def _constructing_for_run(config: Config, ranks: int) -> AbstractContextManager[
 
 
 def _assemble_all(config: Config, context: Context, observers: Observers, saved: int) -> Parts:
+    RunFeatures(config).check(describe_encryption(context), agreed=True)
     data, has_step = open_data(config, context)
     division = _divide_ranks(config, context)
     with _kernels_of_run(config, context):
@@ -211,13 +221,13 @@ def assemble_on(
         teacher = open_teacher(config.task.distill, config.train, data.access, inputs, context)
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
-    feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
+    plan, feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
     run = _complete_run_info(run, feed, context, division)
     replicas = division.replicas if division else context
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
-    shares = None if division else choose_shares(config.train.shares, feed, strategy, context)
+    shares = None if division else choose_shares(plan, feed, strategy, context)
     options = StepOptions(
         micro_batches=feed.local_micro_batches,
         clip_norm=config.optim.clip_norm,
@@ -243,7 +253,8 @@ def assemble_on(
     _track_python_state(step, evaluator, private is not None)
     with context.fail_together("building the optimizer"):
         ema = build_ema(config, step, evaluator)
-    return Parts(data, task, teacher, feed, step, rate, evaluator, shares, private, ema, reason)
+    components = data, task, teacher, feed, step, rate, evaluator, shares, private, ema
+    return Parts(plan, *components, reason)
 
 
 def _divide_ranks(config: Config, context: Context) -> Division | None:
@@ -326,13 +337,8 @@ def _build_model(
             division.connect(model)
             for note in division.notes():
                 logger.info(note)
-        run = config.run_info(
-            ranks=context.size if division is None else division.replicas.size,
-            needs_collective=model.needs_collective,
-            host_memory=ops.name == "numpy",
-            autocasts=model.autocasts,
-        )
-        config.sync.chosen.check(config.sync.options, run)
+        replicas = context.size if division is None else division.replicas.size
+        run = check_built_model(config, model, replicas, host_memory=ops.name == "numpy")
     if config.model.weights or is_code(config.model.name):
         keep_pretrained_normalization(task, reader.fields, config, model, context)
     is_custom_data = config.data.custom_splits or config.data.source
@@ -352,7 +358,7 @@ def _has_trained_loss(config: Config, ops: Ops, context: Context) -> bool:
         return False
     with context.fail_together("constructing the loss"):
         layers = parameter_layers(config.loss, ops)
-        reject_conflicts(config, layers)
+        RunFeatures(config).check({"trained_loss": bool(layers)})
     for layer in layers:
         names = list_names([spec.name for spec in layer.declare(())])
         logger.info(f"the parameters of the loss are trained with the model: {names}")
@@ -420,8 +426,7 @@ def _prepare_privacy(
     if any(map(is_cut, reader.fields.values())):
         logger.info("epsilon applies per sample, but a point of the series may be in many samples")
     train, samples = config.train, len(reader)
-    steps = train.epochs * -(-samples // train.global_batch)
-    steps = min(steps, train.max_steps or steps)
+    steps = RunPlan.for_samples(config, samples).last_step
     return prepare(config.privacy, samples, train.global_batch, steps, context)
 
 
@@ -432,8 +437,8 @@ def _build_feed(
     data_ranks: Context,
     private: PrivateSteps | None,
     teacher: Teacher | None,
-) -> Feed:
-    """Build the sampler, loader and augmentation for the training data. Collective."""
+) -> tuple[RunPlan, Feed]:
+    """Plan the run, and build the sampler, loader and augmentation of its data. Collective."""
     data, sync, train = config.data, config.sync, config.train
     reader, context = datasets.train, datasets.context
     labels = [name for name, field in reader.fields.items() if field.role == "label"]
@@ -461,15 +466,16 @@ def _build_feed(
 
             augmented = augment(config.augment, config.model, train.seed, inputs, teacher)
     sampler.fetch_members()
-    loader = datasets.open_loader(sampler, data_ranks, train.micro_batches)
-    feed = Feed(loader, sampler, inputs, train.micro_batches, augmented=augmented)
+    plan = RunPlan(config, sampler.steps, data_ranks.size)
+    loader = datasets.open_loader(sampler, data_ranks, plan.micro_batches)
+    feed = Feed(loader, sampler, inputs, plan.micro_batches, augmented=augmented)
     if inputs.spec.task == CUSTOM:
         with context.fail_together("setting up the batches"):
             from mpidl.train.feed.custom_step import CustomStepFeed
 
-            feed = CustomStepFeed(loader, inputs, config)
+            feed = CustomStepFeed(loader, inputs, config, plan.micro_batches)
     # Without this, a failed read would leave the other ranks blocked in a synchronized layer.
     is_custom_data = type(loader) is not Loader
     if data_ranks is context and (is_custom_data or inputs.model.needs_collective):
         feed.ranks = context
-    return feed
+    return plan, feed

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
 from mpidl.train.assemble import Parts, assemble
-from mpidl.train.micro_batches import with_micro_batches
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.former_release import (
     follow_micro_batches,
@@ -47,6 +47,7 @@ class Assembler:
         self._original = config
         self._context = context
         self._micro_batches = config.train.micro_batches  # chosen by `assemble` if it is not set
+        self._rounds = rounds_micro_batches(config.train)
         self._legacy_seeds = config.data.legacy_seeds
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
@@ -56,7 +57,9 @@ class Assembler:
 
     def build(self, config: Config, observers: Observers) -> tuple[Config, Parts]:
         """Build the components, and return `config` with the settings that they use."""
-        train = replace(config.train, micro_batches=self._micro_batches)
+        train = replace(
+            config.train, micro_batches=self._micro_batches, round_micro_batches=self._rounds
+        )
         data = replace(config.data, legacy_seeds=self._legacy_seeds)
         config = replace(config, train=train, data=data)
         with constructing(**self._construction) if self._construction else nullcontext():
@@ -64,7 +67,7 @@ class Assembler:
         if not self._has_built:
             note_synchronized_batch_norm(config.model, parts.model, parts.strategy.run.ranks)
         self._has_built = True
-        return with_micro_batches(config, parts.feed.micro_batches), parts
+        return parts.plan.config, parts
 
     def revise_for_new_run(self, parts: Parts) -> bool:
         """Drop the settings of the earlier run in the output directory."""
@@ -75,12 +78,13 @@ class Assembler:
         """Adopt the settings of the checkpoint `file`, or of the newest checkpoint or snapshot."""
         saved = follow_seeds(self._original, self._context, file, in_memory=True)
         saved = follow_micro_batches(saved, self._context, file, in_memory=True)
-        count = parts.feed.micro_batches
+        count = parts.plan.config.train.micro_batches
         if saved.train.sets_micro_batches:
             count = saved.train.micro_batches
         if count != self._count_of_new_run(parts):
             logger.info(f"train.micro_batches = {count}, as in the run to resume")
         self._micro_batches = count
+        self._rounds = rounds_micro_batches(saved.train)
         return self._revise(parts, count, saved.data.legacy_seeds)
 
     def revise_for_memory(self, parts: Parts) -> bool:
@@ -88,6 +92,7 @@ class Assembler:
         if not parts.unsplit_reason or fits_memory(parts):
             return False
         self._micro_batches = int(self._original.train.micro_batches)
+        self._rounds = self._original.train.round_micro_batches is not False
         logger.status(
             f"warning: one micro-batch does not fit into memory, so train.micro_batches is "
             f"{self._micro_batches}, although {parts.unsplit_reason}; set it to avoid this warning"
@@ -104,7 +109,7 @@ class Assembler:
         is_agreed = error.agreed or self._context.size == 1
         if not (is_cause and is_agreed and parts.model.parameters.external):
             return False
-        self._micro_batches = parts.feed.micro_batches
+        self._micro_batches = parts.plan.config.train.micro_batches
         if error.setting == "model.frozen":  # keep the layout of the checkpoint
             names = parts.model.parameters.external.values
             self._construction["flat"] = {name.partition(".")[2] for name in names}
@@ -121,6 +126,14 @@ class Assembler:
         return 1 if parts.unsplit_reason else self._micro_batches
 
     def _revise(self, parts: Parts, count: int, legacy_seeds: bool | None) -> bool:
-        is_outdated = count != parts.feed.micro_batches or legacy_seeds != self._legacy_seeds
+        train = parts.plan.config.train
+        is_outdated = (count, self._rounds) != (train.micro_batches, train.round_micro_batches)
+        is_outdated |= legacy_seeds != self._legacy_seeds
         self._legacy_seeds = legacy_seeds
         return is_outdated
+
+
+def log_unused_settings(parts: Parts) -> None:
+    """Log a note for each setting that can never apply in the planned run."""
+    for text in parts.plan.find_unused(has_schedule=parts.has_schedule):
+        logger.info(text)

@@ -1,7 +1,8 @@
-"""Evaluates the best checkpoint of a finished run on its test set."""
+"""The result of a finished run, with the evaluation of its best checkpoint on the test set."""
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
@@ -10,9 +11,45 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm import phases
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.log import logger
+from mpidl.task import Evaluation
+from mpidl.train.assemble import Parts
 from mpidl.train.evaluator import Evaluator
-from mpidl.train.observers.events import FinalTest
+from mpidl.train.observers.events import FinalTest, RunResult
+from mpidl.train.state.position import Position
 from mpidl.train.state.saver import Saver
+
+
+def summarize_run(
+    parts: Parts,
+    at: Position,
+    training: Evaluation,
+    checkpoint: Path | None,
+    samples: int,
+    seconds: float,
+    *,
+    stopped: bool,
+) -> RunResult:
+    """Return the result of a job that has trained on `samples` samples. Collective.
+
+    Args:
+        training: The averages of the last epoch, for a run without a validation set.
+    """
+    context = parts.data.context
+    private = parts.private
+    return RunResult(
+        quality=at.last or training,
+        metric=parts.task.best,
+        evaluated_on=parts.plan.config.data.selection_split if at.last else "training",
+        epochs=math.ceil(at.step / parts.steps),
+        steps=at.step,
+        seconds=seconds,
+        samples_per_second=samples / seconds if seconds else 0.0,
+        ranks=context.size,
+        checkpoint=str(checkpoint) if checkpoint else None,
+        stopped=stopped,
+        epsilon=private.epsilon(at.step, context) if private else None,
+        delta=private.mechanism.delta if private else None,
+    )
 
 
 def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> FinalTest | None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from mpidl.backend import Ops
 from mpidl.config import Config
+from mpidl.config.plan import rounds_micro_batches
 from mpidl.modeling.python_state import modules_of
 from mpidl.nn import Model
 from mpidl.train.feed.data_sets import DataSets
@@ -18,9 +19,16 @@ from mpidl.usercode.python_state import list_names
 TRIAL_SAMPLES = 4  # in a test pass of `training_step`
 
 
-def with_micro_batches(config: Config, count: int) -> Config:
-    """Return `config` with `train.micro_batches` set to `count`."""
-    return replace(config, train=replace(config.train, micro_batches=int(count)))
+def with_micro_batches(config: Config, count: int, rounds: bool | None = None) -> Config:
+    """Return `config` with `count` as `train.micro_batches`, and with its rounding resolved.
+
+    Args:
+        rounds: The value of `train.round_micro_batches`; by default as `config` implies it.
+    """
+    if rounds is None:
+        rounds = rounds_micro_batches(config.train)
+    train = replace(config.train, micro_batches=int(count), round_micro_batches=rounds)
+    return replace(config, train=train)
 
 
 def choose_micro_batches(
@@ -38,15 +46,26 @@ def choose_micro_batches(
         The configuration, and the reason if a new run uses one micro-batch instead of the default.
     """
     if config.train.sets_micro_batches:
-        return config, ""
+        return with_micro_batches(config, config.train.micro_batches), ""
     reason = ""
-    if config.parallel.pipeline == 1 and not config.privacy.is_on:
+    if _may_be_unsplit(config):
         reason = _agree(data, _find_reason(model))
         if has_step and not reason:
             reason = _agree(data, _describe_state(_try_training_step(config, model, data)))
         if 0 < saved <= config.train.global_batch:
             return with_micro_batches(config, saved), reason
     return with_micro_batches(config, 1 if reason else config.train.micro_batches), reason
+
+
+def _may_be_unsplit(config: Config) -> bool:
+    return config.parallel.pipeline == 1 and not config.privacy.is_on
+
+
+def plan_for_gpus(config: Config) -> Config:
+    """Return the result of `choose_micro_batches` in a job with GPUs, on a node without any."""
+    if config.train.sets_micro_batches or config.backend.name == "numpy":
+        return config
+    return with_micro_batches(config, 1) if _may_be_unsplit(config) else config
 
 
 def _agree(data: DataSets, reason: str) -> str:

@@ -25,13 +25,14 @@ from mpidl.config import CheckpointConfig, Config, SyncConfig
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import CheckpointError, wrap
 from mpidl.log import logger
-from mpidl.modeling.build import check_compression, fill_model
+from mpidl.modeling.build import check_built_model, check_compression, fill_model
 from mpidl.nn import FlatParameters, Model
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.samples import RankInGroup
 from mpidl.sync import RunInfo, Strategy, SynchronousStrategy
 from mpidl.train.assemble import Parts, assemble_on, open_data
+from mpidl.train.micro_batches import plan_for_gpus
 from mpidl.train.state.former_release import follow_checkpoint, using_resumed_base
 from mpidl.train.state.position import choose_best_metric
 from mpidl.train.state.restorer import Restorer
@@ -135,6 +136,7 @@ def rehearse(config: Config, ranks: int, *, on_gpus: bool) -> Iterator[Parts]:
 def _rehearse(config: Config, context: Context, *, on_gpus: bool) -> Iterator[Parts]:
     wanted = replace(config, parallel=config.parallel.over(context.size))
     wanted = follow_checkpoint(wanted, context, resumes=True)
+    wanted = plan_for_gpus(wanted) if on_gpus else wanted
     config = replace(wanted, stage=StageConfig(), data=replace(wanted.data, workers=0))
     if config.data.driver.startswith("mpio"):  # check that it applies, but read without it
         open_data(config, context)[0].close()
@@ -147,13 +149,7 @@ def _rehearse(config: Config, context: Context, *, on_gpus: bool) -> Iterator[Pa
         connect: Any = _PlannedStrategy
         parts = assemble_on(config, data, division, NumpyOps(), (), connect, has_step=has_step)
         parts.model.parameters.storage.gathers_in_passes = False
-        run = wanted.run_info(
-            ranks=parts.strategy.run.ranks,
-            needs_collective=parts.model.needs_collective,
-            host_memory=not on_gpus,
-            autocasts=parts.model.autocasts,
-        )
-        wanted.sync.chosen.check(wanted.sync.options, run)
+        check_built_model(wanted, parts.model, parts.strategy.run.ranks, host_memory=not on_gpus)
         choose_best_metric(config.task.best, parts, context, is_open=bool(config.train.callbacks))
         _check_start(wanted, parts, context)
         yield parts

@@ -30,6 +30,7 @@ from mpidl.comm.context import Context, init
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.compat import provide_former_names, with_former_names
 from mpidl.config import Config
+from mpidl.config.plan import RunPlan
 from mpidl.errors import MpidlError
 from mpidl.fault.limits import start_watchdog
 from mpidl.log import Writer, logger, route_messages
@@ -39,8 +40,8 @@ from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
-from mpidl.train.assembler import Assembler
-from mpidl.train.final_test import run_final_test
+from mpidl.train.assembler import Assembler, log_unused_settings
+from mpidl.train.final_test import run_final_test, summarize_run
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import NoCallbacks
 from mpidl.train.observers.defaults import default_observers as default_observers
@@ -143,7 +144,8 @@ class Trainer:
         if config.checkpoint.memory_steps:
             from mpidl.train.recovery.snapshots import NodeSnapshots
 
-            self.observers.append(NodeSnapshots(config, context, self.take_snapshot))
+            nodes = NodeSnapshots(config, context, self.take_snapshot, lambda: self.position.step)
+            self.observers.append(nodes)
         self._started = time.monotonic()
         self._first = 0  # finished steps when this job began
 
@@ -187,9 +189,13 @@ class Trainer:
     @property
     def planned_steps(self) -> int:
         """Total number of steps of the run, unless it stops early."""
-        train = self.config.train
-        total = train.epochs * self._steps
-        return min(total, train.max_steps or total)
+        return self.__plan.last_step
+
+    @property
+    def __plan(self) -> RunPlan:
+        """The plan for `config`, which a program may have replaced."""
+        plan = self.parts.plan
+        return plan if plan.config is self.config else dataclasses.replace(plan, config=self.config)
 
     @property
     def _total(self) -> int:
@@ -216,6 +222,7 @@ class Trainer:
         prepare = partial(self._prepare, resume, auto_resume, resume_from, overwrite)
         with self._closing_if_failed():
             self.with_fallback(prepare, prepare)
+            log_unused_settings(self.parts)
 
     def _prepare(
         self, resume: bool, auto_resume: bool, resume_from: Path | None, overwrite: bool
@@ -339,6 +346,7 @@ class Trainer:
             self._lock.verify()
             result = self._result(sampler.seen(self.position.step) - sampler.seen(first), stopped)
             if not stopped:
+                self.saver.select_final(self.position)
                 test = run_final_test(self.parts.evaluator, self.saver, self.position.step)
                 result = dataclasses.replace(result, test=test)
             self.callbacks.finish(result)
@@ -361,11 +369,10 @@ class Trainer:
             self._save(state)
         stopped = False
         while self.position.step < self._total and not (stopped or callbacks.has_failed):
-            end = self.config.train.next_validation(self.position.step, self._steps)
-            end = min(end, self._total)
+            end = min(self.__plan.next_validation(self.position.step), self._total)
             if isinstance(self.parts.strategy, AsynchronousStrategy):
                 epoch = AsynchronousEpoch(self.parts, self.position, self.observers, callbacks)
-                stopped = epoch.run(self.parts.strategy, self.config, end, self._report)
+                stopped = epoch.run(end, self._report, self.saver.files, self.__save_mid_epoch)
             else:
                 stopped = self._run_epoch(end)
             if not (stopped or callbacks.has_failed) and self._validate_mid_epoch():
@@ -414,8 +421,7 @@ class Trainer:
             # A mid-epoch checkpoint. If an evaluation is due, the checkpoint follows it.
             if due and not self._is_scheduled():
                 steps.read()
-                with self.replicas_kept() as state:
-                    self._save(state)
+                self.__save_mid_epoch()
             if self.callbacks.is_ending:
                 break
         stopped |= bool(steps.read().stop)
@@ -450,7 +456,7 @@ class Trainer:
         record = StepRecord(
             step=step,
             epoch=(step - 1) // self._steps,
-            epochs=self.config.train.epochs,
+            epochs=self.__plan.epochs,
             loss=loss,
             metrics=step_metrics(self.parts.task, sums.correct / count, terms),
             lr=lr,
@@ -481,13 +487,12 @@ class Trainer:
             with self.replicas_kept() as state:
                 self._evaluate(state)
         if not self.saver.is_current(self.position):
-            with self.replicas_kept() as state:  # with the attributes that the evaluation changed
-                self._save(state)
+            self.__save_mid_epoch()  # with the attributes that the evaluation changed
         return step < self._total and not self.callbacks.has_failed
 
     def _is_scheduled(self) -> bool:
         """Return whether the current step ends an epoch or a `train.validate_every` interval."""
-        return self.config.train.validates_at(self.position.step, self._steps)
+        return self.__plan.validates_at(self.position.step)
 
     def _is_due(self) -> bool:
         """Return whether an evaluation (without validation data: `on_epoch_end`) is pending."""
@@ -516,9 +521,10 @@ class Trainer:
         self.position.add(
             result, step, warming=self._is_warming(step), mid_epoch=not self._is_scheduled()
         )
-        parts.rate.observe(result, step)
+        if self._is_scheduled():
+            parts.rate.observe(result, step)
         self._lock.verify()
-        epoch, epochs = math.ceil(step / self._steps), self.config.train.epochs
+        epoch, epochs = math.ceil(step / self._steps), self.__plan.epochs
         split = self.config.data.selection_split
         mid_epoch = step % self._steps > 0 and self._is_scheduled()
         record = EvaluationRecord(step, epoch, epochs, result, self._totals(step), split, mid_epoch)
@@ -555,6 +561,10 @@ class Trainer:
         self._guard.check(self.position.step, synchronized=True)
         self.saver.save(self.position, self._steps, state)
 
+    def __save_mid_epoch(self) -> None:
+        with self.replicas_kept() as state:
+            self._save(state)
+
     def take_snapshot(self) -> Snapshot:
         """Return a host copy of this rank's part of the training state. Collective."""
         with self.replicas_kept() as state:
@@ -573,25 +583,13 @@ class Trainer:
         differ = differ or self.parts.step.shared.replicas_differ
         state = self.saver.state()
         yield state
-        if differ:
-            self.saver.load_state(state)
+        if differ:  # the schedule must keep what it has learned from an evaluation
+            self.saver.load_state(state, kept="rate")
 
     def _result(self, samples: int, stopped: bool) -> RunResult:
-        seconds, private = time.monotonic() - self._started, self.parts.private
-        return RunResult(
-            quality=self.position.last or self._average.seen,
-            metric=self.parts.task.best,
-            evaluated_on=self.config.data.selection_split if self.position.last else "training",
-            epochs=math.ceil(self.position.step / self._steps),
-            steps=self.position.step,
-            seconds=seconds,
-            samples_per_second=samples / seconds if seconds else 0.0,
-            ranks=self.context.size,
-            checkpoint=str(self.saver.files.saved) if self.saver.files.saved else None,
-            stopped=stopped,
-            epsilon=private.epsilon(self.position.step, self.context) if private else None,
-            delta=private.mechanism.delta if private else None,
-        )
+        seconds = time.monotonic() - self._started
+        run = self.parts, self.position, self._average.seen, self.saver.files.saved
+        return summarize_run(*run, samples, seconds, stopped=stopped)
 
 
 provide_former_names(__name__)

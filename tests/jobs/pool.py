@@ -42,12 +42,19 @@ class Pool:
         ranks: How many.
         environment: Of mpirun.
         program: The module that is one rank.
+        launcher: Options of mpirun.
 
     Attributes:
         process: `timeout`, which has started mpirun.
     """
 
-    def __init__(self, ranks: int, environment: dict[str, str], program: str = __name__) -> None:
+    def __init__(
+        self,
+        ranks: int,
+        environment: dict[str, str],
+        program: str = __name__,
+        launcher: tuple[str, ...] = (),
+    ) -> None:
         self.ranks, self.environment = ranks, environment
         self._made = tempfile.TemporaryDirectory(prefix="mpidl-pool-")
         self.folder = Path(self._made.name)
@@ -59,7 +66,7 @@ class Pool:
                 ("python", "-m", program, str(self.folder)),
             )
             self.process = subprocess.Popen(
-                [*limit, "mpirun", "-n", str(ranks), *rank],
+                [*limit, "mpirun", *launcher, "-n", str(ranks), *rank],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=err,

@@ -28,7 +28,8 @@ from mpidl.task import InputSpec
 from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 6  # earlier ones: see mpidl.migrations
+VERSION = 7  # earlier ones: see mpidl.migrations
+SHARED_FILES_VERSION = 6  # also written for sample orders and custom loops
 CUSTOM_CODE_VERSION = 5
 BUILT_IN_VERSION = 4  # written for models and losses without custom code
 COMPATIBLE_VERSIONS = range(BUILT_IN_VERSION, VERSION + 1)  # read without a migration
@@ -202,7 +203,7 @@ class Meta(msgspec.Struct, frozen=True):
     def of(cls, config: dict[str, Any], step: int = 0, **fields: Any) -> Meta:
         """Return metadata of the current version, with empty values for the omitted fields."""
         empty: dict[str, Any] = {"epoch": 0, "epoch_step": 0, "best_score": None}
-        empty |= {"version": VERSION, "inputs": {}, "parameters": {}, "metrics": {}}
+        empty |= {"version": SHARED_FILES_VERSION, "inputs": {}, "parameters": {}, "metrics": {}}
         return cls(step=step, config=config, **empty | fields)
 
 
@@ -234,13 +235,17 @@ def version_for(config: Mapping[str, Any], plan: ReadingPlan | None = None) -> i
 
     Version 5 adds the state of custom code, parameter groups, averaged weights and
     `ReadingPlan.lines`. Version 6 adds the sample orders of `data.order`, and `data.drop_last`.
+    Version 7 adds lengths in steps and `train.round_micro_batches`.
     Earlier releases can still read the checkpoints of other runs.
     """
+    in_steps = "steps" in config.get("train", {}) or "warmup_steps" in config.get("optim", {})
+    if in_steps or "round_micro_batches" in config.get("train", {}):
+        return VERSION
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
     data = config.get("data", {})
     if {"order", "drop_last"} & data.keys():
-        return VERSION
+        return SHARED_FILES_VERSION
     is_new = is_new or {"code", "source", "workers", "read_bytes"} & data.keys()
     is_new = is_new or str(data.get("train")).startswith("<")  # a dataset object
     return CUSTOM_CODE_VERSION if is_new or (plan and plan.lines) else BUILT_IN_VERSION

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -15,8 +16,8 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
+    SHARED_FILES_VERSION,
     SUFFIX,
-    VERSION,
     ExternalFile,
     FrozenFile,
     Meta,
@@ -128,8 +129,9 @@ class FrozenStore:
         remaining = frozen.remaining_spans(reference)
         pieces = [piece for piece in snapshot.pieces if piece.dataset != "state"]
         of_state = (piece for piece in snapshot.pieces if piece.dataset == "state")
+        version = max(snapshot.meta.version, SHARED_FILES_VERSION)
         return Snapshot(
-            replace(snapshot.meta, version=VERSION, frozen_file=reference),
+            replace(snapshot.meta, version=version, frozen_file=reference),
             snapshot.datasets | {"state": Dataset(sum(s.length for s in remaining), state.dtype)},
             [*pieces, *frozen.to_stored(of_state, remaining, "state")],
         )
@@ -235,8 +237,13 @@ class FileStore:
     @property
     def is_due(self) -> bool:
         """Whether `checkpoint.every_minutes` have passed since the last checkpoint."""
+        return self.seconds_until_due < 0
+
+    @property
+    def seconds_until_due(self) -> float:
+        """The time until `is_due`; infinite without `checkpoint.every_minutes`."""
         minutes = self._config.every_minutes
-        return bool(minutes) and time.monotonic() - self._begun > 60 * minutes
+        return self._begun + 60 * minutes - time.monotonic() if minutes else math.inf
 
     @property
     def written(self) -> float:

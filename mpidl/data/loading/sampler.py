@@ -32,6 +32,7 @@ from mpidl.data.schema.ranges import Indices, expand_ranges, merge_ranges
 from mpidl.data.storage import native
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, SettingName
+from mpidl.step import passes_per_rank
 
 EVALUATION_BATCHES = 64  # small datasets are split into this many batches, to occupy more ranks
 SMALLEST_BATCH = 16  # lower limit for that split
@@ -252,9 +253,9 @@ class LaneSampler:
 
     def _borders(self, parts: int) -> list[int]:
         """Return the boundaries of this rank's micro-batches as positions in the global batch."""
-        if parts % self.size:
-            return [self.lanes.start, self.lanes.stop]
-        local, lanes = parts // self.size, self.lanes
+        lanes = self.lanes
+        local = passes_per_rank(parts, self.size)
+        parts = local * self.size
         if self.borders is not None:
             return [lanes.start + k * len(lanes) // local for k in range(local + 1)]
         return [(self.rank * local + k) * self.global_batch // parts for k in range(local + 1)]

@@ -20,7 +20,7 @@ import numpy as np
 
 from mpidl.comm.codec import pack, unpack
 from mpidl.comm.context import Context
-from mpidl.errors import ConfigError, NumericsError
+from mpidl.errors import NumericsError
 from mpidl.modeling.custom.batches import BatchSource
 from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.forward import BatchPeers, Call, ForwardPasses, GatherPending
@@ -29,6 +29,7 @@ from mpidl.nn.torch.step.gather import EncodedTensor, concatenate, list_tensors
 from mpidl.nn.torch.step.layer import VALIDATION, StepModule
 from mpidl.nn.torch.step.terms import LOSS, Terms, step_error, to_number
 from mpidl.step import StepContext
+from mpidl.sync.conflicts import reject_conflicts
 from mpidl.task import Evaluation, Task
 
 
@@ -170,14 +171,9 @@ class LocalEvaluation:
             try:
                 return self._record(forward.run(self._read(batch, cuts, samples)).terms)
             except GatherPending:
-                if not self.is_lockstep:
-                    raise
-                raise ConfigError(
-                    "step.gather cannot be used during evaluation with ZeRO stage 3",
-                    where=self._where,
-                    setting="sync.stage",
-                    remedy="set sync.stage = 2, or define a validation_step without step.gather",
-                ) from None
+                features = {"evaluation_gather": True, "zero3": self.is_lockstep}
+                reject_conflicts(features, where=self._where)
+                raise
 
     def _evaluate_whole(self, batch: int, cuts: list[range], wanted: list[range]) -> list[_Partial]:
         calls = [self._read(batch, cuts, samples) for samples in cuts]

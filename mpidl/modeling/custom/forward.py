@@ -149,7 +149,8 @@ class BatchPeers:
     def sum(self, rows: Sequence[NDArray[Any]]) -> NDArray[Any]:
         """Sum one array per micro-batch over all ranks, in the same order as the gradients."""
         while len(rows) > 1:
-            rows = [a + b for a, b in zip(rows[::2], rows[1::2], strict=True)]
+            pairs = [a + b for a, b in zip(rows[::2], rows[1::2], strict=False)]
+            rows = [*pairs, *rows[2 * len(pairs) :]]
         total = rows[0]
         if self._group is not None and total.size:
             total = total.copy()

@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from mpidl.config import Config, DataConfig, TaskConfig
+from mpidl.config import Config
+from mpidl.config.features import RunFeatures
 from mpidl.errors import ConfigError
 from mpidl.nn import Model
 from mpidl.nn.torch.lightning.classes import defines
 from mpidl.task import AUTO
-
-_IN_STEP = "do it in training_step or in the dataset"
-
-
-_USE_ZERO = (
-    'shard the module with ZeRO: sync.strategy = "zero" and sync.stage = 3; [parallel] needs '
-    'model.kernels = "mpidl"'
-)
 
 
 def check_settings(config: Config) -> None:
@@ -23,26 +16,8 @@ def check_settings(config: Config) -> None:
     Raises:
         ConfigError: Such a setting is set.
     """
-    data, plain = config.data, DataConfig(config.data.train)
-    conflicts = {
-        "loss.name": (config.loss.name != AUTO, "compute the loss in training_step"),
-        "task.distill": (config.task.distill != TaskConfig().distill, _IN_STEP),
-        "augment": (bool(config.augment.entries), _IN_STEP),
-        "privacy": (config.privacy.is_on, "it needs the gradient of each sample"),
-        "parallel": (config.parallel.divides_model, _USE_ZERO),
-        **{
-            f"data.{key}": (getattr(data, key) != getattr(plain, key), _IN_STEP)
-            for key in ("mean", "std", "normalize", "layout", "channels")
-        },
-    }
-    for setting, (is_set, advice) in conflicts.items():
-        if is_set:
-            raise ConfigError(
-                f"{setting} cannot be used with a module that has its own training_step",
-                setting=setting,
-                remedy=f"remove it ({advice}), or set task.name to a built-in task, which trains "
-                "with forward() and ignores training_step",
-            )
+    features = RunFeatures(config)
+    features.check(features.describe_step(has_step=True))
 
 
 def check_standard(config: Config, model: Model) -> None:
@@ -52,10 +27,8 @@ def check_standard(config: Config, model: Model) -> None:
         ConfigError: A setting requires a custom step, or the module's `training_step` would be
             ignored although `task.name` does not select a built-in task.
     """
-    for key, is_set in (("collate", config.data.collate), ("ragged", config.data.ragged != "pad")):
-        if is_set:
-            what = f"data.{key} requires a custom step, but the model has no training_step"
-            raise ConfigError(what, setting=f"data.{key}", remedy="remove it, or add that method")
+    features = RunFeatures(config)
+    features.check(features.describe_step(has_step=False))
     if config.task.name == AUTO and defines(getattr(model.layers[0], "module", 0), "training_step"):
         raise ConfigError(
             "the model function takes input_shape or outputs, but mpidl cannot supply these "

@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import cast
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -262,7 +261,7 @@ def _load_job_keys(folder: Path, name: Name) -> NewKeys:
             what = f"has the keys of {holder(chain[0])}, not of {name}"
             raise ConfigError(what, file=folder, remedy="correct --job, --by or --out")
         verify_at_issue(chain, SINGLE.get(role, "job-rank"))
-        keys[use] = cast("keystore.PrivateKey", keystore.load_key(folder / f"{use}.pem"))
+        keys[use] = keystore.load_key(folder / f"{use}.pem")
         keystore.check_pair(keys[use], chain[0], folder / f"{use}.pem")
     return keys
 

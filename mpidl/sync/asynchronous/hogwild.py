@@ -11,7 +11,6 @@ from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.api import Window
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
-from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.nn.rows import TableRows
 from mpidl.optim import SGD
@@ -21,6 +20,7 @@ from mpidl.sync.asynchronous.node_rows import ChangedRows
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
 
 
@@ -53,17 +53,12 @@ class Hogwild(AsynchronousStrategy):
     options: Options
 
     @classmethod
-    def check(cls, options: Any, run: RunInfo) -> None:
-        """Also reject sparse updates with an optimizer that changes every element."""
-        super().check(options, run)
-        if options.sparse and not run.sparse_updates:
-            raise ConfigError(
-                "sparse updates require plain SGD: momentum, weight decay and other optimizers "
-                "also change elements with zero gradient",
-                setting="sync.sparse",
-                remedy='set optim.name = "sgd" with momentum = 0 and weight_decay = 0, or '
-                "sync.sparse = false",
-            )
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {
+            "sparse_hogwild": options.sparse,
+            "remote_windows": False,
+            "shared_windows": True,
+        }
 
     def __init__(
         self,

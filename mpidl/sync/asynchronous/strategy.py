@@ -9,11 +9,11 @@ from typing import Any, ClassVar
 
 from mpidl.comm.context import Context
 from mpidl.compat import differences
-from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
 from mpidl.sync.asynchronous.corrections import UpdateCorrections
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars, Strategy
 
 Update = Callable[[float], None]
@@ -59,36 +59,12 @@ class AsynchronousStrategy(Strategy):
         )
 
     @classmethod
-    def check(cls, options: Any, run: RunInfo) -> None:
-        """Also reject features that need the ranks to synchronize in every step."""
-        super().check(options, run)
-        if run.precision == "float16":
-            raise ConfigError(
-                "float16 needs a common loss scale, which asynchronous strategies cannot keep",
-                setting="train.precision",
-                remedy='set train.precision = "bfloat16"',
-            )
-        if run.saves_within_epochs:
-            raise ConfigError(
-                "checkpoint.every_steps, every_minutes and memory_steps cannot be used with an "
-                "asynchronous strategy, whose ranks synchronize only at the end of each epoch",
-                setting="checkpoint.every_steps",
-                remedy="set all of them to 0",
-            )
-        if run.collective_reads:
-            raise ConfigError(
-                "the mpio-collective driver cannot be used with asynchronous strategies, whose "
-                "ranks read data independently",
-                setting="data.driver",
-                remedy='set data.driver = "auto"',
-            )
-        if cls.host_only and not run.host_memory:
-            raise ConfigError(
-                f"{cls.__name__} shares host memory among ranks, but the backend computes on GPUs",
-                setting="sync.strategy",
-                remedy='set backend.name = "numpy", or a strategy that sends messages: '
-                "parameter_server, gossip",
-            )
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {
+            "asynchronous": True,
+            "host_memory": cls.host_only,
+            "remote_windows": cls.uses_windows,
+        }
 
     @classmethod
     def runs_in_lockstep(cls, options: Any) -> bool:

@@ -12,6 +12,7 @@ from mpidl.data import Batch, LaneSampler, Loader
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.modeling.inputs import Inputs
+from mpidl.step import passes_per_rank
 from mpidl.train.step.engine import MicroBatch, StepBatch
 from mpidl.usercode.python_state import PythonState
 
@@ -46,9 +47,8 @@ class Feed:
 
     @property
     def local_micro_batches(self) -> int:
-        """Micro-batches per step on this rank; 1 if the ranks cannot divide the total evenly."""
-        even = self.micro_batches % self.sampler.size == 0
-        return self.micro_batches // self.sampler.size if even else 1
+        """Micro-batches per step on this rank."""
+        return passes_per_rank(self.micro_batches, self.sampler.size)
 
     @property
     def stages_empty(self) -> bool:
@@ -86,7 +86,9 @@ class Feed:
         for batch in batches:
             yield self._prepare(batch)
 
-    def endless(self, first_step: int, epochs: int) -> Iterator[StepBatch]:
+    def endless(
+        self, first_step: int, epochs: int, *, with_empty: bool = False
+    ) -> Iterator[StepBatch]:
         """Yield batches indefinitely, for asynchronous strategies.
 
         A fast rank needs more than its share of an epoch. It continues with the shuffles of epoch
@@ -95,11 +97,12 @@ class Feed:
         Args:
             first_step: Number of steps that the run has finished.
             epochs: Total number of epochs of the run.
+            with_empty: Also yield the batches in which this rank has no sample.
         """
         epoch, step = divmod(first_step, self.loader.steps)
         while True:
             for batch in self.loader.epoch(epoch, step):
-                if batch.count:
+                if batch.count or with_empty:
                     yield self._prepare(batch)
             epoch += epochs
             step = 0

@@ -28,8 +28,8 @@ class CustomStepFeed(Feed):
     this rank must still run the pass, so a placeholder batch with no indices is yielded instead.
     """
 
-    def __init__(self, loader: Loader, inputs: Inputs, config: Config) -> None:
-        super().__init__(loader, loader.sampler, inputs, config.train.micro_batches)
+    def __init__(self, loader: Loader, inputs: Inputs, config: Config, micro_batches: int) -> None:
+        super().__init__(loader, loader.sampler, inputs, micro_batches)
         reader = loader.reader
         self._placeholder = np.arange(min(PLACEHOLDER_SAMPLES, len(reader)))
         if not isinstance(reader, CustomReader):

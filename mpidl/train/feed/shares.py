@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 
 from mpidl.comm.context import Context
+from mpidl.config.plan import RunPlan
 from mpidl.data.loading.drawing import apportion
 from mpidl.errors import ConfigError
 from mpidl.log import logger
@@ -36,13 +37,14 @@ LOOK = 100  # step of the first straggler check
 OFTEN = 1000  # steps between later checks
 
 
-def borders(global_batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
+def borders(global_batch: int, speeds: Sequence[float], limit: float = math.inf) -> tuple[int, ...]:
     """Divide the global batch among the ranks in proportion to their speed.
 
     Args:
         global_batch: Number of lanes (positions in the global batch). Must be at least the number
             of ranks, because each rank gets at least one lane.
         speeds: The speed of each rank, in any unit.
+        limit: The most lanes of a rank. The next fastest ranks get the excess.
 
     Returns:
         The first lane of each rank, followed by the number of lanes.
@@ -50,6 +52,9 @@ def borders(global_batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
     exact = global_batch * np.asarray(speeds, np.float64) / np.sum(speeds)
     rest = np.maximum(exact - 1, 0)  # each rank gets one lane first
     lanes = 1 + apportion(global_batch - len(speeds), rest if rest.any() else np.ones(len(rest)))
+    while lanes.max() > limit:
+        lanes[np.argmax(lanes)] -= 1
+        lanes[np.argmin(np.where(lanes < limit, (lanes + 1) / exact, math.inf))] += 1
     return (0, *np.cumsum(lanes).tolist())
 
 
@@ -160,7 +165,12 @@ class MeasuredShares(RankSpeeds):
     """Give faster ranks more of the global batch, after the first steps and between epochs.
 
     The sample order does not depend on the shares, so they can change at any step.
+
+    Attributes:
+        limit: The most samples that a rank may get.
     """
+
+    limit: float = math.inf
 
     def epoch(self, epoch: int, first_step: int = 0) -> Iterator[StepBatch]:
         """Yield the batches of `Feed.epoch`, rebalancing first. Collective."""
@@ -179,7 +189,7 @@ class MeasuredShares(RankSpeeds):
             return
         seconds = np.array([report.seconds for report in reports])
         batch = self.feed.sampler.global_batch
-        new = borders(batch, (1 / seconds).tolist())
+        new = borders(batch, (1 / seconds).tolist(), self.limit)
         lanes = [np.diff(each) for each in (self._borders, new)]
         before, after = ((counts * seconds).max() for counts in lanes)
         if after > (1 - GAIN) * before:
@@ -199,7 +209,7 @@ class MeasuredShares(RankSpeeds):
 
 
 def choose_shares(
-    setting: str | Sequence[float], feed: Feed, strategy: AnyStrategy, context: Context
+    plan: RunPlan, feed: Feed, strategy: AnyStrategy, context: Context
 ) -> RankSpeeds | None:
     """Partition the global batch according to `train.shares`.
 
@@ -208,8 +218,9 @@ def choose_shares(
         contain collectives, or measuring would force GPUs to synchronize.
 
     Raises:
-        ConfigError: The list has the wrong length, or speeds cannot be measured.
+        ConfigError: The list has the wrong length.
     """
+    setting = plan.config.train.shares
     if setting == "even":
         apart = strategy.admits_unequal_shares and not feed.stages_empty
         if context.size == 1 or not apart:
@@ -218,15 +229,9 @@ def choose_shares(
             return None
         return RankSpeeds(feed, context, Speedometer(strategy))
     if isinstance(setting, str):
-        if feed.stages_empty:
-            raise ConfigError(
-                'train.shares = "measured" cannot be used with synchronized batch norm or ZeRO '
-                "stage 3: the ranks then wait for each other in the forward and backward pass, "
-                "so their individual speeds cannot be measured",
-                setting="train.shares",
-                remedy="give a list of one number for each rank",
-            )
-        return MeasuredShares(feed, context, Speedometer(strategy))
+        measured = MeasuredShares(feed, context, Speedometer(strategy))
+        measured.limit = plan.passes * plan.pass_limit
+        return measured
     if len(setting) != context.size:
         raise ConfigError(
             f"train.shares has {len(setting)} entries for {context.size} rank(s)",

@@ -7,20 +7,24 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from mpidl.comm.context import Context
-from mpidl.config import Config, OptimConfig, TrainConfig
+from mpidl.config import Config
+from mpidl.config.features import RunFeatures
+from mpidl.config.plan import RunPlan
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 from mpidl.modeling.build import build_optimizer
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import LearningRate, OneCycle, Optimizer, Plateau, RunState, Schedule
-from mpidl.options import Place
+from mpidl.step import activate
 from mpidl.sync import AnyStrategy
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.task import Evaluation, Task
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.engine import TrainingStep
 
 if TYPE_CHECKING:
+    from mpidl.nn.torch.module import TorchModule
     from mpidl.train.optimization.ema import WeightAverage
     from mpidl.train.optimization.module_optimizers import ModuleOptimizers
 
@@ -29,8 +33,6 @@ class Rates:
     """The learning rate scheduler of a run, built from `[optim]`.
 
     Args:
-        train: Provides the number of epochs, and the batch size that scales the peak rate.
-        steps: Number of steps per epoch.
         optimizer: Receives the momentum, if the schedule changes it.
         task: Provides the metrics that the plateau schedule can monitor.
 
@@ -41,18 +43,10 @@ class Rates:
         ConfigError: The monitored metric does not exist; on all ranks.
     """
 
-    def __init__(
-        self,
-        optim: OptimConfig,
-        train: TrainConfig,
-        steps: int,
-        optimizer: Optimizer,
-        task: Task,
-    ) -> None:
-        self.schedule = _build(optim, optim.peak_rate(train.global_batch), train.epochs, steps)
-        rises = optim.schedule != "one_cycle"
-        self.warmup = int(optim.warmup_epochs * steps) if rises else 0
-        self._steps = steps
+    def __init__(self, plan: RunPlan, optimizer: Optimizer, task: Task) -> None:
+        optim = plan.config.optim
+        self.schedule = _build(plan)
+        self.warmup = plan.warmup_steps
         self._optimizer = optimizer
         self._metric = optim.plateau.metric
         self._maximize = task.is_larger_better(self._metric)
@@ -74,10 +68,9 @@ class Rates:
         return self.schedule.at(step)
 
     def observe(self, result: Evaluation, step: int) -> None:
-        """Pass an evaluation to the scheduler. Mid-epoch evaluations are ignored."""
-        if step % self._steps == 0:
-            value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
-            self.schedule.observe(value, maximize=self._maximize)
+        """Pass a scheduled evaluation to the scheduler."""
+        value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
+        self.schedule.observe(value, maximize=self._maximize)
 
     def note_changes(self, changed: Collection[str], step: int) -> None:
         """Make the next `load_state` discard the best value if the monitored metric has changed.
@@ -98,18 +91,19 @@ class Rates:
         self.schedule.load_state(state)
 
 
-def _build(config: OptimConfig, peak: float, epochs: int, steps: int) -> Schedule:
-    """Build the schedule, converting its settings from epochs to steps."""
+def _build(plan: RunPlan) -> Schedule:
+    config = plan.config.optim
+    peak = config.peak_rate(plan.config.train.global_batch)
     if config.schedule == "one_cycle":
-        return OneCycle(peak, epochs * steps, config.one_cycle)
+        return OneCycle(peak, plan.total_steps, config.one_cycle)
     plateau = config.schedule == "plateau"
     rate = LearningRate(
         peak,
-        epochs * steps,
+        plan.total_steps,
         "constant" if plateau else config.schedule,
-        int(config.warmup_epochs * steps),
+        plan.warmup_steps,
         config.floor,
-        [int(epoch * steps) for epoch in config.milestones],
+        plan.milestones,
         config.gamma,
     )
     return Plateau(rate, config.plateau) if plateau else rate
@@ -118,17 +112,14 @@ def _build(config: OptimConfig, peak: float, epochs: int, steps: int) -> Schedul
 def build_run_optimizer(
     config: Config, model: Model, strategy: AnyStrategy, context: Context
 ) -> Optimizer:
-    """Build the optimizer; a placeholder if the module defines its own optimizers. Collective.
+    """Build the optimizer, or the counterpart of the module's own optimizers. Collective.
 
     Raises:
         ConfigError: A setting is invalid, or would be ignored; on all ranks.
     """
     with context.fail_together("building the optimizer"):
-        if find_configuring_layer(model) is not None:
-            _check_settings(config, strategy)
-            from mpidl.train.optimization.module_optimizers import GradientRecorder
-
-            return GradientRecorder(strategy)
+        if (layer := find_configuring_layer(model)) is not None:
+            return _build_for_module(config, layer, strategy)
         modules = [layer.module for layer in model.layers if hasattr(layer, "module")]
         if modules and _configures_optimizers(modules):
             logger.info("task.name is set, so training_step and configure_optimizers are not used")
@@ -152,7 +143,7 @@ def build_rates(
     steps = strategy.run.epoch_steps
     layer = find_configuring_layer(model)
     if layer is None:
-        return Rates(config.optim, config.train, steps, optimizer, task)
+        return Rates(RunPlan(config, steps), optimizer, task)
     from mpidl.train.optimization.module_optimizers import ModuleOptimizers
     from mpidl.train.step.custom.evaluation import describe_run  # imports PyTorch
 
@@ -188,37 +179,32 @@ def find_configuring_layer(model: Model) -> Any:
     return next((layer for layer in model.layers if getattr(layer, "has_optimizers", False)), None)
 
 
-def _check_settings(config: Config, strategy: AnyStrategy) -> None:
-    """Reject settings that have no effect or do not work with `configure_optimizers`."""
-    defaults = OptimConfig.read({}, Place()).to_tree()
-    given = config.optim.to_tree()
-    ignored = [
-        f"optim.{key}"
-        for key, value in given.items()
-        if value != defaults.get(key) and key not in OptimConfig.FOR_ANY_OPTIMIZER
-    ]
-    if "optim.name" in ignored:  # its options differ from the defaults of another optimizer
-        ignored = [key for key in ignored if key.removeprefix("optim.") in OptimConfig.keys()]
-    if ignored:
-        raise ConfigError(
-            f"{', '.join(ignored)} would be ignored: the module defines configure_optimizers",
-            setting=ignored[0],
-            remedy="keep only clip_norm and ema in [optim], or remove configure_optimizers",
-        )
-    is_sharded = strategy.shard is not strategy.parameters
-    is_replicated = not is_sharded and strategy.has_identical_parameters(False)
-    conflicts = {
-        "parallel": (strategy.run.parts > 1, "[parallel]"),
-        "privacy": (config.privacy.is_on, "[privacy]"),
-        "sync.strategy": (not is_replicated, f"sync.strategy = {config.sync.strategy!r}"),
+def _build_for_module(config: Config, layer: TorchModule, strategy: AnyStrategy) -> Optimizer:
+    """Return the optimizer of the step for a module with `configure_optimizers`.
+
+    With ZeRO it has the rule of the module's optimizer. Otherwise it only records the gradients.
+    """
+    from mpidl.nn.torch.optim import BoundOptimizers
+    from mpidl.train.optimization.module_optimizers import GradientRecorder
+    from mpidl.train.optimization.sharded import find_sharded_rule
+    from mpidl.train.step.custom.evaluation import describe_run
+
+    is_zero = config.sync.strategy == "zero"
+    is_whole = strategy.shard is strategy.parameters and strategy.has_identical_parameters(False)
+    features: ActiveFeatures = {
+        "module_optimizers": True,
+        "averaging": not (is_zero or is_whole),
+        "trained_loss": any(name.startswith(OF_LOSS) for name in strategy.parameters.slots),
     }
-    if any(name.startswith(OF_LOSS) for name in strategy.parameters.slots):
-        conflicts["loss.name"] = True, "the trainable parameters of the loss"
-    for setting, (is_used, name) in conflicts.items():
-        if is_used:
-            raise ConfigError(
-                f"configure_optimizers cannot be used with {name}",
-                setting=setting,
-                remedy=f"remove {name}; or remove configure_optimizers, and describe the "
-                "optimizer in [optim] and [[optim.groups]]",
-            )
+    is_summed = config.sync.chosen.sums_gradients(config.sync.options)
+    rule = None
+    # This call only inspects the result. The optimizers are created once the weights are set.
+    if is_zero or not (is_summed or strategy.context.is_connected):
+        with activate(describe_run(config, strategy.run.epoch_steps, strategy.context)):
+            first, *others = BoundOptimizers(layer).optimizers
+        rule = find_sharded_rule(first)
+        features |= {"several_optimizers": bool(others), "other_optimizer": rule is None}
+    RunFeatures(config).check(features | ({"altered_sums": False} if is_zero else {}))
+    if is_zero and rule is not None:
+        return rule(strategy.shard, strategy.parameters.ops)
+    return GradientRecorder(strategy)

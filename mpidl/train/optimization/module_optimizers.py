@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from mpidl.nn.torch.optim import BoundOptimizers, ChangedRun, SchedulerConfig
 
 _CONFIGURING = ("model.", "checkpoint.accept_changes")  # may change `configure_optimizers`
-_LENGTH = {"train.epochs", "data.epoch_samples", "data.weights", "data.balance"}
+_LENGTH = {"train.epochs", "train.steps", "data.epoch_samples", "data.weights", "data.balance"}
 ReportError = Callable[[Exception | None, str], None]
 
 
@@ -174,10 +174,10 @@ class ModuleOptimizers:
                 latest[short] = latest[name]
 
     def observe(self, result: Evaluation, step: int) -> None:
-        """Step the schedulers that monitor a metric, after the evaluation that ends an epoch."""
+        """Record a scheduled evaluation. After an epoch, step the schedulers that monitor it."""
         epochs, index = divmod(step, self._steps)
+        self._metrics["val"] = {**result.metrics, "loss": result.loss}
         if index == 0:
-            self._metrics["val"] = {**result.metrics, "loss": result.loss}
             waiting = [c for c in self.bound.schedulers if c.monitor and c.interval == "epoch"]
             self._advance(
                 [config for config in waiting if epochs % config.frequency == 0], step - 1

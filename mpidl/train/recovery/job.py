@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
@@ -16,13 +17,14 @@ from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, hand_over
 from mpidl.collectives import watchdog
 from mpidl.comm import mpi, objects, phases
 from mpidl.comm.context import Context, init
-from mpidl.comm.protected import is_protected
-from mpidl.config import Config
+from mpidl.config import Config, SyncConfig
+from mpidl.config.features import RunFeatures, describe_encryption
 from mpidl.data.storage.locations import StageConfig, is_remote
-from mpidl.errors import CheckpointError, ConfigError
+from mpidl.errors import CheckpointError
 from mpidl.fault.limits import start_watchdog
 from mpidl.log import logger, route_messages
 from mpidl.optim import RunState
+from mpidl.options import Place
 from mpidl.sync import AsynchronousStrategy
 from mpidl.train.assemble import assemble
 from mpidl.train.observers.events import Observer, Recovery, RunResult, StepRecord
@@ -107,14 +109,7 @@ class TrainingJob(Generic[T]):
         if self._config.fault.mode == "off":
             return self.train(context, None)
         fault, parallel = self._config.fault, self._config.parallel
-        if is_protected(context.comm):  # MPIDL_CHANNEL, which the settings do not show
-            raise ConfigError(
-                "a job with encrypted messages does not support fault tolerance: it cannot "
-                "continue after a rank fails",
-                setting="fault.mode",
-                remedy='set fault.mode = "off", or unset MPIDL_CHANNEL',
-                agreed=True,
-            )
+        RunFeatures(self._config).check(describe_encryption(context), agreed=True)
         from mpidl.fault.survive import check_reported, survive
 
         check_reported(fault, context)
@@ -154,9 +149,16 @@ class TrainingJob(Generic[T]):
         if config.parallel.divides_model or any(map(is_remote, places)):
             return  # the whole model may not fit into its memory; copies are made when needed
         alone = init(mpi.load().COMM_SELF)
-        with route_messages(None):
-            parts = assemble(replace(config, stage=StageConfig()), alone, [])
-        parts.data.close()
+        config = replace(
+            config,
+            stage=StageConfig(),
+            sync=SyncConfig.read({}, Place()),
+            parallel=replace(config.parallel, data=-1),
+            train=replace(config.train, shares="even"),
+        )
+        # Warming up only saves time. The training ranks report a real error of the run.
+        with route_messages(None), suppress(Exception):
+            assemble(config, alone, []).data.close()
 
     def train(self, context: Context, loss: LostRanks | None) -> T:
         """Start training, or continue after the rank failure that `loss` describes."""

@@ -11,6 +11,7 @@ from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.checkpoint.stores.partner import PartnerStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.sync import AsynchronousStrategy
 from mpidl.train.observers.events import Observer, RunResult, RunStart, StepRecord
 
 
@@ -19,11 +20,18 @@ class NodeSnapshots(Observer):
 
     Args:
         take_snapshot: Returns a copy of the state of this rank. Collective.
+        current_step: Returns the step at which the ranks of an asynchronous strategy have paused.
     """
 
     def __init__(
-        self, config: Config, context: Context, take_snapshot: Callable[[], Snapshot]
+        self,
+        config: Config,
+        context: Context,
+        take_snapshot: Callable[[], Snapshot],
+        current_step: Callable[[], int],
     ) -> None:
+        self._current_step = current_step
+        self._is_asynchronous = issubclass(config.sync.chosen, AsynchronousStrategy)
         self._config = config
         self._context = context
         self._take_snapshot = take_snapshot
@@ -37,7 +45,14 @@ class NodeSnapshots(Observer):
         self._store.start(start.step)
 
     def step_finished(self, record: StepRecord) -> None:
-        if self._store is not None and record.step % self._every == 0 and self._store.is_ready():
+        if not self._is_asynchronous:
+            self._save_if_due(record.step)
+
+    def ranks_met(self) -> None:
+        self._save_if_due(self._current_step())
+
+    def _save_if_due(self, step: int) -> None:
+        if self._store is not None and step % self._every == 0 and self._store.is_ready():
             self._store.save(self._take_snapshot())
 
     def run_finished(self, result: RunResult) -> None:

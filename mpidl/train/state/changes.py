@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.config import Config
+from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import rebuild_for_data
@@ -37,6 +38,8 @@ def settings_to_store(config: Config) -> dict[str, Any]:
     tree = config.to_tree()
     tree["model"] = shorten(tree["model"])
     tree["train"].pop("callbacks", None)
+    if not rounds_micro_batches(config.train):
+        tree["train"].pop("round_micro_batches", None)
     del tree["checkpoint"]["accept_changes"]
     if config.task.best == "auto":
         del tree["task"]["best"]

@@ -14,6 +14,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
+from mpidl.config.plan import rounds_micro_batches
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
@@ -114,7 +115,7 @@ def _read_settings_file(config: Config) -> Any:
 
 def _stored_micro_batches(tree: Any) -> int:
     count: int = msgspec.convert(tree["train"]["micro_batches"], Positive)
-    return count if count.bit_count() == 1 else 0
+    return count
 
 
 def _has_legacy_seeds(tree: Any) -> bool:
@@ -128,22 +129,34 @@ def _follows_seeds(data: DataConfig) -> bool:
 def follow_micro_batches(
     config: Config, context: Context, file: Path | None = None, *, in_memory: bool = False
 ) -> Config:
-    """Return `config` with the saved run's `train.micro_batches`, unless it is set. Collective.
+    """Return `config` with the saved run's batch split, unless it sets another one. Collective.
 
     Args:
         file: The checkpoint to resume from. If None, the newest.
         in_memory: If the run has no checkpoint file, it resumes from a snapshot in memory.
     """
 
-    def read() -> int:
+    def read() -> tuple[int, bool]:
         with suppress(*_UNREADABLE):
-            return _stored_micro_batches(_read_resumed(config, file, in_memory=in_memory))
-        return 0
+            tree = _read_resumed(config, file, in_memory=in_memory)
+            return _stored_micro_batches(tree), tree["train"].get("round_micro_batches") is True
+        return 0, False
 
-    if config.train.sets_micro_batches:
+    train = config.train
+    is_decided = train.round_micro_batches is not None or not rounds_micro_batches(train)
+    if train.sets_micro_batches and is_decided:
         return config
-    count = context.on_root(read, "looking for checkpoints", int)
-    return with_micro_batches(config, count) if count else config
+    count, rounds = context.on_root(read, "looking for checkpoints", tuple[int, bool])
+    if not count or (train.sets_micro_batches and count != train.micro_batches):
+        return config
+    if train.round_micro_batches is not None:
+        rounds = train.round_micro_batches
+    elif train.sets_micro_batches and not rounds and count % context.size and count > context.size:
+        logger.info(
+            "train.round_micro_batches = false, as in the run to resume: each rank runs one pass, "
+            "unless the ranks divide train.micro_batches"
+        )
+    return with_micro_batches(config, count, rounds)
 
 
 def follow_seeds(

@@ -13,6 +13,7 @@ import msgspec
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.weights import open_external
 from mpidl.checkpoint.restarts import note_attempt
+from mpidl.checkpoint.retention import restore_scheduled_best
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, keep_usable
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
@@ -158,6 +159,8 @@ class Restorer:
             from mpidl.train.feed.comparison import compare_with_checkpoint
 
             compare_with_checkpoint(self.sample_hashes, meta.sample_hashes)
+        undo = partial(restore_scheduled_best, self.folder, meta.step)
+        self.context.on_root(undo, "restoring best.h5")
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
         best, is_rescored = self.context.on_root(
             find_best, "reading best.h5", tuple[float | None, bool]
@@ -347,7 +350,10 @@ class Restorer:
             optim, had = self.config.optim.name, meta.config["optim"]["name"]
             what = f"optim.name is {optim!r}, but the run to resume has {had!r}"
             if optim == had:
-                what = "configure_optimizers was added or removed since the checkpoint was written"
+                what = (
+                    "configure_optimizers was added or removed since the checkpoint was written, "
+                    "or only one of the two runs shards its optimizer with ZeRO"
+                )
             remedy = "resume with the optimizer it was made with, or start a new run"
             raise _mismatch(what, "optim.name", where, remedy)
 

@@ -19,13 +19,15 @@ from msgspec.structs import replace as replace_fields
 import mpidl
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file import frozen
-from mpidl.checkpoint.file.format import VERSION, version_for
+from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.origin import JobOrigin
+from mpidl.checkpoint.retention import SCHEDULED_BEST, link_final_as_best
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
+from mpidl.config.features import RunFeatures
 from mpidl.config.load import WRITER
 from mpidl.data.loading.label_mix import warn_if_sorted
 from mpidl.data.loading.sampler import Order
@@ -69,7 +71,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     """
     folder = output / "checkpoints"
     existing = ckpt.list_checkpoints(folder)
-    for pattern in (ckpt.BEST, "*.superseded*", "*.bad*"):
+    for pattern in (ckpt.BEST, SCHEDULED_BEST, "*.superseded*", "*.bad*"):
         existing += sorted(folder.glob(pattern))
     if existing and not overwrite:
         newest = ckpt.step_in_name(existing[0]) >= 0
@@ -217,13 +219,8 @@ class Saver:
             ConfigError: The run would keep an unencrypted state in node memory.
         """
         protection = choose_protection(self.config.security.seal_for, self.context, stored=True)
-        if protection and self.config.checkpoint.memory_steps:
-            raise ConfigError(
-                "an input is encrypted, but a checkpoint in node memory would not be encrypted",
-                setting="checkpoint.memory_steps",
-                remedy="remove checkpoint.memory_steps, or set security.plaintext = true",
-                agreed=True,
-            )
+        if protection:
+            RunFeatures(self.config).check({"encrypted_input": True}, agreed=True)
 
     # --- a new run ---
     def prepare_folder(self, overwrite: bool) -> None:
@@ -291,6 +288,23 @@ class Saver:
             self._is_eligible(at, self._parts.steps) and self._wins_tie(last.loss)
         ):
             ckpt.link_best(saved)
+
+    def select_final(self, at: Position) -> None:
+        """Link the last checkpoint as best.h5 if its unscheduled evaluation is the best."""
+        last = at.last
+        saved = self.files.saved
+        is_unscheduled = at.evaluated == at.step and not self._parts.plan.validates_at(at.step)
+        if last is None or saved is None or not is_unscheduled:
+            return
+
+        def link() -> None:
+            if at.best_score is None and not self.config.train.steps:
+                return  # without best.h5, commands use the last checkpoint
+            is_tied = last.score == at.best_score
+            if at.is_better(last.score, at.best_score) or (is_tied and self._wins_tie(last.loss)):
+                link_final_as_best(saved)
+
+        self.context.on_root(link, "selecting best.h5")
 
     def _is_eligible(self, at: Position, steps: int) -> bool:
         """Check whether a checkpoint at this position may become best.h5."""
@@ -381,10 +395,12 @@ class Saver:
             state.keep_apart()
         return state
 
-    def load_state(self, state: RunState) -> None:
-        """Resume from what `state` returned, once the strategy has started."""
+    def load_state(self, state: RunState, *, kept: str = "") -> None:
+        """Resume all parts but `kept` from what `state` returned, once the strategy has started."""
         for name, part in self.stateful.items():
             section = state.take_section(name)
+            if name == kept:
+                continue
             part.load_state(section)
             log_dropped(section.names(), "the run has other buckets or settings now")
 
@@ -545,7 +561,7 @@ class Saver:
         return self.arrays.describe(
             config,
             position.step,
-            version=VERSION if external else version_for(config, self.spec.plan),
+            version=max(version_for(config, self.spec.plan), SHARED_FILES_VERSION * bool(external)),
             external=external,
             epoch=position.step // steps,
             epoch_step=position.step % steps,

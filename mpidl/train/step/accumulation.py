@@ -1,13 +1,16 @@
 """Gradient accumulation in a fixed order, so that results do not depend on the number of ranks.
 
 Floating-point addition is not associative. The global batch is therefore split at fixed positions
-into M micro-batches (M a power of two), and their gradients are always summed along the same binary
-tree: ((g0 + g1) + (g2 + g3)) + ... Each rank sums its own subtree here. The top of the tree is
-summed by an all-reduce that combines neighboring ranks first (`mpidl.collectives.algorithms`; with
-two ranks, every all-reduce does). The result is bitwise identical on 1, 2, 4, ..., M ranks.
+into M micro-batches, and their gradients are always summed along the same binary tree:
+((g0 + g1) + (g2 + g3)) + ... Each rank sums its own subtree here. The top of the tree is summed by
+an all-reduce that combines neighboring ranks first (`mpidl.collectives.algorithms`; with two ranks,
+every all-reduce does). If M is a power of two, the result is bitwise identical on 1, 2, 4, ..., M
+ranks.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from mpidl.backend import Array
 from mpidl.nn import FlatParameters, GradientsReady
@@ -22,7 +25,7 @@ class TreeSum:
     sum of 2**level micro-batches if bit `level` of the number of finished micro-batches is set.
 
     Args:
-        count: Micro-batches per step on this rank. A power of two.
+        count: Micro-batches per step on this rank.
         part: The range of the flat buffer to sum. If None, the whole message.
 
     Attributes:
@@ -38,9 +41,10 @@ class TreeSum:
         self._parameters = parameters
         self._partial_rows: list[dict[str, TableRows]] = []  # a stack, the lowest level last
         self._count = count
+        self._last_levels = [n for n in range(count.bit_length()) if (count - 1) >> n & 1]
         self._seen = 0
         self._partial: list[Array] = [
-            parameters.ops.xp.empty_like(self._message) for _ in range(count.bit_length() - 1)
+            parameters.ops.xp.empty_like(self._message) for _ in range((count - 1).bit_length())
         ]
 
     @property
@@ -58,26 +62,30 @@ class TreeSum:
         for low, high in self._parameters.tables.dense_within(start, stop):
             self._add_dense(low - self.start, high - self.start)
 
+    def _levels_to_merge(self) -> Sequence[int]:
+        """Return the levels of the finished subtrees that the current micro-batch is added to."""
+        if self.is_last:
+            return self._last_levels
+        # Each trailing 1 bit is a finished subtree of the same size: merge it, like a carry.
+        return range((self._seen ^ (self._seen + 1)).bit_length() - 1)
+
     def _add_dense(self, start: int, stop: int) -> None:
         gradients = self._message[start:stop]
         ops = self._parameters.ops
-        # Each trailing 1 bit is a finished subtree of the same size: merge it, like a carry.
-        carries = (self._seen ^ (self._seen + 1)).bit_length() - 1
+        levels = self._levels_to_merge()
         # Park the subtree until its sibling is finished. The final sum stays in the message.
-        total = gradients if self.is_last else self._partial[carries][start:stop]
-        if not carries and not self.is_last:
+        total = gradients if self.is_last else self._partial[len(levels)][start:stop]
+        if not levels and not self.is_last:
             ops.assign(total, gradients)
-        for level in range(carries):
+        for level in levels:
             ops.add(gradients, self._partial[level][start:stop], total, relu=False)
             gradients = total
 
     def advance(self) -> None:
         """Add the sparse gradients along the same tree, and move on to the next micro-batch."""
         if tables := self._parameters.tables:
-            bits = self._seen
-            while bits & 1:
+            for _ in self._levels_to_merge():
                 tables.add(self._partial_rows.pop().items(), self._parameters.ops)
-                bits >>= 1
             if not self.is_last:
                 self._partial_rows.append(tables.gradients)
                 tables.gradients = {}

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm import phases
-from mpidl.config import Config
 from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observer
 from mpidl.train.state.position import Position
+from mpidl.train.step.optimizer_step import sums_on_servers
 from mpidl.train.step.parts.results import Report
+
+FIRST_TIMED_ROUND = 8  # steps that measure the speed for `checkpoint.every_minutes`
 
 
 class RoundCallbacks(Protocol):
@@ -30,9 +34,9 @@ class RoundCallbacks(Protocol):
 class AsynchronousEpoch:
     """The steps until the next evaluation, with an asynchronous strategy.
 
-    The ranks have a consistent state only when they synchronize. With fault tolerance, the epoch is
-    therefore split into rounds of `fault.copy_steps` steps, each followed by a snapshot. An error
-    on one rank aborts the job, because no collective could deliver it to the others.
+    The ranks have a consistent state only when they synchronize. The epoch is therefore split into
+    rounds, which end when a checkpoint or snapshot is due. An error on one rank aborts the job,
+    because no collective could deliver it to the others.
 
     Attributes:
         position: The position of the run, whose step is advanced after each round.
@@ -43,22 +47,43 @@ class AsynchronousEpoch:
     observers: Sequence[Observer]
     callbacks: RoundCallbacks
 
-    def run(self, strategy: AsynchronousStrategy, config: Config, end: int, report: Report) -> bool:
+    def run(self, end: int, report: Report, files: FileStore, save: Callable[[], None]) -> bool:
         """Run the rounds of the epoch. Return True if the ranks agreed to stop. Collective.
 
         Args:
             end: The step at which to pause, at the latest at the end of the epoch.
             report: Called after each step with (step number, scalars, learning rate, samples).
+            save: Writes a checkpoint to `files`.
         """
-        position, steps = self.position, self.parts.steps
-        most = steps if config.fault.mode == "off" else config.fault.copy_steps
+        position = self.position
+        strategy = self.parts.strategy
+        assert isinstance(strategy, AsynchronousStrategy)
+        settings = self.parts.plan.config.checkpoint
+        most = FIRST_TIMED_ROUND if settings.every_minutes else end
         stopped = False
         while position.step < end and not (stopped or self.callbacks.is_ending):
-            count = min(most, end - position.step)
-            stopped = self._run_round(strategy, count, config.train.epochs, report)
+            count = min(most, end - position.step, self._steps_until_snapshot())
+            started = time.monotonic()
+            stopped = self._run_round(strategy, count, self.parts.plan.epochs, report)
+            speed = count / (time.monotonic() - started)
             for observer in self.observers:
                 observer.ranks_met()
+            is_due = bool(settings.every_steps) and position.step % settings.every_steps == 0
+            if settings.every_minutes:
+                is_due |= strategy.context.bcast_object(files.is_due, bool)
+            if is_due and position.step < end and not (stopped or self.callbacks.is_ending):
+                save()
+            if settings.every_minutes:
+                remaining = min(max(files.seconds_until_due, 0) * speed, end)
+                most = strategy.context.bcast_object(1 + int(remaining), int)
         return stopped
+
+    def _steps_until_snapshot(self) -> int:
+        """Return the number of steps until a checkpoint or snapshot is due by its step count."""
+        config = self.parts.plan.config
+        intervals = self.parts.steps, config.checkpoint.every_steps, config.checkpoint.memory_steps
+        steps = min(every - self.position.step % every for every in intervals if every)
+        return steps if config.fault.mode == "off" else min(steps, config.fault.copy_steps)
 
     @property
     def _stop_requested(self) -> bool:
@@ -89,7 +114,7 @@ class AsynchronousEpoch:
         """Run the steps that the strategy hands to this rank; return their sums and their count."""
         parts, first = self.parts, self.position.step
         sums, done = StepScalars(), 0
-        batches = parts.feed.endless(first, epochs)
+        batches = parts.feed.endless(first, epochs, with_empty=sums_on_servers(strategy))
         if strategy.context.rank >= strategy.workers:
             if phases.current()[0] == "setup":  # end this phase, whose duration the watchdog limits
                 phases.enter("read", first + 1)
@@ -101,5 +126,6 @@ class AsynchronousEpoch:
             scalars = parts.step.run(batches, lr, step=step)
             sums.add(scalars)
             done += 1
-            report(step + 1, scalars, lr, int(scalars.count) * strategy.workers)
+            if scalars.count:
+                report(step + 1, scalars, lr, int(scalars.count) * strategy.workers)
         return sums, done

@@ -48,7 +48,7 @@ class StepOptions:
     """Options of a `TrainingStep`.
 
     Attributes:
-        micro_batches: Gradient accumulation: micro-batches per step on this rank. A power of two.
+        micro_batches: Gradient accumulation: micro-batches per step on this rank.
         clip_norm: Maximum global gradient norm. 0 disables gradient clipping.
         scale_loss: Use dynamic loss scaling, for float16.
         graphs: Capture the forward and backward pass as a CUDA graph. "auto" does so unless

@@ -14,7 +14,7 @@ from mpidl.backend import Array
 from mpidl.collectives import all_reduce
 from mpidl.compat import with_former_names
 from mpidl.config import Config
-from mpidl.errors import ConfigError
+from mpidl.config.features import RunFeatures
 from mpidl.modeling.model_parallel import RankSamples
 from mpidl.nn import Loss, LossResult, Model, ModelBackward
 from mpidl.optim import Optimizer
@@ -37,22 +37,7 @@ def check_divisible(config: Config, task: Task) -> None:
     Raises:
         ConfigError: Such a feature is combined with `[parallel]`.
     """
-    needs = {
-        f"the task {task.spec.task!r}": (not task.divisible, "task.name"),
-        "distillation": (bool(config.task.distill.run), "task.distill"),
-        "augment.patch": ("patch" in config.augment.entries, "augment.patch"),
-        "augment.resized_crop": ("resized_crop" in config.augment.entries, "augment.resized_crop"),
-        "model.weights": (config.model.weights is not None, "model.weights"),
-        "differential privacy": (config.privacy.is_on, "privacy"),
-        "unequal shares": (config.train.shares != "even", "train.shares"),
-    }
-    for what, (wanted, where) in needs.items():
-        if wanted:
-            raise ConfigError(
-                f"{what} needs the whole model on each rank, but [parallel] partitions it",
-                setting=where,
-                remedy=f"remove the section [parallel], or do without {what}",
-            )
+    RunFeatures(config).check({"parallel": True, "whole_task": not task.divisible})
 
 
 @dataclass

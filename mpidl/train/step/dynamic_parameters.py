@@ -162,6 +162,7 @@ class UnfrozenParameters:
         for name, gradient in gradients.items():
             optimizer = self.optimizers.get(name) or self._add(name)
             optimizer.options = self._optimizer.options  # a schedule may change the momentum
+            optimizer.groups = self._optimizer.groups
             optimizer.parameters.gradients = gradient
             optimizer.step(lr)
 
@@ -321,9 +322,10 @@ class DynamicParameters:
     def _discard_others(self, optimized: Container[str]) -> None:
         tables = self._parameters.tables
         tables.gradients = {n: rows for n, rows in tables.gradients.items() if n in optimized}
-        for name in self._parameters.slots:
+        shard = self._strategy.shard
+        for name, slot in shard.slots.items():
             if name not in optimized and name not in tables.slots:
-                self._parameters.gradient(name)[...] = 0
+                shard.gradients[slot.start : slot.stop] = 0
         for name, gradient in self._unfrozen_gradients.items():
             if name not in optimized:
                 gradient[...] = 0

@@ -103,7 +103,7 @@ class TrainingStep:
         self.observers = observers
         self.micro_batches = options.micro_batches
         self.scaler = LossScaler(model.parameters, dynamic=options.scale_loss)
-        self.shared = SharedState(model, context, options.seed)
+        self.shared = SharedState(model, context, options.seed, strategy)
         self.dynamic = DynamicParameters(strategy, optimizer, private=options.private is not None)
         self.through = options.through or model
         strategy.optimizer = optimizer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeGuard
 
 from mpidl.backend import Array
 from mpidl.comm import phases
@@ -14,6 +14,12 @@ from mpidl.train.step.dynamic_parameters import DynamicParameters
 
 if TYPE_CHECKING:
     from mpidl.privacy.steps import GaussianNoise
+    from mpidl.sync.asynchronous.parameter_server import ParameterServer
+
+
+def sums_on_servers(strategy: AnyStrategy) -> TypeGuard[ParameterServer]:
+    """Return whether servers weight, sum and clip the gradients of all workers in each step."""
+    return getattr(strategy, "is_bulk_synchronous", False)
 
 
 @dataclass(eq=False)
@@ -37,6 +43,8 @@ class OptimizerStep:
 
     def __post_init__(self) -> None:
         self.strategy.optimizer = self.optimizer
+        if sums_on_servers(self.strategy) and self.strategy.server is not None:
+            self.strategy.server.clip_norm = self.clip_norm
 
     def run(self, local: StepScalars, lr: float) -> StepScalars:
         """Synchronize the gradients and update the parameters.
@@ -47,6 +55,11 @@ class OptimizerStep:
         """
         phases.enter("reduce")
         strategy = self.strategy
+        if sums_on_servers(strategy):
+            self._prepare()
+            strategy.sums = local
+            strategy.apply_gradients(lr, self.optimizer.step)
+            return local
         if strategy.averages_locally:  # each rank takes the mean over its local targets
             self._correct(strategy.parameters, local)
         if isinstance(strategy, AsynchronousStrategy):

@@ -10,9 +10,10 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
-from mpidl.modeling.python_state import SECTION, PythonReplicas
+from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
 from mpidl.nn import Model
 from mpidl.optim import RunState
+from mpidl.sync import AnyStrategy, AsynchronousStrategy
 
 STATISTICS = "statistics"
 RANGES = "ranges"  # of the statistics that are saved, if they include frozen parameters
@@ -33,13 +34,17 @@ class SharedState:
     """Manage `model.runtime` and the running statistics of batch norm layers.
 
     Synchronized layers all-reduce their batch statistics in each pass. The running statistics of
-    the other layers are averaged in `synchronize`.
+    the other layers are averaged in `synchronize`, over the ranks that have trained.
 
     Attributes:
         python: The Python state of PyTorch modules and of a custom loss.
     """
 
-    def __init__(self, model: Model, context: Context, seed: int) -> None:
+    def __init__(
+        self, model: Model, context: Context, seed: int, strategy: AnyStrategy | None = None
+    ) -> None:
+        self._workers = strategy.workers if isinstance(strategy, AsynchronousStrategy) else 0
+        self._has_trained = False
         self.model = model
         self.context = context
         model.runtime.seed = seed
@@ -69,6 +74,7 @@ class SharedState:
         self.model.runtime.step = step
         self.model.runtime.micro_batch = self.context.rank * count + index
         self.python.begin()
+        self._has_trained = True
 
     def state(self) -> RunState:
         """Return a copy of the layer state that `synchronize` or an evaluation may change."""
@@ -124,8 +130,12 @@ class SharedState:
 
     def synchronize(self) -> None:
         """Average the running statistics over the ranks before they are used. Collective."""
+        if self.group is not None and self._workers:  # servers take no step, and slow ranks may not
+            flags = self.context.allgather_object(self._has_trained, bool)
+            workers = range(self._workers)
+            self.python.contributors = [rank for rank in workers if flags[rank]] or workers
         if self.group is not None and self._has_local_statistics:
-            all_reduce(self._statistics, comm=self.group, op="mean", name="running statistics")
+            average_statistics(self._statistics, self.group, self.python.contributors)
         self.python.synchronize()
 
     @property

@@ -165,10 +165,5 @@ def test_what_cannot_work_is_refused(run_folder: Path) -> None:
     )
     expect(refuse(2, "sync.strategy=gossip", "sync.compression=int8"), "allreduce")
     expect(refuse(2, "sync.strategy=hogwild", "sync.sparse=true"), "momentum")
-    expect(
-        refuse(2, "sync.strategy=hogwild", "checkpoint.every_steps=5"),
-        "checkpoint.every_steps",
-        "each epoch",
-    )
-    norm = ["model.name=resnet", "model.size=tiny"]
-    expect(refuse(2, "sync.strategy=hogwild", *norm), "batch norm")
+    several = "sync.strategy=hogwild", "optim.ema=0.9", "train.shares=measured"
+    expect(refuse(2, *several), "optim.ema", "train.shares")

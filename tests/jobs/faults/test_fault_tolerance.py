@@ -88,3 +88,13 @@ def test_gpus_that_exchange_by_nccl_go_on_without_a_rank(run_folder: Path) -> No
     )
     assert lost.status == 0 and lost.result["ranks"] == 2, lost.err
     assert "gradients: NCCL 2.27 over 3 GPUs" in lost.err and "lost rank 1" in lost.err
+
+
+def test_a_run_that_a_fault_ends_does_not_exit_with_zero(run_folder: Path) -> None:
+    assert train(2, run_folder, faults="kill:1@step=6").status
+
+
+def test_a_spare_replaces_a_worker_of_a_server(run_folder: Path) -> None:
+    settings = "fault.mode=spare", "fault.spares=1", "sync.strategy=parameter_server"
+    job = train(3, run_folder, *settings, faults="kill:0@step=6")
+    assert job.status == 0 and parameters(run_folder).size, job.err

@@ -73,7 +73,17 @@ def plateau(net, monitor="val_loss"):
     return {"optimizer": optimizer, "lr_scheduler": scheduler, "monitor": monitor}
 
 
+def cycle(net, kind, **options):
+    """Has two groups, leaves a parameter out, and changes the momentum in each step."""
+    groups = [{"params": net.body.parameters(), "weight_decay": 0.1}, {"params": net.head.weight}]
+    optimizer = kind(groups, **options)
+    scheduler = lrs.OneCycleLR(optimizer, [0.02, 0.05], 13)
+    return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
+
+
 RECIPES = {
+    "cycle": lambda net: cycle(net, optim.Adam, eps=1e-3),
+    "nesterov": lambda net: cycle(net, optim.SGD, momentum=0.5, nesterov=True),
     "radam": radam,
     "fused": fused,
     "plateau": plateau,
@@ -158,3 +168,14 @@ class Plain(nn.Sequential):
 
     def __init__(self):
         super().__init__(nn.Linear(3, 5), nn.Tanh(), nn.Linear(5, 1))
+
+
+class Normalized(Net):
+    """Has batch norm over all features, which also works for a single sample."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(1)
+
+    def forward(self, x):
+        return super().forward(self.norm(x[:, None])[:, 0])

@@ -39,7 +39,7 @@ def train_reference(net, clip):
     for step, x, y in batches():
         rates.append(optimizer.param_groups[0]["lr"])
         take_step(optimizer, net, lambda x=x, y=y: mse_loss(net(x), y), clip)
-        if net.recipe == "radam" and step % STEPS == 2:
+        if net.recipe in ("cycle", "nesterov") or (net.recipe == "radam" and step % STEPS == 2):
             result["lr_scheduler"]["scheduler"].step()
         if net.recipe == "fused" and step % STEPS == STEPS - 1:
             result[1][0].step()
@@ -62,6 +62,22 @@ def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
     assert_close(job.weights(last), net, 1e-3 if recipe == "lbfgs" else 1e-5)
     # The gradient of an unfrozen parameter is not summed in the rank-independent order.
     job.check_resume(last, starts_alone=not options["late"])
+
+
+@pytest.mark.quick("cycle-Custom-3")
+@pytest.mark.parametrize(
+    ("recipe", "module", "stage"),
+    [("cycle", "Custom", 3), ("nesterov", "Configured", 2), ("fused", "Custom", 1)],
+)
+def test_zero_shards_the_optimizer(context, shared_path, recipe, module, stage):
+    options = {"recipe": recipe, "late": stage == 2}
+    sync = {"strategy": "zero", "stage": stage, "bucket_mib": 0.0001}
+    job = Job(context, shared_path, module, model=options, sync=sync, optim={"clip_norm": 0.3})
+    last, net = job.train(), getattr(models, module)(**options)
+    assert [record.lr for record in job.history.steps] == train_reference(net, 0.3)
+    assert_close(job.weights(last), net)
+    assert not job.trainer.parts.rate.bound.optimizers[0].state
+    job.check_resume(last, starts_alone=False)
 
 
 @pytest.mark.ranks(1, 2, 4)
@@ -123,6 +139,12 @@ def test_fault_in_a_later_phase_leaves_the_last_checkpoint(context, shared_path,
         ("Custom", {"optim": {"weight_decay": 0.1}}, "optim.weight_decay"),
         ("Custom", {"sync": {"strategy": "zero"}}, "sync.strategy"),
         ("Configured", {"sync": {"strategy": "local_sgd"}}, "sync.strategy"),
+        (
+            "Custom",
+            {"sync": {"strategy": "zero"}, "model": {"recipe": "subclass"}},
+            "sync.strategy",
+        ),
+        ("Adversarial", {"sync": {"strategy": "zero", "stage": 1}}, "sync.strategy"),
         ("Adversarial", {"sync": {"compression": "topk"}}, "sync.strategy"),
         ("Configured", {"model": {"kernels": "mpidl"}}, "model.kernels"),
         ("Configured", {"model": {"recipe": "misspelled"}}, "model.name"),

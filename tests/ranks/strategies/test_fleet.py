@@ -174,8 +174,10 @@ def test_backward_passes_are_counted(context: Any) -> None:
     optimizer.on_gradients_ready(0, model.parameters.length)
     with pytest.raises(ConfigError, match=r"2 backward passes.* 3\b"):
         optimizer.on_gradients_ready(0, model.parameters.length)
-    with pytest.raises(ConfigError, match=rf"micro_batches={3 * context.size}\b"):
-        fleet.DistributedOptimizer(plain, model, micro_batches=3 * context.size)
+    optimizer = fleet.DistributedOptimizer(plain, model, micro_batches=3 * context.size)
+    for _ in range(3):
+        optimizer.on_gradients_ready(0, model.parameters.length)
+    optimizer.step(0.1, count=1)
 
 
 def test_a_step_without_its_samples_takes_those_of_the_loss(context: Any) -> None:

@@ -101,7 +101,7 @@ def test_the_command_line_is_read_as_it_is_meant(tmp_path: Path) -> None:
         (MINIMAL, ["optim"], "section.key=value"),
         (MINIMAL, ["optim.lr.x=1"], "optim.lr"),
         (MINIMAL, ["optim=3"], "[optim]"),
-        (MINIMAL, ["train.micro_batches=3"], "power"),
+        (MINIMAL, ["train.micro_batches=3000"], "too few"),
         (
             MINIMAL,
             ["train.micro_batches=1048576", "train.global_batch=6"],

@@ -14,7 +14,6 @@ from tests.support.raising import raises
 RUN = RunInfo(ranks=4, micro_batches=4)
 REFUSED: dict[str, Any] = {
     "train.precision": {"precision": "float16"},
-    "checkpoint.every_steps": {"saves_within_epochs": True},
     "data.driver": {"collective_reads": True},
 }
 

@@ -107,3 +107,9 @@ def test_a_dense_layer_computed_in_parts_gives_the_same_bits(rng: np.random.Gene
     for low, high in ((0, 5), (5, 32), (32, 64)):
         ops.dense_forward(x[low:high], w, b, parts[low:high], relu=True)
     assert whole.tobytes() == parts.tobytes()
+
+
+@pytest.mark.parametrize("count", range(1, 14))
+def test_any_count_adds_each_micro_batch_once(count: int) -> None:
+    leaves = np.eye(count, dtype=np.float32)
+    assert tree_total(leaves, 1).tolist() == [1] * count

@@ -9,7 +9,7 @@ from typing import Any, Literal
 import numpy as np
 
 from mpidl.backend import Array
-from mpidl.collectives import all_reduce, broadcast
+from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import ConfigError
@@ -29,6 +29,7 @@ from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
 from mpidl.sync.asynchronous.progress import ProgressEngine, run_local
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
 
 
@@ -112,9 +113,10 @@ class ServerStrategy(AsynchronousStrategy):
 class ParameterServer(ServerStrategy):
     """Workers send gradients to servers, which hold the parameters and the optimizer state.
 
-    With staleness 0, the gradients of a round are averaged and applied once. Otherwise each is
-    applied on arrival, with the learning rate divided by the number of workers, and with a separate
-    momentum for each worker. Delay compensation (DC-ASGD: Zheng et al., 2017) is optional.
+    With staleness 0, the gradients of a round are weighted by their samples, clipped and applied
+    once. Otherwise each is applied on arrival, with the learning rate divided by the number of
+    workers, and with a separate momentum for each worker. Delay compensation (DC-ASGD: Zheng et
+    al., 2017) is optional.
 
     Attributes:
         server: The server loop; None on workers.
@@ -137,28 +139,13 @@ class ParameterServer(ServerStrategy):
     host_only = False
 
     @classmethod
-    def check(cls, options: Any, run: RunInfo) -> None:
-        """Also reject momentum schedules, and per-tensor optimizers on several servers."""
-        super().check(options, run)
-        if options.overlap and options.bound == 0:
-            raise ConfigError(
-                "sync.overlap makes gradients stale, so it cannot be used with staleness = 0",
-                setting="sync.overlap",
-                remedy="set sync.overlap = false, or sync.staleness to at least 1",
-            )
-        if run.changes_momentum:
-            raise ConfigError(
-                "parameter_server does not support a schedule that changes the momentum",
-                setting="optim.one_cycle",
-                remedy="set optim.one_cycle.cycle_momentum = false, or another sync.strategy",
-            )
-        if options.servers > 1 and run.per_tensor:
-            raise ConfigError(
-                f"the optimizer {run.optimizer} needs whole parameter tensors, but with several "
-                "parameter servers each has only a slice",
-                setting="sync.servers",
-                remedy='set servers = 1, strategy = "one_sided_server", or another optimizer',
-            )
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {
+            "optimizing_server": True,
+            "server_overlap": options.overlap,
+            "no_staleness": options.bound == 0,
+            "several_servers": options.servers > 1,
+        }
 
     def __init__(
         self,
@@ -193,6 +180,13 @@ class ParameterServer(ServerStrategy):
                 ranks = range(self.workers, context.size)
                 self.worker.rows = RowClient(parameters, self._engine, ranks)
                 tables.fetch = self.worker.rows.fetch
+        self.is_bulk_synchronous = self.options.bound == 0
+        self.sums = StepScalars(count=1)  # of this worker's step; the caller may set it
+        if self.is_bulk_synchronous and servers > 1:
+            comm = self.group.comm.Split(int(self.serves), context.rank)
+            if self.server is not None:
+                self.server.servers = Group(comm, name="servers")
+            comm.Free()
 
     def load_values(self, whole: Any) -> None:
         self.parameters.values[...] = whole
@@ -222,7 +216,7 @@ class ParameterServer(ServerStrategy):
 
     def apply_gradients(self, lr: float, update: Update) -> None:
         if self.worker is not None:
-            self.worker.push(lr)
+            self.worker.push(lr, self.sums if self.is_bulk_synchronous else None)
 
     def end_epoch(self) -> None:
         if self.worker is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -10,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.collectives import Group, all_reduce
 from mpidl.comm import mpi
 from mpidl.comm.transport import host_view
 from mpidl.nn import FlatParameters, ParameterShard
@@ -19,9 +21,10 @@ from mpidl.sync.asynchronous.parameter_server.layout import ServerLayout, pair_s
 from mpidl.sync.asynchronous.parameter_server.requests import TAG, RequestKind, await_transfer
 from mpidl.sync.asynchronous.parameter_server.rows import RowClient, RowServer
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer
+from mpidl.sync.strategy import StepScalars
 
 OUTBOX_BYTES = 64 << 20  # a server waits if its responses in flight are larger
-HEAD = 3  # numbers of 8 bytes; float64 is exact for counts up to 2^53
+HEAD = 5  # numbers of 8 bytes; float64 is exact for counts up to 2^53
 
 
 class ServerMessage:
@@ -41,7 +44,7 @@ class ServerMessage:
     # --- from a worker ---
     def say(self, kind: RequestKind, number: int, lr: float) -> None:
         """Fill the header of a request."""
-        self.head[:] = kind, number, lr
+        self.head[:3] = kind, number, lr
 
     @property
     def kind(self) -> RequestKind:
@@ -55,6 +58,11 @@ class ServerMessage:
     @property
     def lr(self) -> float:
         return float(self.head[2])
+
+    @property
+    def weights(self) -> NDArray[np.float64]:
+        """With staleness 0, a view of the worker's `StepScalars.count` and `present`."""
+        return self.head[3:]
 
     # --- from a server ---
     @property
@@ -150,6 +158,8 @@ class ShardServer:
         staleness: Histogram of the number of updates between a worker's pull and its push.
         sent: Number of bytes that this rank has sent.
         rows: Serves the tables with sparse gradients, which are not part of `shard`.
+        clip_norm: With staleness 0, the maximum global norm of a round's gradient, or 0.
+        servers: With staleness 0, all servers if there are several.
     """
 
     def __init__(
@@ -171,6 +181,9 @@ class ShardServer:
         self.staleness: Counter[int] = Counter()
         self.sent = 0
         self.rows: RowServer | None = None
+        self.clip_norm = 0.0
+        self.servers: Group | None = None
+        self._weights = np.zeros(2)  # sum of the `ServerMessage.weights` of a round
         self._version = 0  # updates so far
         # Per worker, the pulls whose gradients are outstanding (two with overlap): their version
         # and, for compensation, their parameters
@@ -206,7 +219,7 @@ class ShardServer:
                 self.group.comm.Recv(message.words, source, TAG, status)
             worker = status.Get_source()
             if message.kind is RequestKind.ROWS and self.rows is not None:
-                self.rows.answer(worker, message.head)
+                self.rows.answer(worker, message.head[:3])
                 continue
             if message.kind is RequestKind.PUSH:
                 if self.rows is not None:
@@ -220,8 +233,9 @@ class ShardServer:
                 if message.kind is RequestKind.DONE:
                     left.discard(worker)
             self._finish_round(optimizer)
-            if self.rows is not None and not self._summed:
-                self.rows.update(1 if self.clocks.staleness == 0 else self.workers)
+            if self.rows is not None and self._momentum is not None:
+                self.rows.sum_pushed()
+                self.rows.update(self.workers)
             for free in self.clocks.release():
                 self._answer(free)
         while self._outbox:
@@ -241,6 +255,7 @@ class ShardServer:
         if self._momentum is None:
             self._sum += gradient
             self._summed += 1
+            self._weights += message.weights
             self._lr = message.lr
             return
         if then is not None:
@@ -251,12 +266,25 @@ class ShardServer:
 
     def _finish_round(self, optimizer: Optimizer) -> None:
         """With staleness 0, apply the mean gradient once all workers have sent their gradients."""
-        if self._summed and self.clocks.complete:
-            self._sum *= self._sum.dtype.type(1 / self._summed)
-            self._stage(self._sum)
-            optimizer.step(self._lr)
-            self._sum[...] = 0
-            self._summed = 0
+        if not (self._summed and self.clocks.complete):
+            return
+        parts = [self._sum, *(self.rows.sum_pushed() if self.rows is not None else ())]
+        count, present = self._weights.tolist()
+        factor = 1 / (present or count or 1)
+        if self.clip_norm:
+            squares = np.array([sum(np.square(part, dtype=np.float64).sum() for part in parts)])
+            if self.servers is not None:
+                all_reduce(squares, comm=self.servers, name="norms")
+            factor /= max(1, factor * math.sqrt(squares[0]) / self.clip_norm)
+        for part in parts:
+            part *= part.dtype.type(factor)
+        self._stage(self._sum)
+        optimizer.step(self._lr)
+        if self.rows is not None:
+            self.rows.update(1)
+        self._sum[...] = 0
+        self._weights[...] = 0
+        self._summed = 0
 
     def _stage(self, gradient: NDArray[Any]) -> None:
         """Copy the gradient of the next update into the shard."""
@@ -338,10 +366,21 @@ class GradientWorker:
             self.rows.begin_step()
         return self._step
 
-    def push(self, lr: float) -> None:
-        """Send the gradients, to be used at the learning rate `lr`."""
+    def push(self, lr: float, local: StepScalars | None = None) -> None:
+        """Send the gradients, to be used at the learning rate `lr`.
+
+        Args:
+            local: With staleness 0, the step's counts. The sum over the samples is then sent.
+        """
         self._gradients += 1
-        self._send(RequestKind.PUSH, lr)
+        if local is None:
+            self._send(RequestKind.PUSH, lr)
+            return
+        for message in self._outbox:
+            message.weights[:] = local.count, local.present
+        for rows in self.parameters.tables.gradients.values():
+            rows.values[...] *= local.count
+        self._send(RequestKind.PUSH, lr, float(local.count))
 
     def end_epoch(self) -> None:
         """Notify the servers that this worker has finished the epoch."""
@@ -353,7 +392,7 @@ class GradientWorker:
         self._send(RequestKind.PAUSE)
         self._asked = False
 
-    def _send(self, kind: RequestKind, lr: float = 0.0) -> None:
+    def _send(self, kind: RequestKind, lr: float = 0.0, factor: float = 1.0) -> None:
         """Complete the previous request, and send one to all servers; PUSH has the gradients."""
         self._receive()
         comm = self.group.comm
@@ -370,7 +409,7 @@ class GradientWorker:
                 message.say(kind, self._gradients, lr)
                 if kind is RequestKind.PUSH:
                     for flat, packed in slices:
-                        message.body[packed] = gradients[flat]
+                        np.multiply(gradients[flat], factor, out=message.body[packed])
                 outgoing = message.words if kind is RequestKind.PUSH else message.head
                 requests.append(comm.Isend(outgoing, dest=self.first + index, tag=TAG))
                 self.sent += outgoing.nbytes

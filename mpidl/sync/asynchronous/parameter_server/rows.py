@@ -103,15 +103,17 @@ class RowServer:
         check_ids(ids, height)
         return ids
 
-    def update(self, divisor: int) -> None:
-        """Apply the mean of the gradients since the last update, at their rate / `divisor`."""
+    def sum_pushed(self) -> list[NDArray[Any]]:
+        """Sum the gradients since the last update; return their values, which may be scaled."""
         total = self._tables
         total.gradients = {}
         for worker in sorted(self._pushed):
             total.add(self._pushed[worker].items(), self._shard.ops)
-        for name, rows in total.gradients.items():
-            if len(self._pushed) > 1:
-                rows.values[...] *= 1 / len(self._pushed)
+        return [rows.values for rows in total.gradients.values()]
+
+    def update(self, divisor: int) -> None:
+        """Apply the result of `sum_pushed`, at the pushed learning rate / `divisor`."""
+        for name, rows in self._tables.gradients.items():
             optimizer = self._optimizers[name]
             optimizer.parameters.tables.gradients = {name: rows}
             optimizer.parameters.tables.rate_divisor = divisor

@@ -15,10 +15,10 @@ from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.compression import CompressionChoice, Compressor
-from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState, mean_over_parts
 from mpidl.options import MebiBytes, OneOf, Section
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.allreduce.exchange import (
     BucketExchange,
@@ -106,22 +106,13 @@ class AllReduce(SynchronousStrategy):
     options: Options
 
     @classmethod
-    def check(cls, options: Any, run: RunInfo) -> None:
-        """Also reject unsupported combinations with `masked` and `noise_scale`."""
-        super().check(options, run)
-        if options.noise_scale and run.parts > 1:
-            raise ConfigError(
-                "the gradient noise scale cannot be measured with model parallelism ([parallel])",
-                setting="sync.noise_scale",
-                remedy="measure it in a run without the section [parallel]",
-            )
-        other = "noise_scale" if options.noise_scale else "compression"
-        if options.masked and (options.noise_scale or options.compression.name != "none"):
-            raise ConfigError(
-                f"secure aggregation (masked) cannot be combined with {other}",
-                setting="sync.masked",
-                remedy=f"remove {other} or masked",
-            )
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {
+            "noise_scale": bool(options.noise_scale),
+            "compression": options.compression.name != "none",
+            "masked": options.masked,
+            "native": options.algorithm == "native",
+        }
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -14,10 +13,11 @@ from mpidl.backend import Array
 from mpidl.collectives import all_gather, all_reduce, reduce_scatter
 from mpidl.comm.context import Context
 from mpidl.comm.transport import SideStream, follow, is_device
-from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.nn.specs import Slot
 from mpidl.options import MebiBytes, Section
+from mpidl.step import passes_per_rank
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
@@ -75,17 +75,8 @@ class Zero(SynchronousStrategy):
     takes_parts = True
 
     @classmethod
-    def check(cls, options: Any, run: RunInfo) -> None:
-        """Also reject stage 3 with precisions that need 16-bit parameter copies."""
-        # Whole replicas gather parameters and batch statistics in the same order on every rank.
-        super().check(options, run if run.parts > 1 else replace(run, needs_collective=False))
-        has_copies = run.autocasts is False and (run.precision == "float16" or not run.host_memory)
-        if options.stage == 3 and run.precision != "float32" and has_copies:
-            raise ConfigError(
-                "for built-in models, ZeRO stage 3 supports only float32, or bfloat16 on CPUs",
-                setting="sync.stage",
-                remedy='set sync.stage = 2, or train.precision = "float32"',
-            )
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {"zero": True, "zero3": options.stage == 3}
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:
@@ -139,8 +130,7 @@ class Zero(SynchronousStrategy):
             )
         if self.storage is not None:
             parameters.use(self.storage)
-        each = divmod(self.run.micro_batches, context.size)
-        self.micro_batches = 1 if each[1] else each[0]  # of this rank in a step
+        self.micro_batches = passes_per_rank(self.run.micro_batches, context.size)
         self._next = len(self.layout.buckets) - 1
         self._done = 0  # micro-batches of the step
         self._side = SideStream(parameters.spare) if queues and context.size > 1 else None

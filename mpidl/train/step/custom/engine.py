@@ -19,7 +19,7 @@ import torch
 
 from mpidl.comm import phases
 from mpidl.data.custom.dropping import unmarked
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import MpidlError
 from mpidl.modeling.custom.build import step_layer
 from mpidl.modeling.custom.forward import (
     BatchPeers,
@@ -38,6 +38,7 @@ from mpidl.nn.torch.step.terms import divide_or_zero, parse_result, step_error
 from mpidl.optim import RunState
 from mpidl.step import StepContext
 from mpidl.sync import StepScalars
+from mpidl.sync.conflicts import reject_conflicts
 from mpidl.sync.synchronous.allreduce.strategy import AllReduce
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
 from mpidl.train.step.custom.sums import DeviceTermReducer, TermReducer
@@ -295,13 +296,7 @@ class CustomPasses(BatchPasses):
     def _note_gather(self) -> None:
         self._has_gathered = True
         if self.step.strategy.averages_locally and self.step.context.size > 1:
-            raise ConfigError(
-                "step.gather needs a global batch, but with this sync.strategy each rank trains on "
-                "its own batch",
-                where=self._where,
-                setting="sync.strategy",
-                remedy='set sync.strategy = "allreduce" or "zero"',
-            )
+            reject_conflicts({"gather": True, "averaging": True}, where=self._where)
 
     def _skip(self, passes: Sequence[MicroPass | None]) -> None:
         if not self.may_skip:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.config.plan import RunPlan
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 from mpidl.modeling.custom.batches import BatchSource, select_fields
@@ -115,8 +116,10 @@ def _names_of(result: Evaluation) -> list[str]:
 
 def describe_run(config: Config, epoch_steps: int, context: Context) -> StepContext:
     """Return the part of `step.current()` that is the same throughout a run."""
-    epochs = config.train.epochs
-    position = StepContext(epoch_steps=epoch_steps, total_steps=epochs * epoch_steps, epochs=epochs)
+    plan = RunPlan(config, epoch_steps)
+    position = StepContext(
+        epoch_steps=epoch_steps, total_steps=plan.total_steps, epochs=plan.epochs
+    )
     return replace(position, rank=context.rank, ranks=context.size)
 
 

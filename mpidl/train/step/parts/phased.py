@@ -9,14 +9,15 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from mpidl.comm import phases
-from mpidl.errors import ConfigError
 from mpidl.modeling.evaluate import TermSums
 from mpidl.sync import StepScalars
+from mpidl.sync.conflicts import reject_conflicts
 from mpidl.train.optimization.module_optimizers import (
     GradientRecorder,
     ModuleOptimizers,
     ReportError,
 )
+from mpidl.train.optimization.sharded import mirror_groups
 from mpidl.train.step.components import PendingResult, StepBatch
 from mpidl.train.step.parts.results import StepResults
 
@@ -30,16 +31,18 @@ class PhasedUpdate:
     """Steps a module's own optimizers one by one.
 
     The gradients are computed, all-reduced and clipped once for each optimizer, and again whenever
-    an optimizer calls its closure. The step's optimizer must be a `GradientRecorder`.
+    an optimizer calls its closure. The step's optimizer is a `GradientRecorder`, or with ZeRO the
+    sharded counterpart of the module's only optimizer.
     """
 
     def __init__(self, results: StepResults, optimizers: ModuleOptimizers) -> None:
-        assert isinstance(results.step.optimizer, GradientRecorder)
+        optimizer = results.step.optimizer
+        self._is_sharded = not isinstance(optimizer, GradientRecorder)
         self.step = results.step
         self._results = results
         self._passes = results.passes
         self._optimizers = optimizers
-        self._gradients = results.step.optimizer.gradients
+        self._gradients = optimizer.gradients if isinstance(optimizer, GradientRecorder) else {}
         self._has_checked_monitors = False
         self._used_rate: float | None = None
 
@@ -54,7 +57,7 @@ class PhasedUpdate:
         self._passes.may_skip = len(bound.optimizers) > 1
         self._passes.reuses_batch = bound.may_repeat
         if self._passes.may_skip:
-            self._require_plain_sums("several optimizers")
+            self._check_feature("several_optimizers")
         needs_results = bound.reads_loss or self._optimizers.monitors_training
         is_late = bool(self.step.lag) and self._has_checked_monitors and not needs_results
         report = self._results.defer_error if is_late else None
@@ -64,12 +67,17 @@ class PhasedUpdate:
         for phase in range(len(bound.optimizers)):
             self._passes.phase = phase
             rate = bound.learning_rate(phase)
-            self.step.dynamic.optimized = bound.tensors(phase)
+            self.step.dynamic.optimized = tensors = bound.tensors(phase)
+            if self._is_sharded:
+                self.step.optimizer.groups = mirror_groups(bound.optimizers[phase], tensors)
             results.append(self._evaluate(batches, step, flags if phase == 0 else None))
             loss = math.nan if is_late else results[phase]()[0].mean_loss
             if not self._passes.is_skipped:
                 rates[phase] = rate
-                if self._gradients:  # none after an overflow in float16
+                if self._is_sharded:  # a step without gradients, which schedulers expect
+                    bound.optimizers[phase].zero_grad()
+                    bound.optimizers[phase].step()
+                elif self._gradients:  # none after an overflow in float16
                     self._update_phase(batches, step, loss, report)
         self._used_rate = next(iter(rates.values()), None)
         combined = cache(lambda: self._combine(results, rates, step))
@@ -122,7 +130,7 @@ class PhasedUpdate:
         self, batches: Iterator[StepBatch], step: int, flags: StepScalars | None = None
     ) -> PhaseResult:
         self._gradients.clear()
-        wait = self._results.take(batches, 0.0, step, flags)
+        wait = self._results.take(batches, float(self._is_sharded), step, flags)
         return cache(lambda: (wait(), self.step.terms))
 
     def _update_phase(
@@ -137,10 +145,7 @@ class PhasedUpdate:
 
         def evaluate() -> Evaluated:
             self.step.context.raise_on_all(None, activity)  # matches `together` on a failed rank
-            self._require_plain_sums(f"{name}, which calls its closure several times,")
-            if self.step.scaler.dynamic:
-                what = f"{name} calls its closure several times, which float16 does not support"
-                raise _unsupported(what, "train.precision", 'use "bfloat16" or "float32"')
+            self._check_feature("closure")
             return self._evaluate(batches, step)()[0].mean_loss, gradients
 
         if self._optimizers.on_gradients is not None:
@@ -150,15 +155,10 @@ class PhasedUpdate:
         with self._optimizers.together(activity, step, phase, report):
             bound.step(phase, (loss, gradients), evaluate)
 
-    def _require_plain_sums(self, feature: str) -> None:
-        """Reject strategies that do more than sum the gradients, such as compression."""
-        if not self.step.strategy.sums_gradients(self.step.strategy.options):
-            what = f"{feature} cannot be used with the current [sync] settings"
-            remedy = 'use "allreduce" without sync.compression and sync.noise_scale'
-            raise _unsupported(what, "sync.strategy", remedy)
-
-
-def _unsupported(what: str, setting: str, remedy: str) -> ConfigError:
-    return ConfigError(
-        what, where="configure_optimizers", setting=setting, remedy=remedy, agreed=True
-    )
+    def _check_feature(self, name: str) -> None:
+        """Reject a feature of the module's optimizers if it conflicts with the step."""
+        strategy = self.step.strategy
+        is_altered = not strategy.sums_gradients(strategy.options)
+        if is_altered or self.step.scaler.dynamic:
+            features = {name: True, "altered_sums": is_altered, "float16": self.step.scaler.dynamic}
+            reject_conflicts(features, where="configure_optimizers", agreed=True)

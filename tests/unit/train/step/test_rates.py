@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from mpidl.config import OptimConfig, TrainConfig
+from mpidl.config.plan import RunPlan
 from mpidl.train.optimization.build import Rates
 
 
@@ -18,7 +19,9 @@ def test_rising_values_are_progress_for_accuracy_but_not_for_loss(metric, is_red
         declares_metrics=True,
         is_larger_better=lambda name: name != "loss",
     )
-    rates = Rates(msgspec.convert(settings, OptimConfig), TrainConfig(epochs=9), 1, None, task)
+    optim = msgspec.convert(settings, OptimConfig)
+    config = SimpleNamespace(optim=optim, train=TrainConfig(epochs=9))
+    rates = Rates(RunPlan(config, 1), None, task)
     initial = rates.at(0)
     for step in range(1, 6):
         rates.observe(SimpleNamespace(loss=step / 10, metrics={"accuracy": step / 10}), step)
