@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 SAMPLE=(tests/suite tests/test_{docs,extras,installed,public}.py tests/unit/{cluster,doctor,scripts}
-    tests/jobs/manual/test_{routes,clusters,minimal}.py)
+    tests/jobs/manual/test_{routes,clusters}.py tests/jobs/models/test_generate.py)
 
 fail() { echo "FAILED $*"; exit 1; }
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from mpidl import installed
-from mpidl.environment import RANK_VARIABLES
 from mpidl.doctor.examine import BINDINGS, check_bindings
+from mpidl.environment import RANK_VARIABLES
 from mpidl.errors import MpidlError
 from mpidl.installed import ListingFinder, find_kernels
 from mpidl.messages import MessageText, Option

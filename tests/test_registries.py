@@ -27,6 +27,7 @@ from mpidl.options import Section, documented, is_section
 from mpidl.registry import Choice, Registry, Selection
 from mpidl.sync import STRATEGIES, Strategy
 from tests.paths import ROOT
+from tests.support.requirements import needs_torch
 
 REGISTRIES: dict[str, Registry[Any]] = {
     registry.kind: registry
@@ -91,6 +92,7 @@ def test_a_name_that_is_not_registered_is_refused_with_the_nearest(kind: str) ->
     ],
     ids=["strategy", "optimizer", "compressor", "loss", "format", "augmentation"],
 )
+@needs_torch
 def test_everything_that_is_defined_is_registered(base: type[Any], registry: Any) -> None:
     """A concrete class with options of its own, in a package that has a registry."""
     registered = {registry[name] for name in registry}
@@ -105,6 +107,7 @@ def test_everything_that_is_defined_is_registered(base: type[Any], registry: Any
             assert not own or found is base or found in registered, found
 
 
+@needs_torch
 def test_everything_that_is_exported_exists_and_the_other_way_round() -> None:
     for module in modules():
         names = getattr(module, "__all__", None)

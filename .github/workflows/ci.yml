@@ -32,7 +32,8 @@ jobs:
         run: |
           apt-get update
           apt-get install -y --no-install-recommends \
-              ca-certificates g++ git libssl-dev make procps python3 python3-dev python3-venv
+              ca-certificates curl g++ git libssl-dev make procps \
+              python3 python3-dev python3-venv
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
       # For the CPU build of the oldest PyTorch. Without it, pip installs the CUDA build.

@@ -26,6 +26,8 @@ def test_everything_that_was_offered_is_declared(release):
         kind, _, place = name.partition(" ")
         if kind == "python" and place not in NAMES:
             missing.append(place)
+        elif not declared.is_importable(place):
+            continue
         elif "members" in offered and isinstance(cls := facts.look_up(place), type):
             undeclared = offered["members"].keys() - declared.members_of(cls)
             missing += [f"{place}.{member}" for member in undeclared if has_member(cls, member)]

@@ -22,7 +22,6 @@ from mpidl.data.records.record import FileRecord, count_bytes, encode_id
 from mpidl.data.records.template import RecordTemplate, show_content
 from mpidl.data.sources.image_decoding import ImageReader
 from mpidl.errors import ConfigError, DataError, MpidlError
-from mpidl.inference.custom.predictions import OutputForms
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.inputs.records import IMAGE, LABEL, RecordMapping, read_row
 from mpidl.inference.jobs.chunks import FEW_RECORDS, ChunkLimits, cut_chunks
@@ -249,6 +248,9 @@ class RecordPrediction(RecordWork):
             if match_classes(names, predictor.class_names)
         }
         probed = len(files) if files.can_seek else len(files.head)
+        # Imports PyTorch, which generation with a built-in model does not need
+        from mpidl.inference.custom.predictions import OutputForms
+
         self._forms = forms = OutputForms(
             predictor, lambda rows: self._run(self._prepare_rows(rows)), probed, wanted or ()
         )

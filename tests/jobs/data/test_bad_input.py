@@ -21,6 +21,7 @@ from tests.jobs.helpers import Job, environment, finish, has_line, mpidl, start
 from tests.support.data.damage import edit_manifest, flip_a_bit, reseal
 from tests.support.jobs.failures import expect
 from tests.support.jobs.small_run import blobs, write
+from tests.support.requirements import needs_parallel_h5py
 
 
 def bad_label(folder: Path) -> None:
@@ -187,6 +188,7 @@ sys.exit(mpidl.cli.main.main(sys.argv[1:]))
 
 
 @pytest.mark.parametrize("driver", ["mpio", "mpio-collective"])
+@needs_parallel_h5py
 def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
     """The shared file is open on all ranks when one of them finds a bad label.
 

@@ -1,15 +1,12 @@
 """The three routes of the README, in a copy of examples/routes."""
 
-from importlib.util import find_spec
-
 import pandas as pd
 import pytest
 
 from tests.jobs.helpers import has_line
 from tests.jobs.manual.pages import checks
 from tests.support.manual.routes import copy_files
-
-needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+from tests.support.requirements import needs_torch
 
 
 def accuracy(terminal, name):

@@ -19,6 +19,7 @@ from mpidl.fault.lock import acquire_lock
 from tests.jobs.helpers import finish, mpidl, start, wait_until
 from tests.support.jobs.results import children_of
 from tests.support.jobs.small_run import blobs, write, write_run
+from tests.support.requirements import needs_c_kernels
 
 SAMPLES = 3000
 
@@ -36,6 +37,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_folder
 
 
+@needs_c_kernels
 def test_any_number_of_ranks_writes_the_same_file(trained: Path, tmp_path: Path) -> None:
     run, data = str(trained / "run"), str(trained / "few")
     evaluated = mpidl(2, "evaluate", run, "--data", data, "--json").result

@@ -150,6 +150,7 @@ def test_java(server: Serving, expected: np.ndarray, tmp_path: Path) -> None:
     check_answer(done.stdout, expected[:1])
 
 
+@pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
 def test_curl_that_offers_http2(server: Serving, expected: np.ndarray) -> None:
     if "HTTP2" not in subprocess.run(["curl", "-V"], capture_output=True, text=True).stdout:
         pytest.skip("curl has no HTTP/2")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 import tempfile
 from collections.abc import Iterator
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -71,37 +70,36 @@ TREES: dict[str, dict[str, Any]] = {
 }
 NET = {"name": "tests.support.own_modules:Net"}
 LONE = NET | {"synchronized": False}  # each rank has statistics of its own
-if find_spec("torch"):
-    TREES |= {
-        "PyTorch": {
-            "model": NET,
-            "loss": {"name": "tests.support.own_modules:entropy"},
-            "optim": {"name": "adam", "lr": 0.003, "clip_norm": 0.5},
-            "sync": {"overlap": "layers", "bucket_mib": 0.001},
-            "augment": {"flip": {"vertical": 0.5}},
-        },
-        "PyTorch, zero 2, float16": {
-            "model": NET,
-            "sync": {"strategy": "zero", "bucket_mib": 0.001},
-            "train": {"precision": "float16"},
-        },
-        "PyTorch, zero 3": {"model": LONE, "sync": {"strategy": "zero", "stage": 3}},
-        "PyTorch, dynamic parameters": {
-            "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
-            "optim": {"name": "adamw", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.5},
-            "sync": {"strategy": "zero"},
-        },
-        "PyTorch, dynamic parameters, topk": {
-            "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
-            "sync": {"compression": {"name": "topk", "ratio": 0.05}},
-        },
-        "PyTorch, local": {"model": LONE, "sync": {"strategy": "local_sgd", "steps": 4}},
-        "PyTorch, topk, bfloat16": {
-            "model": NET,
-            "sync": {"compression": {"name": "topk", "ratio": 0.05}},
-            "train": {"precision": "bfloat16"},
-        },
-    }
+TREES |= {
+    "PyTorch": {
+        "model": NET,
+        "loss": {"name": "tests.support.own_modules:entropy"},
+        "optim": {"name": "adam", "lr": 0.003, "clip_norm": 0.5},
+        "sync": {"overlap": "layers", "bucket_mib": 0.001},
+        "augment": {"flip": {"vertical": 0.5}},
+    },
+    "PyTorch, zero 2, float16": {
+        "model": NET,
+        "sync": {"strategy": "zero", "bucket_mib": 0.001},
+        "train": {"precision": "float16"},
+    },
+    "PyTorch, zero 3": {"model": LONE, "sync": {"strategy": "zero", "stage": 3}},
+    "PyTorch, dynamic parameters": {
+        "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
+        "optim": {"name": "adamw", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.5},
+        "sync": {"strategy": "zero"},
+    },
+    "PyTorch, dynamic parameters, topk": {
+        "model": {"name": "tests.unit.nn.dynamic_modules:Scheduled"},
+        "sync": {"compression": {"name": "topk", "ratio": 0.05}},
+    },
+    "PyTorch, local": {"model": LONE, "sync": {"strategy": "local_sgd", "steps": 4}},
+    "PyTorch, topk, bfloat16": {
+        "model": NET,
+        "sync": {"compression": {"name": "topk", "ratio": 0.05}},
+        "train": {"precision": "bfloat16"},
+    },
+}
 
 
 @pytest.fixture(scope="module")
@@ -131,6 +129,8 @@ def train(
     context: Any, folder: Path, name: str, output: str, *, resume: bool = False, **settings: Any
 ) -> list[str]:
     """Train, and return what rank 0 was told."""
+    if name.startswith("PyTorch"):
+        pytest.importorskip("torch")
     tree: dict[str, Any] = {
         "data": {"train": f"{folder}/data", "test": f"{folder}/data"},
         "model": {"name": "mlp", "hidden": [24]},

@@ -16,13 +16,19 @@ from mpidl.nn import Model
 from mpidl.options import Place, Section, documented, is_section
 from mpidl.registry import Choice, Selection
 from tests.paths import ROOT
+from tests.support.requirements import needs_torch
 
 MINIMAL = '[data]\ntrain = "x"\n'
-EXAMPLES = [
-    # Its code imports transformers and PEFT, which takes seconds
-    pytest.param(path, marks=[pytest.mark.full] if path.parent.name == "lora" else [])
-    for path in sorted((ROOT / "examples").glob("*/*.toml"))
-]
+
+
+def example(path):
+    marks = [needs_torch] if ".py:" in path.read_text() else []
+    if path.parent.name == "lora":  # its code imports transformers and PEFT, which takes seconds
+        marks.append(pytest.mark.full)
+    return pytest.param(path, marks=marks)
+
+
+EXAMPLES = [example(path) for path in sorted((ROOT / "examples").glob("*/*.toml"))]
 
 
 def config(tmp_path: Path, text: str, *overrides: str) -> Config:

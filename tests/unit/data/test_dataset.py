@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import time
 from collections.abc import Callable
@@ -71,6 +72,7 @@ def test_the_manifest_says_what_is_there(make_dataset: Any) -> None:
         assert shard.sha256 == content_sha256(folder / shard.file)
 
 
+@pytest.mark.skipif(not shutil.which("h5ls"), reason="h5ls is not installed")
 def test_hdf5_tools_can_read_the_shards(make_dataset: Any) -> None:
     folder, _ = make_dataset(20, 2)
     listing = subprocess.run(

@@ -267,5 +267,6 @@ def test_a_forged_enumeration_of_wide_numbers_is_not_read(tmp_path: Path) -> Non
     head = bytes([0x18, 2, 0, 0, 1, 0, 0, 0])
     assert raw.count(head) == 2
     path.write_bytes(bytes(raw).replace(head, bytes([0x18, 2, 0, 0, 200, 0, 0, 0])))
-    with raises(DataError, match="numbers", file=path, column="x"), open_file(path) as file:
+    term = "numbers|damaged"  # newer versions of HDF5 reject the header themselves
+    with raises(DataError, match=term, file=path, column="x"), open_file(path) as file:
         hdf5.trusted_dataset(file, "x", path)
