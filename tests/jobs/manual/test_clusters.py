@@ -84,6 +84,7 @@ def submit_batch_scripts(terminal, slurm, commands):
     return slurm.jobs
 
 
+@pytest.mark.full
 @checks(PAGE, commands="train.sbatch")
 def test_batch_script(terminal, slurm, commands):
     _, _, gpus, array = submit_batch_scripts(terminal, slurm, commands)

@@ -20,6 +20,7 @@ REFERENCE = "docs/reference/inference.md"
 PROMPT = "In the beginning"  # exact: the prompt of the examples
 
 
+@pytest.mark.full
 @checks(PAGE, book="book.txt", overview="mpidl quantize", shown="before: accuracy")
 def test_overview_and_text_generation(terminal, book, overview, shown):
     folder, new = terminal.folder, inputs.plants(9, seed=1)

@@ -55,6 +55,7 @@ def test_walkthrough(terminal, slurm, site, job, server, audit):
     assert all(text in output for text in ("intact: ", "train.started", "equal: "))
 
 
+@pytest.mark.full
 @checks(TRAFFIC, commands="--job j17")
 def test_encrypted_ranks(terminal, commands):
     make_site(terminal, "person ada --submit")
@@ -63,6 +64,7 @@ def test_encrypted_ranks(terminal, commands):
     assert "encrypted" in output and epochs_done(output) == 2
 
 
+@pytest.mark.full
 @checks(FILES, commands="mpidl rewrap", program="storage.Operation")
 def test_sealed_files(terminal, commands, program):
     folder = terminal.folder

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not ins
 LOOPS = "docs/how-to/loops/pytorch.md"
 
 
+@pytest.mark.full
 @checks(PAGE, **FILES, commands="python data.py")
 def test_module(terminal, data, net, loss, config, commands):
     folder = terminal.folder

@@ -38,7 +38,6 @@ def test_script_with_a_bug(terminal, shown):
 
 
 @needs_torch
-@pytest.mark.full
 @checks("README.md", commands="train net.toml")
 def test_model(terminal, commands):
     copy_files(terminal)

@@ -45,6 +45,7 @@ def test_all_reduce_benchmark_and_tuning(terminal, commands):
     assert (terminal.home / ".config/mpidl/tune.json").is_file()
 
 
+@pytest.mark.full
 @checks(SLOW, heterogeneous="--heterogeneous", scaling="bench network", figures="8=278")
 def test_planning(terminal, heterogeneous, scaling, figures):
     assert "341.0" in terminal.run_pooled(figures)

@@ -53,7 +53,7 @@ def measure(context, folder, sections, steps=5):
     return start, meter.costs[-2]
 
 
-@pytest.mark.quick("zero3")
+@pytest.mark.full
 @with_stage_3
 def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     sections = model("Demanding") | {"sync": sync, "train": BFLOAT16 | {"global_batch": 2}}

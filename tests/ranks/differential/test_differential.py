@@ -35,6 +35,7 @@ def assert_acceptable(seed, context, folder):
     assert outcome.is_acceptable, str(outcome)
 
 
+@pytest.mark.quick("0", "1", "2", "3")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("seed", QUICK_SEEDS)
 def test_generated_cases_equal_pytorch(seed, context, folder):

@@ -77,19 +77,7 @@ def assert_equal(context: Any, folder: Path, first: str, second: str) -> None:
 UNEVEN = ("allreduce", "robust", "zero", "zero 3", "random gossip", "push-sum", "int8", "topk")
 
 
-@pytest.mark.quick(
-    "allreduce",
-    "topk",
-    "zero",
-    "zero 3",
-    "random gossip",
-    "push-sum",
-    "adamw",
-    "plateau",
-    "dropout",
-    "local_sgd",
-    "PyTorch, zero 2, float16",
-)
+@pytest.mark.quick("topk", "zero 3", "push-sum", "plateau", "local_sgd")
 @pytest.mark.parametrize(
     "name", [on_ranks(name, 2, 3) if name in UNEVEN else name for name in TREES]
 )

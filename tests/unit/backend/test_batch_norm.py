@@ -140,6 +140,7 @@ def test_strips_in_any_order(
     strips.count_strips.cache_clear()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 def test_16_bits_are_only_stored(gpu_ops: Any, dtype: Any, rng: np.random.Generator) -> None:
     """Statistics of the rounded numbers in float32, although their mean is 100 deviations."""

@@ -169,6 +169,8 @@ def test_stems_read_whole_vectors(gpu_ops, monkeypatch, dtype):
         check_convolution(gpu_ops, g, 1 + seed % 2, dtype, seed, tf32=dtype == np.float32)
 
 
+@pytest.mark.quick("conv-f16-64")
+@pytest.mark.exhaustive("conv-float-128", "conv_gradients-bf16-128")
 @pytest.mark.parametrize(
     ("real", "width"), [("f16", 64), ("bf16", 128), ("float", 128), ("float", 64)]
 )
