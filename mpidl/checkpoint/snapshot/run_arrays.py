@@ -344,6 +344,8 @@ class RunArrays:
         to_device = self.model.ops.to_device
         if "parameters" in whole:
             self.strategy.load_values(to_device(whole["parameters"]))
+        if self.model.parameters.gathers_in_passes:  # discards buckets that were gathered before
+            self.strategy.share_values()
         for name, array in self.optimizer.state.items():
             if f"optimizer.{name}" in whole:
                 self.strategy.load_shard(whole[f"optimizer.{name}"], array)

@@ -64,14 +64,19 @@ def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
     job.check_resume(last, starts_alone=not options["late"])
 
 
-@pytest.mark.quick("cycle-Custom-3")
+@pytest.mark.quick("cycle-Custom-3-0.0001")
 @pytest.mark.parametrize(
-    ("recipe", "module", "stage"),
-    [("cycle", "Custom", 3), ("nesterov", "Configured", 2), ("fused", "Custom", 1)],
+    ("recipe", "module", "stage", "mib"),
+    [
+        ("cycle", "Custom", 3, 1e-4),
+        ("cycle", "Custom", 3, 1),
+        ("nesterov", "Configured", 2, 1e-4),
+        ("fused", "Custom", 1, 1e-4),
+    ],
 )
-def test_zero_shards_the_optimizer(context, shared_path, recipe, module, stage):
+def test_zero_shards_the_optimizer(context, shared_path, recipe, module, stage, mib):
     options = {"recipe": recipe, "late": stage == 2}
-    sync = {"strategy": "zero", "stage": stage, "bucket_mib": 0.0001}
+    sync = {"strategy": "zero", "stage": stage, "bucket_mib": mib}
     job = Job(context, shared_path, module, model=options, sync=sync, optim={"clip_norm": 0.3})
     last, net = job.train(), getattr(models, module)(**options)
     assert [record.lr for record in job.history.steps] == train_reference(net, 0.3)

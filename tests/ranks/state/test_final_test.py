@@ -25,6 +25,7 @@ RANKS = {
     "allreduce": (1, 2, 4),
     "parameter_server": (2, 3),
     "zero 3": (2, 4),
+    "one bucket": (2,),
     "tensor": (2, 4),
     "pipeline": (2, 4),
 }

@@ -10,6 +10,7 @@ from mpidl.data.sources.source import Source
 from mpidl.sync import STRATEGIES
 
 SETTINGS = {name: {"sync": {"strategy": name}} for name in STRATEGIES} | {
+    "one bucket": {"sync": {"strategy": "zero", "stage": 3}},
     "zero 3": {"sync": {"strategy": "zero", "stage": 3, "bucket_mib": 0.001}},
     "bfloat16": {"train": {"precision": "bfloat16"}},
     "batch norm": {"model": {"name": "resnet", "size": "tiny"}},

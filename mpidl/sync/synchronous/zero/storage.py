@@ -142,6 +142,7 @@ class PartitionedStorage(Storage):
         self.largest = 0
         self._least = max(bucket.stop - bucket.start for bucket in layout.buckets) if stays else 0
         self._values: Windows = {}
+        self._gathered: set[int] = set()  # outside a pass, `value` creates windows of zeros
         self._gradients: Windows = {}
         self._free: list[Array] = []
 
@@ -184,12 +185,13 @@ class PartitionedStorage(Storage):
         """In ZeRO stage 3, all-gather a layer's parameters, and free the other buckets."""
         indices = {self.layout.bucket_index(name) for name in (layer, *tied)}
         needed = {index for index in indices if index is not None}
-        if not self.gathers_in_passes or needed <= self._values.keys():
+        if not self.gathers_in_passes or needed <= self._gathered:
             return
         for index in self._values.keys() - needed:
             self._drop(self._values, index)
-        for index in sorted(needed - self._values.keys()):
+        for index in sorted(needed - self._gathered):
             self.gather(index, self.value_window(index))
+        self._gathered = needed
 
     def value_window(self, index: int) -> Array:
         return self._window(self._values, index)
@@ -199,6 +201,7 @@ class PartitionedStorage(Storage):
 
     def drop_values(self) -> None:
         """Release all gathered parameters."""
+        self._gathered = set()
         for index in list(self._values):
             self._drop(self._values, index)
 
