@@ -192,6 +192,13 @@ COMMIT_STEPS = Variable(
     "optimizer steps between the checkpoints of `State.loop` and of the callbacks for Trainers; "
     "overrides `every_steps` unless it is 0",
 )
+SAFE_SAVE = Variable(
+    "MPIDL_SAFE_SAVE",
+    "on",
+    "`off`: under `launch` and `submit`, let `torch.save` overwrite a file in place",
+    ("on", "off"),
+    is_job_wide=True,
+)
 COMPAT = Variable(
     "MPIDL_COMPAT",
     "",

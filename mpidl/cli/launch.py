@@ -26,7 +26,13 @@ from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, OptionGroup, P
 from mpidl.comm import launcher
 from mpidl.errors import ConfigError
 from mpidl.files import meant
-from mpidl.launch.settings import SHUTDOWN_SECONDS, LogSettings, ScriptLaunch, has_python_header
+from mpidl.launch.settings import (
+    RUNS,
+    SHUTDOWN_SECONDS,
+    LogSettings,
+    ScriptLaunch,
+    has_python_header,
+)
 from mpidl.log import logger
 from mpidl.options import NotNegativeNumber
 
@@ -374,6 +380,11 @@ class LaunchCommand(Command, frozen=True):
         status, run = run_locally(self._apply_endpoint(settings), rendezvous, timeout)
         return {"status": status, "run": str(run)}
 
+    def _is_run_named(self) -> bool:
+        """Return whether --run-dir is from the user, and not the default of a batch script."""
+        default = RUNS, Path(self.job_notes).name.partition(".")[0]
+        return bool(self.run_dir) and Path(self.run_dir).parts[:2] != default
+
     def _settings(self) -> ScriptLaunch:
         script = self.script if self.module else locate_script(self.script)
         if not self.module and not Path(script).is_file():
@@ -406,4 +417,5 @@ class LaunchCommand(Command, frozen=True):
             is_standalone=self.standalone,
             run_id=self.rdzv_id,
             role=self.role,
+            is_run_named=self._is_run_named(),
         )

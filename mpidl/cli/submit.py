@@ -125,7 +125,7 @@ class SubmitCommand(Command, frozen=True):
                 plan = plan_job(options, _load_profile(self))
         for text in notes:
             print(text if text.startswith("plan: ") else f"note: {text}", file=sys.stderr)
-        print(describe(plan), file=sys.stderr)
+        print(f"{describe(plan)}; {_describe_limit(self, plan)}", file=sys.stderr)
         output = next(iter(plan.submission.outputs), "")  # a Python script chooses its own
         result = {"script": plan.submission.script, "output": output}
         if self.dry_run:
@@ -191,7 +191,7 @@ def _load_profile(args: SubmitCommand) -> ClusterProfile:
 def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
     """Raise the job's error about checkpoints of an unknown run now, before it waits in a queue."""
     from mpidl.cluster.program import words_of
-    from mpidl.launch.checkpoints import find_earlier_run
+    from mpidl.launch.files.runs import find_earlier_run
     from mpidl.launch.settings import ScriptLaunch
 
     if args.after or (args.run_dir and Path(args.run_dir).exists()):  # only the job can tell
@@ -205,6 +205,7 @@ def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
             restart_args=args.restart.restart_args,
             resume=args.existing.resume,
             overwrite=args.existing.overwrite,
+            is_run_named=bool(args.run_dir),
         )
         if checkpoints := find_earlier_run(launch).checkpoints:
             logger.info(f"the job continues the run that has written {checkpoints[-1].path}")
@@ -295,6 +296,19 @@ def _job_options(args: SubmitCommand) -> JobOptions:
     )
 
 
+def _describe_limit(args: SubmitCommand, plan: PlannedJob) -> str:
+    """Describe what happens at the time limit."""
+    notice = plan.request.notice
+    if not plan.submission.is_program or (args.config in BATCH_COMMANDS and not args.module):
+        return f"saves {notice} s before that"
+    if args.restart.checkpoints or args.restart.restart_args:
+        return f"signaled {notice} s before that, and requeued from its last checkpoint"
+    return (
+        f"signaled {notice} s before that, and requeued if it uses State or resumes by itself from "
+        "one fixed file; other scripts need --checkpoints"
+    )
+
+
 def describe(plan: PlannedJob) -> str:
     """Describe the job's resource request in one line."""
     from mpidl.cluster.schedulers.base import clock
@@ -307,5 +321,5 @@ def describe(plan: PlannedJob) -> str:
         f"{request.cores or 'the default number of'} core(s) and {request.gpus} GPU(s)"
         f"{spares if request.spares else ''}, "
         f"{f'started by {plan.launcher}, ' if plan.launcher else ''}"
-        f"{clock(request.seconds)}; saves {request.notice} s before that"
+        f"{clock(request.seconds)}"
     )

@@ -24,18 +24,26 @@ from msgspec.structs import replace
 
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.work import SavedWork
+from mpidl.comm.launcher import job_id
 from mpidl.compat import differences
 from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult, decide_restart
 from mpidl.log import logger
+from mpidl.observe.verification import store_finding
 
 POLL_SECONDS = 0.5
 QUERY_SECONDS = 30.0  # between questions about a preemption that mpirun would not pass on
 PROBE_SECONDS = 60.0  # in which a process must start on each node
 CANCEL_SECONDS = 30.0  # that the ranks of a canceled job get to save, at most
 SUSPENDED_SECONDS = 20.0  # a longer gap between two polls means that the job was suspended
+EARLY_SECONDS = 65.0  # by which SLURM's warning may come too early
+NOT_REQUEUED = (
+    "the time limit is near, and the job will not be requeued: the script has saved no file that "
+    "it looked for at its start. If it can resume, submit it with --checkpoints PATTERN, and with "
+    "--restart-args if it needs any"
+)
 CAUSE_DESCRIPTOR = 3
 _LOST_STATUSES = (14, 16, 17, LOST)  # the first three: MPI has lost a rank on another node
 _INTERRUPTED = 128 + signal.SIGINT
@@ -109,12 +117,14 @@ class AllocationClock:
         now: Seconds for which the job has run here, without those in which it was suspended.
         deadline: The value of `now` at which the ranks must end; infinite before any notice.
         reserve: Seconds that remain after the deadline.
+        slack: Seconds by which the deadline is earlier than the time limit requires.
     """
 
     def __init__(self, options: AllocationOptions, signals: deque[int]) -> None:
         self.now = 0.0
         self.deadline = math.inf
         self.reserve = reserve_seconds(options.notice)
+        self.slack = 0.0
         self.is_preempted = False
         self.is_canceled = False
         self._options = options
@@ -160,12 +170,17 @@ class AllocationClock:
         self._queried = self.now
         # SIGTERM within the grace time of a preemption is from the user.
         is_over = is_terminated or state.has_ended
+        self.slack = 0.0
         if state.grace is not None and not (is_over and state.grace > 0):
             self.is_preempted = True
-            self._give_notice(state.grace)
+            self._give_notice(state.grace or min(state.kill_wait, CANCEL_SECONDS))
         elif is_over:
             self.is_canceled = True
             self.deadline = self.now + CANCEL_SECONDS
+        elif (
+            0 < (slack := self.now + state.remaining - self.reserve - self.deadline) < EARLY_SECONDS
+        ):
+            self.slack = slack
 
     def _give_notice(self, seconds: float) -> None:
         seconds = max(seconds, 1.0)
@@ -176,7 +191,12 @@ class AllocationClock:
 
 
 class SubmittedJob:
-    """The attempts of a job in this allocation."""
+    """The attempts of a job in this allocation.
+
+    Attributes:
+        can_resume: After `run`, whether a new job would continue the work.
+        excluded: After `run`, the nodes that the next allocation must not have, or "".
+    """
 
     def __init__(self, options: AllocationOptions, signals: deque[int]) -> None:
         self._options = options
@@ -186,12 +206,18 @@ class SubmittedJob:
         self._clock = AllocationClock(options, signals)
         self._before = ""  # the progress at the start of the attempt
         self._printed = 0  # bytes of the attempt's output
+        self._scheduler = SCHEDULERS[options.scheduler]()
+        self.can_resume = False
+        self.excluded = ""
 
     def run(self) -> tuple[int, str]:
         """Run the job. Return its exit status, and the cause if it must be requeued."""
         notes = self._notes
-        with suppress(OSError):
-            notes.path("").parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        notes.create_folder()
+        # Since 24.05, SLURM requeues a job at its end if it was ever selected for preemption.
+        if job_id() and (notes.read("closed") or "").strip() == job_id():
+            logger.notice("this job has ended before: nothing is left to do")
+            return 0, ""
         notes.remove("limit", "status")
         state = read_supervisor_state(notes)
         if state is None:
@@ -214,6 +240,10 @@ class SubmittedJob:
             return result.status, ""
         if decision.action == "requeue":
             self._store(decision.history)
+            self.can_resume = result.can_resume
+            if decision.excluded:
+                logger.warning(f"the hardware of node {decision.excluded} seems faulty: leaving it")
+                self.excluded = self._scheduler.exclude_node(decision.excluded)
             return STOPPED, result.cause
         return self._end(result, decision.reason), ""
 
@@ -231,8 +261,11 @@ class SubmittedJob:
             else:
                 logger.error(f"{result.cause}; the job is not started again: {reason}")
         self._notes.remove("attempts", "end", "ending", "limit", "progress", "resumes", "sigterm")
+        self._notes.remove("final", "hardware", "must-load")
         if not self._options.run:
             self._notes.remove("saved")
+        if not status:
+            self._notes.write("closed", job_id())
         self._notes.write("status", f"{status}\n")
         return status
 
@@ -242,7 +275,7 @@ class SubmittedJob:
 
     def run_attempt(self, history: AttemptHistory) -> AttemptResult:
         """Start the ranks, and wait until they have ended or the deadline has come."""
-        self._notes.remove("end", "ending", "sigterm")
+        self._notes.remove("end", "ending", "sigterm", "final", "hardware")
         self._before = self._work.read_progress()
         files = self._work.identify_files()
         self._printed = 0
@@ -253,14 +286,25 @@ class SubmittedJob:
             status = self._wait(process, output, history)
             self._print(output)
         self._work.catch_up()
-        result = self._complete(self._classify(status))
+        result = self._classify(status)
+        if self._work.resumes_itself:
+            result = self._guard_restart(result)
+        result = self._complete(result)
         if self._work.is_repetition(files, has_raised=result.outcome == "exception"):
             result = replace(result, has_progressed=False)
         if result.has_progressed:
             self._work.set_aside = ""
-            if result.cause.startswith("SystemExit"):  # the script may have meant to end
+            # The script may have meant to end.
+            if result.cause.startswith("SystemExit") and not result.is_final:
                 differences.EXCEPTION_RESTARTS.warn(result.cause)
         return result
+
+    def _guard_restart(self, result: AttemptResult) -> AttemptResult:
+        """Require a load in the next attempt, unless that attempt would follow for any script."""
+        is_trusted = result.has_progressed
+        if result.outcome in ("stopped", "killed", "exception") and not is_trusted:
+            self._notes.write("must-load")
+        return replace(result, is_final=result.is_final or result.cause.startswith("SystemExit"))
 
     def _print(self, output: IO[bytes]) -> None:
         while block := os.pread(output.fileno(), 1 << 16, self._printed):
@@ -275,6 +319,7 @@ class SubmittedJob:
         """Return the launcher's exit status, or `STOPPED` after ending it at the deadline."""
         clock = self._clock
         is_warned = False
+        is_explained = False
         while not _has_exited(process, POLL_SECONDS):
             self._print(output)
             clock.tick()
@@ -283,12 +328,18 @@ class SubmittedJob:
                 self._warn_ranks(process)
             if clock.now < clock.deadline:
                 continue
+            if clock.now < clock.deadline + clock.slack and self._work.resumes_itself:
+                continue
             # A job that would not be requeued may still finish.
             stopped = self._complete(AttemptResult("evicted" if clock.is_preempted else "stopped"))
             if clock.is_canceled or decide_restart(history, stopped).action == "requeue":
                 logger.notice("the ranks have not stopped in time, and are killed")
                 _terminate(process, clock.reserve / 3)
                 return STOPPED
+            if not (stopped.can_resume or is_explained):
+                is_explained = True
+                logger.warning(NOT_REQUEUED)
+                store_finding(Path(self._options.run), NOT_REQUEUED, is_warning=True)
         return normalize_status(shell_status(process.returncode), self._options.launcher)
 
     def _warn_ranks(self, process: subprocess.Popen[bytes]) -> None:
@@ -308,7 +359,9 @@ class SubmittedJob:
         # Open MPI 5 may exit with status 0 when a node is lost, so a result is required too.
         has_result = self._printed > 0
         if self._options.run:
-            has_result = not self._options.probes or self._notes.read("end") is not None
+            # The notes of a batch script of 0.6.0 may be in a read-only home directory.
+            needs_note = self._options.probes and self._notes.read("attempts") is not None
+            has_result = not needs_note or self._notes.read("end") is not None
         if not status and has_result:
             return AttemptResult("finished")
         status = reported or status or LOST
@@ -333,7 +386,14 @@ class SubmittedJob:
             return AttemptResult("stopped", status, "the time limit is too short for the start-up")
         if is_lost:
             return AttemptResult("killed", status, f"a rank was lost (exit status {status})")
-        return AttemptResult("exception", status, error or f"exit status {status}")
+        node = self._notes.read("hardware")
+        return AttemptResult(
+            "exception",
+            status,
+            error or f"exit status {status}",
+            is_final=self._notes.read("final") is not None,
+            bad_node=node if node and self._scheduler.exclude_node(node) else "",
+        )
 
     def _complete(self, result: AttemptResult) -> AttemptResult:
         """Add what the saved work and the clock show to the result of an attempt."""
@@ -401,12 +461,14 @@ def _parse_options(words: Sequence[str]) -> AllocationOptions:
 def _main() -> int:
     with collect_signals() as signals:
         try:
-            status, cause = SubmittedJob(_parse_options(sys.argv[1:]), signals).run()
+            job = SubmittedJob(_parse_options(sys.argv[1:]), signals)
+            status, cause = job.run()
         except (MpidlError, OSError) as error:
             logger.error(str(error))
             return 1
         if cause:
-            os.write(CAUSE_DESCRIPTOR, f"{cause}\n".encode())
+            lines = cause, "yes" if job.can_resume else "", job.excluded
+            os.write(CAUSE_DESCRIPTOR, "".join(f"{line}\n" for line in lines).encode())
     return status
 
 

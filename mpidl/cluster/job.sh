@@ -1,6 +1,7 @@
 
 # Path prefix of this task's status files, through which the ranks report to the supervisor.
-notes=@NOTES@${task:+.$task}
+state=@NOTES@
+notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
 @OVER@
 [ -z "$task" ] || set -- "${@//%a/$task}"
@@ -48,5 +49,6 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
+{ read -r can_resume; read -r excluded; } <&4
 @AGAIN@
 exit 75

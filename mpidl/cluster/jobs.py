@@ -17,7 +17,6 @@ from mpidl.cluster.schedulers.base import JobState, Scheduler
 from mpidl.cluster.submit import submit_script
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault import flight
-from mpidl.launch.supervisor.notes import JobNotes
 
 TAIL = 1 << 16  # bytes at the end of a log or of metrics
 ERROR = re.compile(r"mpidl: error[^:]*: (.*)")
@@ -132,7 +131,9 @@ def check_alone(submission: Submission, after: str = "") -> None:
 
 def resubmit(status: Status) -> str:
     """Resubmit a stopped job, which resumes from its latest checkpoint. Return the new job ID."""
-    JobNotes(f"{status.script}{status.task and f'.{status.task}'}").remove("status", "attempts")
+    for submission in (record for record in load_records() if record.script == status.script):
+        submission.notes(status.task).remove("status", "attempts")
+        submission.collect_numbers()
     tasks = [int(status.task)] if status.task else []
     scheduler, folder = SCHEDULERS[status.scheduler](), Path(status.log).parent
     return submit_script(scheduler, status.script, tasks, task=status.task, folder=folder)
@@ -195,6 +196,10 @@ def _current(chain: list[tuple[str, JobState]]) -> tuple[str, JobState]:
 def _status(
     submission: Submission, scheduler: Scheduler, task: str, job: str, state: JobState
 ) -> Status:
+    # SLURM 24.05 and later report a finished job as PREEMPTED if it was preempted earlier.
+    has_ended = state.phase in ("failed", "canceled", "time limit")
+    if has_ended and submission.notes(task).read("status") == "0\n":
+        state = JobState("done", "exit status 0")
     if submission.is_program:
         folder, progress, state, finished = _inspect_script_job(submission, task, state)
     else:
@@ -230,18 +235,18 @@ def _inspect_script_job(
     misleading for a chain of dependent jobs: after the script has failed in one job, the remaining
     jobs have nothing to do and exit successfully.
     """
-    status = _tail(submission.notes(task, "status")).strip()
+    status = _tail(submission.notes(task).path("status")).strip()
     if state.phase in ("done", "unknown") and status:
         failed = JobState("failed", f"exit status {status}")
         state = JobState("done", state.detail) if status == "0" else failed
-    saved, progress = read_saved(submission.notes(task, "saved")), RunProgress()
+    saved, progress = read_saved(submission.notes(task).path("saved")), RunProgress()
     folder = ""
     if saved is not None:
         home = saved.path.parent
         home = home.parent if home.name == "checkpoints" else home
         folder, progress = str(home), read_progress(home)
         progress = replace(progress, step=max(progress.step, saved.step))
-    run = Path(submission.folder, _tail(submission.notes(task, "run")).removesuffix("\n"))
+    run = Path(submission.folder, _tail(submission.notes(task).path("run")).removesuffix("\n"))
     if flight.jobs(run) and not (folder and flight.jobs(Path(folder))):  # `mpidl.fit` has its own
         folder = str(run)
         progress = replace(progress, step=max(progress.step, read_progress(run).step))

@@ -71,7 +71,10 @@ def plan_program(
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, JobWorkload())
     launcher = check_job_launcher(scheduler, profile.cluster)
-    submission = new_submission(wish, scheduler, ())
+    run_dir = dict(option.partition("=")[::2] for option in options).get("--run-dir", "")
+    if wish.sweep:
+        run_dir = run_dir.replace("%a", "0")
+    submission = new_submission(wish, scheduler, (), run_dir)
     arguments = set_arguments(
         [wish.config, *wish.arguments], [words_of(task) for task in wish.sweep]
     )

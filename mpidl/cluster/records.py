@@ -12,6 +12,7 @@ from mpidl import sharedfs
 from mpidl.environment import JOBS
 from mpidl.errors import UNDECODABLE
 from mpidl.files import write_file
+from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 
 LONGEST = 1 << 20  # bytes of a record
@@ -28,6 +29,8 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         folder: Working directory at submission, against which relative paths are resolved.
         submitted: Submission time in seconds since 1970.
         arguments: Arguments of the Python script.
+        state: The path prefix of the files that the job writes, in its run directory. Up to 0.6.0
+            it is empty, and they are beside `script`.
     """
 
     name: str
@@ -39,6 +42,7 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     script: str
     submitted: float
     arguments: tuple[str, ...] = ()
+    state: str = ""
 
     @property
     def is_program(self) -> bool:
@@ -58,27 +62,26 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the array indices as strings, or [""] if the job is not an array."""
         return [str(task) for task in range(self.tasks)] or [""]
 
-    def notes(self, task: str, kind: str) -> Path:
-        """Return the path of a file in which a Python script's job records its progress.
-
-        Args:
-            task: Array index, or "".
-            kind: "saved" for the path of the latest checkpoint, "run" for that of the run
-                directory, or "status" for the exit status.
-        """
-        return Path(f"{self.script}{task and f'.{task}'}.{kind}")
+    def notes(self, task: str) -> JobNotes:
+        """Return the notes of an array task, or of the job if `task` is empty."""
+        return JobNotes(f"{self.state or self.script}{task and f'.{task}'}")
 
     def numbers(self) -> list[tuple[str, str]]:
         """Return (job ID, array task) for each scheduler job of this submission, oldest first.
 
         The task is "" if the job covers all tasks. A job that resubmits itself adds an entry.
         """
-        try:
-            text = jobs_file(self.script).read_text(errors="replace")
-        except OSError:
-            return []
+        prefixes = self.script, self.state
+        text = "".join(JobNotes(prefix).read("jobs") or "" for prefix in prefixes)
         rows = [line.split() for line in text.splitlines() if line.strip()]
         return [(words[0], words[1] if len(words) > 1 else "") for words in rows]
+
+    def collect_numbers(self) -> None:
+        """Move the IDs that the jobs have noted to the script's list, so that later ones follow."""
+        notes = JobNotes(self.state)
+        for line in (notes.read("jobs") or "").splitlines():
+            add_number(self.script, line)
+        notes.remove("jobs")
 
     def jobs(self, task: str) -> list[str]:
         """Return the IDs of the scheduler jobs that run the array task `task`."""
@@ -126,7 +129,6 @@ def forget(submission: Submission) -> None:
     script = Path(submission.script)
     for path in (script, script.with_suffix(".json"), jobs_file(submission.script)):
         path.unlink(missing_ok=True)
-    submission.notes("", "code").unlink(missing_ok=True)
 
 
 def load_records() -> Iterator[Submission]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal
 
 from mpidl.cluster.launching import (
@@ -35,7 +36,7 @@ set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json""
     "batch": 'set -- mpidl "$@" --json',
     "program": """\
 [ -z "$task" ] || launch_options=("${launch_options[@]//%a/$task}")
-run=mpidl-runs/$(basename @NOTES@ .sh)
+run=mpidl-runs/$(basename "$state" .sh)
 for option in "${launch_options[@]}"; do
     options+=(--option="$option")
     [[ $option != --run-dir=* ]] || run=${option#*=}
@@ -83,6 +84,8 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     if not request.resubmits:  # after other causes, the chain waits for a job that keeps its ID
         at_limit = f'if [[ $cause = *"time limit"* || $cause = *stopped ]]; then\n    {CHAINED}\nfi'
         again = f"{at_limit}\n{again}" if scheduler.KEEPS_JOB_ID else CHAINED
+    elif Path(script.path).is_absolute():  # the sample script gets its request from sbatch
+        again += scheduler.replace_job(shlex.quote(script.path))
     launcher, command = render_launcher(scheduler, request, script.launcher)
     # Flux signals only ranks that it has started itself
     uses_scheduler = not script.launcher or scheduler.COMMAND in script.launcher.split()
@@ -169,6 +172,6 @@ def sample_script(scheduler: Scheduler) -> str:
         'source "${MPIDL_VENV:-.venv}/bin/activate"',
     )
     arguments = ("[ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml",)
-    notes = "${MPIDL_JOBS:-$HOME/.local/state/mpidl/jobs}/sbatch-$SLURM_JOB_ID"
+    notes = "${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID"
     script = Script("scripts/slurm/train.sbatch", intro, setup, arguments, notes=notes)
     return render(scheduler, JobRequest("mpidl"), script)

@@ -34,10 +34,11 @@ from mpidl.environment import BACKEND
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault.injection import parse
 from mpidl.launch.identity import note_submitted_code
-from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.settings import RUNS
 from mpidl.log import logger
 from mpidl.storage.settings import check_job_lifetime, site_security
 
+STATE = ".jobs"  # in the run directory, since the nodes may be unable to write to the home
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
 REFUSED = "correct what it names; 'mpidl submit ... --dry-run' shows the script"
@@ -140,9 +141,13 @@ def plan_request(
     return replace(request, notice=wish.notice or min(NOTICE, request.seconds // 4))
 
 
-def new_submission(wish: JobOptions, scheduler: Scheduler, outputs: tuple[str, ...]) -> Submission:
+def new_submission(
+    wish: JobOptions, scheduler: Scheduler, outputs: tuple[str, ...], run_dir: str = ""
+) -> Submission:
     """Create the record of a job that is submitted from the working directory."""
     name = job_name(wish.config)
+    script = new_script_path(name)
+    run = outputs[0] if outputs else run_dir or f"{RUNS}/{script.stem}"
     return Submission(
         name,
         scheduler.NAME,
@@ -150,9 +155,10 @@ def new_submission(wish: JobOptions, scheduler: Scheduler, outputs: tuple[str, .
         outputs,
         len(wish.sweep),
         str(Path.cwd()),
-        str(new_script_path(name)),
+        str(script),
         time.time(),
         tuple(wish.arguments),
+        str(Path(run, STATE, script.name).absolute()),
     )
 
 
@@ -174,6 +180,7 @@ def write_job(
         cluster.launcher,
         kind,
         sys.executable,
+        shlex.quote(submission.state),
     )
     return PlannedJob(scheduler, request, submission, render(scheduler, request, script), launcher)
 
@@ -216,8 +223,6 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
         PlatformError: The scheduler rejects a job. If it rejects the first, the record is deleted.
     """
     save_script(plan.submission, plan.text)
-    if plan.code:
-        note_submitted_code(JobNotes(plan.submission.script), plan.code)
     numbers: list[str] = []
     before: list[str] = []
     try:
@@ -228,6 +233,9 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
         if not numbers:
             forget(plan.submission)
         raise
+    if plan.code:
+        plan.submission.notes("").create_folder()
+        note_submitted_code(plan.submission.notes(""), plan.code)
     return numbers
 
 

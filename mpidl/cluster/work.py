@@ -9,8 +9,9 @@ from itertools import count
 from pathlib import Path
 
 from mpidl import sharedfs
-from mpidl.launch.checkpoints import PLACEHOLDER, CheckpointTracker
+from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.identity import NAME, read_run_record
+from mpidl.launch.settings import PLACEHOLDER
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.launch.supervisor.rule import MOST_IDLE
 from mpidl.log import logger
@@ -80,7 +81,7 @@ class SavedWork:
 
     def identify_files(self) -> dict[str, object]:
         """Return a checksum, or else the time and size, of a script's newest own checkpoints."""
-        if self._run is None or not self._has_patterns or self._notes.read("saved"):
+        if self._run is None or self._notes.read("saved"):
             return {}
         files = CheckpointTracker(self._run).latest.files
         newest = sorted(files.items(), key=lambda item: item[1])[-COMPARED:]
@@ -88,15 +89,24 @@ class SavedWork:
 
     @property
     def is_visible(self) -> bool:
-        """Whether `read_progress` would show the job's checkpoints."""
+        """Whether `read_progress` is certain to show the job's checkpoints."""
         if self._run is None or self._has_patterns:
             return True
-        return self._notes.read("resumes") is not None or bool(self.read_progress())
+        if self._notes.read("resumes") is not None or self._notes.read("saved"):
+            return True
+        return bool(self.read_progress()) and not CheckpointTracker(self._run).list_resumed()
+
+    @property
+    def resumes_itself(self) -> bool:
+        """Whether only the script's use of its files shows that it can resume."""
+        if self._run is None or self.is_visible:
+            return False
+        return any(map(sharedfs.exists, map(Path, CheckpointTracker(self._run).list_resumed())))
 
     @property
     def can_resume(self) -> bool:
         """Whether another attempt is known to continue the work."""
-        return self.is_visible or bool(self._restart_args)
+        return self.is_visible or bool(self._restart_args) or self.resumes_itself
 
     def _find_tracker(self) -> CheckpointTracker | None:
         """Return the tracker of a script that is told which checkpoint to load."""

@@ -7,10 +7,12 @@ terminates the process.
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from types import FrameType
 from typing import Any, ClassVar
 
@@ -58,6 +60,7 @@ class StopRequest:
 
     def _install(self, *more: signal.Signals) -> None:
         if threading.current_thread() is threading.main_thread():
+            _watch_forks()
             numbers = (*SIGNALS, *more)
             self._previous_handlers = {
                 number: signal.signal(number, self._handle) for number in numbers
@@ -76,3 +79,33 @@ class StopRequest:
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
         self._previous_handlers = {}
+
+
+_forking = threading.local()
+
+
+def _before_fork() -> None:
+    # Python would drop a SIGTERM that reaches the child before it has its handler back.
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _after_fork() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _restore_in_child() -> None:
+    """Let `Pool.terminate` end a forked process, which never acts on a stop request."""
+    handler = current = signal.getsignal(signal.SIGTERM)
+    while isinstance(request := getattr(handler, "__self__", None), StopRequest):
+        handler = request._previous_handlers.pop(signal.SIGTERM, None) or signal.SIG_DFL
+    if handler is not current:
+        signal.set_wakeup_fd(-1)  # the child's signals are not the rank's
+        signal.signal(signal.SIGTERM, handler)
+    _after_fork()
+
+
+@cache
+def _watch_forks() -> None:
+    os.register_at_fork(
+        before=_before_fork, after_in_parent=_after_fork, after_in_child=_restore_in_child
+    )

@@ -183,5 +183,13 @@ REPEATED_NAME = Difference(
     "a text that equals the name of its column is a sample",
     "it is skipped as a repeated header",
 )
+NEWEST_FILE = Difference(
+    "0.6.0",
+    "uses `--checkpoints` with a wildcard folder, with files of several kinds, or beside its own "
+    "`--resume`",
+    "a restart gets its own run's newest file with an optimizer, and changed arguments in a new "
+    "`--run-dir` start afresh",
+    "every run continues from the newest matching file",
+)
 
 DIFFERENCES = tuple(value for value in globals().values() if isinstance(value, Difference))

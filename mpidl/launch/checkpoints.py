@@ -1,58 +1,38 @@
 """Follows the checkpoint files that a script writes with its own code.
 
-A file is a new checkpoint if its size or modification time has changed, so no clock is consulted.
+A matching file is a new checkpoint if its size or modification time has changed, so no clock is
+consulted. The run's record of its writes gives the step, and excludes the files of other runs.
 """
 
 from __future__ import annotations
 
-import atexit
 import glob
-import os
 import re
 import shlex
 import threading
-import zipfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, dropwhile, islice, takewhile
+from itertools import chain, islice
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from mpidl import sharedfs
-from mpidl.compat import differences
 from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
-from mpidl.fault.lock import LockFile, RunLockError, acquire_lock
 from mpidl.files import write_file
 from mpidl.launch import identity
+from mpidl.launch.files import runs
+from mpidl.launch.files.contents import find_defect, holds_optimizer
+from mpidl.launch.files.patterns import Files, find_files, make_absolute, normal_path
+from mpidl.launch.files.record import RunFiles
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile
-from mpidl.launch.settings import ScriptLaunch
+from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 from mpidl.log import logger
 from mpidl.observe.versions import add_version, read_versioned
 
-PLACEHOLDER = "{checkpoint}"
 NAME = "checkpoints.json"
-_ESCAPED = re.compile(r"\[([*?[])\]")  # by `glob.escape`
-Files = dict[str, tuple[int, int]]  # the modification time and size of each path
-
-
-def find_files(patterns: Iterable[str]) -> Files:
-    """Return the files and directories that match glob patterns, with their time and size.
-
-    A directory has the latest time and the total size of its entries.
-    """
-    files = {}
-    for pattern in map(os.path.expanduser, patterns):
-        sharedfs.refresh(Path(pattern))
-        for name in glob.glob(pattern, recursive=True):  # noqa: PTH207 (it may be absolute)
-            with suppress(OSError):  # the script has just deleted it
-                path = Path(name)
-                stats = [*map(sharedfs.stat, path.iterdir() if path.is_dir() else [path])]
-                if size := sum(stat.st_size for stat in stats):
-                    files[name] = max(stat.st_mtime_ns for stat in stats), size
-    return files
 
 
 def fill_arguments(text: str, checkpoint: str) -> list[str]:
@@ -60,101 +40,22 @@ def fill_arguments(text: str, checkpoint: str) -> list[str]:
     return [word.replace(PLACEHOLDER, checkpoint) for word in shlex.split(text)]
 
 
-def _make_absolute(patterns: Iterable[str]) -> tuple[str, ...]:
-    here = glob.escape(str(Path.cwd()))  # the script may change its working directory
-    return tuple(str(Path(here, Path(pattern).expanduser())) for pattern in patterns)
+def _by_preference(history: Sequence[SavedFile]) -> list[SavedFile]:
+    """Return checkpoints from the newest on. If one has an optimizer, those without come last."""
+    if runs.follows_earlier_rules() or not any(saved.has_optimizer for saved in history):
+        return list(reversed(history))
+    return sorted(history, key=lambda saved: saved.has_optimizer is not False)[::-1]
 
 
-def _record_paths(patterns: Sequence[str]) -> tuple[Path, Path]:
-    """Return the places for the record of a script's checkpoints: beside and in their folder.
-
-    The first is preferred, since a script may take each file in that folder for a checkpoint.
-    """
-    pattern = Path(min(patterns))
-    literal = takewhile(
-        lambda part: not glob.has_magic(_ESCAPED.sub("", part)), pattern.parent.parts
-    )
-    folder = Path(*(_ESCAPED.sub(r"\1", part) for part in literal))
-    rest = "/".join(pattern.parts[len(folder.parts) :])  # tasks of a sweep may share the folder
-    name = f".{identity.hash_name(rest)[:8]}{identity.NAME}"
-    return folder.parent / f".{folder.name}{name}", folder / name
-
-
-def lock_checkpoints(settings: ScriptLaunch, run: Path) -> None:
-    """Keep other jobs from writing a script's checkpoints until this process ends.
-
-    The lock is next to the run directory, since a script may require that its folder is new.
-
-    Raises:
-        ConfigError: Another job is running with the same pattern.
-    """
-    is_former = settings.notice or differences.RUN_RECORDS.is_restored  # 0.5.0 took no lock
-    if not settings.checkpoints or is_former:
-        return
-    pattern = min(map(os.path.realpath, _make_absolute(settings.checkpoints)))
-    folder = run.parent / f".checkpoints-{identity.hash_name(pattern)}.lock"
-    # The next attempt of a submitted job takes the lock over at once, also on another node.
-    owner = identity.hash_name(settings.notes) if settings.notes else os.urandom(8).hex()
-    try:
-        with suppress(OSError):  # only the run directory itself must be writable
-            atexit.register(_unlock, acquire_lock(folder, owner))
-    except RunLockError as error:
-        raise ConfigError(
-            f"{pattern}: {error.what}", option="--checkpoints", remedy=error.remedy
-        ) from error
-
-
-def _unlock(lock: LockFile) -> None:
-    lock.release()
-    with suppress(OSError):  # a killed job may have created the folder
-        lock.directory.rmdir()
-
-
-def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
-    """Return the existing checkpoints that a new run of a script continues, and their command.
-
-    Raises:
-        ConfigError: The script would start over among checkpoints of an unknown origin.
-    """
-    patterns = _make_absolute(settings.checkpoints)
-    files = find_files(patterns)
-    if settings.overwrite or not files:
-        return RunRecord()
-    records = map(identity.read_run_record, _record_paths(patterns))
-    record = max(records, key=lambda record: len(record.checkpoints))
-    known = {saved.path: saved for saved in record.checkpoints}
+def choose_newest(files: Files) -> str:
+    """Return the file that a restart would get, or "" if there is none."""
     names = sorted(files, key=lambda name: (files[name], name))
-    if not settings.resume:
-        given = {os.path.realpath(word.rpartition("=")[2]) for word in settings.arguments}
-        is_chosen = not given.isdisjoint(map(os.path.realpath, names))  # by the user's arguments
-        if is_chosen and record.command.words[1:] != settings.arguments:
-            return RunRecord()
-        # The batch scripts of 0.5.0 cannot have either option.
-        is_former = settings.notice or differences.RUN_RECORDS.is_restored
-        if not known and settings.restart_args and not is_former:
-            raise ConfigError(
-                f"{len(names)} file(s) of an unknown run match, and the script would start over "
-                f"and may overwrite them. The newest is {names[-1]}",
-                option="--checkpoints",
-                remedy="give mpidl --resume to continue from it, or --overwrite to start over",
-            )
-        names = list(dropwhile(lambda name: os.path.normpath(name) not in known, names))
-    history: list[SavedFile] = []
-    for number, name in enumerate(names[-identity.KEPT :], 1):
-        saved = known.get(os.path.normpath(name), history[-1] if history else SavedFile(name))
-        history.append(SavedFile(name, saved.step, number))
-    return RunRecord(record.command, tuple(history))
+    history = [SavedFile(name, has_optimizer=holds_optimizer(name)) for name in names]
+    return _by_preference(history)[0].path if history else ""
 
 
-def _find_defect(path: Path) -> str:
-    """Return why a checkpoint is certain not to load, or an empty string."""
-    if not sharedfs.exists(path):
-        return "is missing"
-    with suppress(OSError), path.open("rb") as file:
-        start = file.read(4)
-        if not start or (start == b"PK\3\4" and not zipfile.is_zipfile(file)):  # of torch.save
-            return "is truncated"
-    return ""
+def _without_numbers(folder: str) -> str:
+    return re.sub(r"\d+", "", folder)
 
 
 class LatestCheckpoint(msgspec.Struct, frozen=True):
@@ -172,6 +73,8 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
         history: The latest checkpoints, oldest first.
         rejected: The paths of checkpoints from which restarts have failed.
         furthest: The checkpoint that was last counted as progress.
+        lock: See `RunRecord`, also for `folders`.
+        borrowed_from: Until the run trains, the other command whose checkpoint it has been given.
     """
 
     patterns: tuple[str, ...] = ()
@@ -185,6 +88,9 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
     history: tuple[SavedFile, ...] = ()
     rejected: tuple[str, ...] = ()
     furthest: SavedFile = SavedFile("")
+    lock: str = ""
+    folders: tuple[str, ...] = ()
+    borrowed_from: RunCommand | None = None
 
     @property
     def progress(self) -> str:
@@ -196,7 +102,9 @@ class CheckpointTracker:
     """Keeps the `LatestCheckpoint` of a run directory up to date. A lock allows several threads."""
 
     def __init__(self, run: Path) -> None:
-        self._path, self._lock = run / NAME, threading.Lock()
+        self._path = run / NAME
+        self._lock = threading.RLock()
+        self._files = RunFiles(run)
         self.latest = LatestCheckpoint()
         with suppress(OSError, *UNDECODABLE):
             raw = read_versioned(self._path)
@@ -212,9 +120,9 @@ class CheckpointTracker:
             ConfigError: The existing checkpoints belong to another run.
         """
         self.catch_up()
-        before = self.latest.command
-        if _make_absolute(settings.checkpoints) != self.latest.patterns:
-            earlier = find_earlier_run(settings)
+        before = self.latest.borrowed_from or self.latest.command
+        if make_absolute(settings.checkpoints) != self.latest.patterns:
+            earlier = runs.find_earlier_run(settings)
             if earlier.checkpoints:
                 before = earlier.command
                 newest = earlier.checkpoints[-1]
@@ -222,24 +130,38 @@ class CheckpointTracker:
                 # Without a path, this checkpoint does not count as progress of the new job.
                 self._store(history=earlier.checkpoints, furthest=replace(newest, path=""))
             self.watch(settings.checkpoints)
+        elif runs.has_own_choice(settings, before.words or command.words) or (
+            settings.overwrite and self.latest.borrowed_from
+        ):
+            before = command
+            self._store(history=(), furthest=SavedFile(""))
         identity.report_changes(before, command)
         chosen = self._choose(can_skip=PLACEHOLDER in settings.restart_args)
-        self._store(command=command, path=chosen.path, step=chosen.step)
+        self._store(command=command, path=chosen.path, step=chosen.step, borrowed_from=None)
+        if (shared := self._find_shared()) is not None:
+            is_other = before.words and not identity.is_same_command(before, command)
+            is_borrowed = is_other and chosen.path and settings.restart_args and not settings.resume
+            self._store(
+                record=str(shared.choose_record(self._path.parent)),
+                lock=str(runs.lock_folder(settings, self._path.parent)),
+                borrowed_from=before if is_borrowed else None,
+            )
+            self._publish()
 
     def _choose(self, *, can_skip: bool) -> SavedFile:
-        """Return the newest usable checkpoint, else the newest that exists, else an empty one."""
-        history = self.latest.history
-        existing = (saved for saved in reversed(history) if sharedfs.exists(Path(saved.path)))
+        """Return the best usable checkpoint, else the best that exists, else an empty one."""
+        ranked = _by_preference(self.latest.history)
+        existing = (saved for saved in ranked if sharedfs.exists(Path(saved.path)))
         chosen = next(chain(self._find_usable() if can_skip else (), existing), SavedFile(""))
-        if can_skip and history and chosen != history[-1]:
-            defect = _find_defect(Path(history[-1].path)) or "has led to an error"
+        if can_skip and ranked and chosen != ranked[0]:
+            defect = find_defect(Path(ranked[0].path)) or "has led to an error"
             instead = f"resuming from {chosen.path}" if chosen.path else "starting over"
-            logger.warning(f"the checkpoint {history[-1].path} {defect}: {instead}")
+            logger.warning(f"the checkpoint {ranked[0].path} {defect}: {instead}")
         return chosen
 
     def _find_usable(self) -> Iterator[SavedFile]:
-        for saved in reversed(self.latest.history):
-            if saved.path not in self.latest.rejected and not _find_defect(Path(saved.path)):
+        for saved in _by_preference(self.latest.history):
+            if saved.path not in self.latest.rejected and not find_defect(Path(saved.path)):
                 yield saved
 
     def has_previous(self) -> bool:
@@ -258,32 +180,100 @@ class CheckpointTracker:
 
     def watch(self, patterns: Sequence[str]) -> None:
         """Follow other patterns from now on. Files that match already are not new checkpoints."""
-        absolute = _make_absolute(patterns)
-        record = ""
-        if absolute:
-            beside, inside = _record_paths(absolute)
-            is_writable = os.access(beside.parent, os.W_OK) or not beside.parent.exists()
-            is_ours = is_writable and not Path.cwd().is_relative_to(inside.parent)
-            record = str(beside if is_ours else inside)
-        self._store(patterns=absolute, files=find_files(absolute), record=record)
+        absolute = make_absolute(patterns)
+        record = runs.PatternRuns(absolute).choose_record(self._path.parent) if absolute else ""
+        self._store(patterns=absolute, files=find_files(absolute), record=str(record), lock="")
+
+    def _find_shared(self) -> runs.PatternRuns | None:
+        """Return the runs of this run's patterns, if each may have its own folder."""
+        shared = runs.PatternRuns(self.latest.patterns) if self.latest.patterns else None
+        return shared if shared is not None and shared.has_run_folders else None
+
+    def claim(self, checkpoint: str) -> None:
+        """Make the folder of a checkpoint that is about to be written this run's.
+
+        Raises:
+            ConfigError: A running job has written checkpoints to it.
+        """
+        with self._lock:
+            latest = self.latest
+            if not latest.lock or (shared := self._find_shared()) is None:
+                return
+            if (folder := shared.folder_of(checkpoint)) and folder not in latest.folders:
+                # Of two jobs that claim it at once, at least one then finds the other's claim.
+                self._store(folders=(*latest.folders, folder))
+                self._publish()
+                try:
+                    shared.take_folder(folder, Path(latest.record), latest.lock)
+                except ConfigError:
+                    self._store(folders=latest.folders)
+                    self._publish()
+                    raise
+
+    def _select_own(self, names: Sequence[str]) -> list[str]:
+        """Return the changed files that no other run has written elsewhere."""
+        if (shared := self._find_shared()) is None:
+            return list(names)
+        files = self._files
+        others = shared.read_records()
+        others.pop(Path(self.latest.record), None)
+
+        def is_own(name: str) -> bool:
+            folder = shared.folder_of(name)
+            if normal_path(name) in files.written or folder in ("", *self.latest.folders):
+                return True
+            # From here on, the writer is another job or one that mpidl cannot see.
+            if any(folder in r.folders and runs.has_written(p, r, name) for p, r in others.items()):
+                return False
+            if folder in files.folders:
+                return True
+            if any(Path(path).suffix == Path(name).suffix for path in files.written):
+                return False
+            return _without_numbers(folder) not in map(_without_numbers, files.folders)
+
+        return list(filter(is_own, names))
 
     def poll(self, step: int) -> bool:
         """Look for a new checkpoint after `step` optimizer steps; return whether there is one."""
         with self._lock:
-            files = find_files(self.latest.patterns)
+            files = find_files(self.latest.patterns or map(glob.escape, self.list_resumed()))
             changed = [name for name in files if files[name] != self.latest.files.get(name)]
-            if changed:
-                self._add(sorted(changed, key=lambda name: (files[name], name)), step, files)
-        return bool(changed)
+            if not changed:
+                return False
+            self._files.refresh()
+            own = self._select_own(sorted(changed, key=lambda name: (files[name], name)))
+            for name in own:
+                with suppress(OSError, ConfigError):  # too late to prevent the write
+                    self.claim(name)
+            if own:
+                self._add({name: self._find_step(name) or step for name in own}, files)
+            else:
+                self._store(files=files)
+            return bool(own)
+
+    def list_resumed(self) -> list[str]:
+        """Return the files from which the script resumes by itself."""
+        files = self._files.refresh()
+        return sorted(files.resumes if self.latest.has_steps else files.resumes | files.rewrites)
+
+    def _find_step(self, name: str) -> int:
+        """Return the recorded step of a changed checkpoint, or 0."""
+        step = self._files.written.get(normal_path(name), 0)
+        # An unseen writer may have changed a directory since the last recorded write in it.
+        is_old = any(saved.path == name and saved.step >= step for saved in self.latest.history)
+        return 0 if is_old and Path(name).is_dir() else step
 
     def begin_steps(self, step: int) -> None:
         """Note a job's first step. A checkpoint that the job has written before is no progress."""
         self.poll(step)
         with self._lock:
-            self._store(has_steps=True)
+            if self.latest.path in self._files.rewrites and not self.latest.has_steps:
+                self._store(path="", history=(), furthest=SavedFile(""))  # a file of the start-up
+            self._store(has_steps=True, borrowed_from=None)
 
     def catch_up(self) -> None:
         """Find a checkpoint that the latest job wrote just before it died."""
+        self._files.refresh().remove_scratch()
         flights = _last_flights(self._path.parent)
         saves = [
             event for rank in flights[:1] for event in rank.events if event.phase == "checkpoint"
@@ -293,27 +283,43 @@ class CheckpointTracker:
     def note(self, path: str, step: int) -> None:
         """Record a checkpoint that the script has announced."""
         with self._lock:
-            self._add([path], step, find_files(self.latest.patterns))
+            self._add({path: step}, find_files(self.latest.patterns))
 
-    def _add(self, paths: Sequence[str], step: int, files: Files) -> None:
+    def _add(self, steps: Mapping[str, int], files: Files) -> None:
+        """Append checkpoints, given oldest first with their steps."""
         latest = self.latest
         base = next((saved.number for saved in latest.history if saved.path == latest.path), 0)
-        added = [SavedFile(path, step, number) for number, path in enumerate(paths, base + 1)]
-        history = (*(saved for saved in latest.history if saved.path not in paths), *added)
+        added = [
+            SavedFile(path, step, number, holds_optimizer(path))
+            for number, (path, step) in enumerate(steps.items(), base + 1)
+        ]
+        newest = added[-1]
+        history = (*(saved for saved in latest.history if saved.path not in steps), *added)
         # A checkpoint that is written again after a fallback, or without a step, is no progress.
-        has_trained = step > latest.furthest.step or not latest.has_steps
-        is_further = has_trained and added[-1].number > latest.furthest.number
+        has_trained = newest.step > latest.furthest.step or not latest.has_steps
+        has_exact_step = bool(self._files.written.get(normal_path(newest.path)))
+        is_further = has_trained and (has_exact_step or newest.number > latest.furthest.number)
+        number = max(newest.number, latest.furthest.number + 1)
         self._store(
-            path=paths[-1],
-            step=step,
+            path=newest.path,
+            step=newest.step,
             files=files,
             count=latest.count + 1,
             history=history[-identity.KEPT :],
-            rejected=tuple(path for path in latest.rejected if path not in paths),
-            furthest=added[-1] if is_further else latest.furthest,
+            rejected=tuple(path for path in latest.rejected if path not in steps),
+            furthest=replace(newest, number=number) if is_further else latest.furthest,
+            # Without an optimizer, a save is the only sign of training.
+            borrowed_from=latest.borrowed_from if latest.step else None,
         )
+        self._publish()
+
+    def _publish(self) -> None:
+        """Write the record that later runs find."""
+        latest = self.latest
         if latest.record:
-            identity.write_run_record(Path(latest.record), latest.command, history)
+            command = latest.borrowed_from or latest.command
+            record = RunRecord(command, latest.history, lock=latest.lock, folders=latest.folders)
+            identity.write_run_record(Path(latest.record), record)
 
     def _store(self, **changes: object) -> None:
         self.latest = replace(self.latest, **changes)

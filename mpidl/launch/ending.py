@@ -31,11 +31,13 @@ class JobEnding(msgspec.Struct, frozen=True):
         status: The exit status of the job.
         rank: The rank that ended it.
         text: The message of that rank; empty for a stop at the time limit.
+        is_final: Whether a restart could only do harm.
     """
 
     status: int
     rank: int
     text: str = ""
+    is_final: bool = False
 
 
 def claim(path: Path, ending: JobEnding) -> bool:

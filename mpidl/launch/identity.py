@@ -25,6 +25,7 @@ from mpidl.usercode.execution import find_module
 from mpidl.usercode.imports import find_imports
 
 NAME = ".mpidl-run.json"
+SEVERAL = ".d"  # replaces the suffix, for a folder with the records of several runs
 KEPT = 100  # entries of the checkpoint history
 _BACKDATED = 2  # seconds, for file systems with coarse times
 _command: RunCommand | None = None  # of this process
@@ -50,11 +51,13 @@ class SavedFile(msgspec.Struct, frozen=True):
     Attributes:
         step: Number of optimizer steps before it, if known.
         number: One more than the number of the checkpoint that the training has continued from.
+        has_optimizer: See `holds_optimizer`.
     """
 
     path: str
     step: int = 0
     number: int = 0
+    has_optimizer: bool | None = None
 
 
 class RunRecord(msgspec.Struct, frozen=True):
@@ -62,11 +65,15 @@ class RunRecord(msgspec.Struct, frozen=True):
 
     Attributes:
         place: The `hash_name` of the record's real path, which differs in a copy of the folder.
+        lock: If each run has its own folders, the lock that this run's jobs hold.
+        folders: The folders to which it has written checkpoints.
     """
 
     command: RunCommand = RunCommand()
     checkpoints: tuple[SavedFile, ...] = ()
     place: str = ""
+    lock: str = ""
+    folders: tuple[str, ...] = ()
 
 
 def hash_name(name: str) -> str:
@@ -75,7 +82,7 @@ def hash_name(name: str) -> str:
 
 
 def read_run_record(path: Path) -> RunRecord:
-    """Return a record with the absolute paths of its remaining checkpoints; empty without any."""
+    """Return a record with the absolute paths of its remaining checkpoints, or an empty one."""
     if differences.RUN_RECORDS.is_restored:
         return RunRecord()
     with suppress(OSError, ValueError, *UNDECODABLE):
@@ -88,26 +95,37 @@ def read_run_record(path: Path) -> RunRecord:
         command = record.command
         if record.place not in ("", hash_name(os.path.realpath(path))):
             command = msgspec.structs.replace(command, task="")  # a copy belongs to no task
-        if existing:
-            return RunRecord(command, existing)
+        folders = (os.path.normpath(path.absolute().parent / name) for name in record.folders)
+        if existing or record.lock:
+            return RunRecord(command, existing, lock=record.lock, folders=tuple(folders))
     return RunRecord()
 
 
-def write_run_record(path: Path, command: RunCommand, checkpoints: Sequence[SavedFile]) -> None:
+def write_run_record(path: Path, record: RunRecord) -> None:
     """Store a record with relative paths, so that it can be moved along with the checkpoints."""
     if differences.RUN_RECORDS.is_restored:
         return
-    relative = tuple(
-        msgspec.structs.replace(saved, path=as_unicode(os.path.relpath(saved.path, path.parent)))
-        for saved in checkpoints[-KEPT:]
+
+    def relative(name: str) -> str:
+        return as_unicode(os.path.relpath(name, path.parent))
+
+    checkpoints = record.checkpoints[-KEPT:]
+    stored = msgspec.structs.replace(
+        record,
+        checkpoints=tuple(msgspec.structs.replace(s, path=relative(s.path)) for s in checkpoints),
+        folders=tuple(map(relative, record.folders)),
+        place=hash_name(os.path.realpath(path)),
     )
-    record = RunRecord(command, relative, hash_name(os.path.realpath(path)))
+    visible = path.parent if record.lock else path
     with suppress(OSError):
+        if record.lock:
+            visible.mkdir(exist_ok=True)
         with write_atomically(path, durable=False) as partial:
-            partial.write_bytes(msgspec.json.encode(add_version(record)))
+            partial.write_bytes(msgspec.json.encode(add_version(stored)))
         # A script may take the newest entry of this folder for its checkpoint or its latest run.
-        entry = path.parent / Path(relative[-1].path).parts[0]
-        os.utime(path, (time.time(), entry.stat().st_mtime - _BACKDATED))
+        for saved in checkpoints[-1:]:
+            entry = visible.parent / Path(os.path.relpath(saved.path, visible.parent)).parts[0]
+            os.utime(visible, (time.time(), entry.stat().st_mtime - _BACKDATED))
 
 
 def find_script_code(script: str, *, is_module: bool) -> tuple[str, ...]:
@@ -174,12 +192,17 @@ def report_changes(before: RunCommand, now: RunCommand) -> None:
     """Warn if a run continues with another command, in another array task, or with edited code."""
     if not (before.words and now.words):
         return
-    if _normalize(before) != _normalize(now):
+    if not is_same_command(before, now):
         _warn_of(f"the command was '{shlex.join(before.words)}', and is '{shlex.join(now.words)}'")
     if before.task and now.task and before.task != now.task:
         _warn_of(f"it was task {before.task} of a job array, and is task {now.task}")
     if edited := _list_edits(before.code, now.code):
         _warn_of(f"edited code in {edited}")
+
+
+def is_same_command(first: RunCommand, second: RunCommand) -> bool:
+    """Return whether two jobs run a script of the same name with the same arguments."""
+    return _normalize(first) == _normalize(second)
 
 
 def _normalize(command: RunCommand) -> list[str]:
@@ -196,7 +219,7 @@ def require_same_task(before: RunCommand, now: RunCommand, place: Path) -> None:
 
     In a user's own job array, tasks with equal arguments may be meant to continue each other.
     """
-    is_sweep = _normalize(before) != _normalize(now) or bool(JobNotes.of_this_job().prefix)
+    is_sweep = not is_same_command(before, now) or bool(JobNotes.of_this_job().prefix)
     if is_sweep and before.task and now.task and before.task != now.task:
         raise ConfigError(
             f"task {now.task} of this job array cannot use the checkpoints of task {before.task} "
@@ -226,6 +249,6 @@ def record_checkpoint(path: Path, step: int) -> None:
     name = os.path.normpath(path.absolute())
     history = [saved for saved in read_run_record(record).checkpoints if saved.path != name]
     history.append(SavedFile(name, step, history[-1].number + 1 if history else 1))
-    write_run_record(record, _current_command(), history)
+    write_run_record(record, RunRecord(_current_command(), tuple(history)))
     with suppress(OSError):
         path.chmod(path.stat().st_mode)  # its ctime, too, must not be older than the record's

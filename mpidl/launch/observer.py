@@ -13,6 +13,7 @@ import math
 import os
 import random
 import resource
+import shutil
 import sys
 import threading
 import time
@@ -35,16 +36,18 @@ from mpidl.files import write_file
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
+from mpidl.launch.files.saving import MARKERS, wait_for_saves
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import StepCounter, host_learning_rate, phase_of
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog
-from mpidl.observe.verification import store_finding
+from mpidl.observe.verification import add_repeated_steps, store_finding, update_verification
 from mpidl.observe.versions import add_version, read_versioned
 
 RECORD = 1.0  # maximum seconds between two step records; a young job writes them more often
 POLL = 1.0  # seconds between two looks at the files of other ranks, and at the checkpoints
 GRACE = 5.0  # seconds in which the rank that ends a job exits first, and so sets the exit status
+ACTIVITY = "activity"  # a file of the job that changes with each save before a first step
 RESERVED = ("kind", "step", "seconds", "seen")  # keys of a record that a script cannot set
 _current: ScriptObserver | None = None  # PyTorch's hooks are process-wide
 
@@ -73,6 +76,8 @@ def begin_job(run: Path, script: Mapping[str, object]) -> tuple[Path, int]:
     step = latest.step if latest.path else last_step(run)
     job = flight.create_job(run)
     flight.prune_jobs(run)
+    shutil.rmtree(run / MARKERS, ignore_errors=True)
+    update_verification(run, stall="")
     return job, step
 
 
@@ -96,6 +101,7 @@ class ScriptObserver:
     Attributes:
         step: Number of completed steps, including the steps of earlier jobs.
         is_stopping: Whether the script has announced that it stops before it has finished.
+        has_saved: Whether this rank has saved a file before any optimizer step.
         has_nan_loss: Whether the script has logged a training loss of NaN.
         on_poll: Called by the monitor thread every `POLL` seconds.
         on_exit: Called with the job's ending, before this rank ends the job.
@@ -116,6 +122,11 @@ class ScriptObserver:
         self.job, self.run, self.rank, self.ranks = job, job.parents[1], rank, ranks
         self.step, self.is_stopping = step, False
         self.has_nan_loss = False
+        self.has_saved = False
+        self._activity = b""
+        self._activity_noted = -math.inf
+        self._has_reported_stall = False
+        self._reached = 0 if rank else last_step(self.run)  # by the previous job
         self.on_poll: list[Callable[[], None]] = []
         self.on_exit: Callable[[JobEnding], None] = lambda reason: None
         sharedfs.refresh(job)
@@ -173,11 +184,39 @@ class ScriptObserver:
 
     def find_checkpoint(self) -> bool:
         """Look for a new checkpoint file on rank 0; return whether there is one."""
-        return self.checkpoints is not None and self.checkpoints.poll(self._saved_at or self.step)
+        if self.checkpoints is None or not self.checkpoints.poll(self._saved_at or self.step):
+            return False
+        self.note_activity()
+        return True
+
+    def saved_step(self) -> int:
+        """Return the step of the state that the calling thread saves; 0 before the first step."""
+        if not self._counter.calls:
+            return 0
+        return self.step if threading.get_ident() == self._thread else self._saved_at or self.step
+
+    def note_activity(self) -> None:
+        """Count a save as progress, if the script has no PyTorch optimizer that would show any."""
+        if self.has_stepped:
+            return
+        if not (self.has_saved or self._over.is_set()):
+            self.recorder.note("script", 0)
+        self.has_saved = True
+        if time.monotonic() > self._activity_noted + POLL / 2:
+            self._activity_noted = time.monotonic()
+            with suppress(OSError):
+                (self.job / ACTIVITY).write_text(os.urandom(8).hex())
+
+    def _has_new_activity(self) -> bool:
+        before = self._activity
+        with suppress(OSError):
+            self._activity = sharedfs.read_current(self.job / ACTIVITY)
+        return self._activity != before
 
     def _begin_training(self) -> None:
         if self.checkpoints is not None:
             self.checkpoints.begin_steps(self.step)
+            add_repeated_steps(self.run, max(self._reached - self.step, 0))
         self._write_restart()
         self._phase, self._begun = "script", time.monotonic()
 
@@ -226,6 +265,13 @@ class ScriptObserver:
             if clock.idle and now - checked >= self._delay:  # spares the file server in a large job
                 checked = now
                 self._check_stall(clock)
+            if not clock.idle:
+                self._end_stall()
+
+    def _end_stall(self) -> None:
+        if self._has_reported_stall:
+            self._has_reported_stall = False
+            update_verification(self.run, stall="")
 
     def _progress(self) -> object:
         return self._counter.calls, phases.current(), phases.progress()
@@ -239,6 +285,8 @@ class ScriptObserver:
         """Follow a rank that has ended the job; else report a long pause, or end the job."""
         if (ended := ending.read_job_ending(self.job)) and ended.rank != self.rank:
             self.follow(ended)
+        if not self.has_stepped and self._has_new_activity():
+            clock.idle = 0.0
         is_fatal, progress = 0 < self._timeout < clock.idle, self._progress()
         if not (clock.is_unusual() or is_fatal):
             return
@@ -263,6 +311,10 @@ class ScriptObserver:
             self.end_job(JobEnding(LOST, self.rank, text))
         elif ending.claim(self.job / f"report-{lowest}", mark):
             logger.warning(f"{text}\n  the job continues, as this may be an evaluation")
+            self._has_reported_stall = True
+            update_verification(
+                self.run, stall=f"at {time.strftime('%F %R')}, {text.splitlines()[0]}"
+            )
 
     def end_job(self, reason: JobEnding) -> NoReturn:
         """End this process at once, and with it the job. Any thread may call this method."""
@@ -284,6 +336,7 @@ class ScriptObserver:
         while time.monotonic() < deadline and not self.recorder.stacks.has_deferred_sigterm:
             time.sleep(POLL / 10)
         time.sleep(POLL)  # the signal may be from a preemption, before that rank has exited
+        wait_for_saves(self.run)
         os._exit(reason.status)
 
     def wait_until_saved(self, seconds: float) -> None:
@@ -320,6 +373,8 @@ class ScriptObserver:
             return
         self._over.set()
         self._monitor.join()
+        if how != "error":
+            self._end_stall()
         if how == "error" and self._phase != "setup":
             self._enter(phase_of(frame))
         elif how != "error":
@@ -408,11 +463,11 @@ def log_metrics(*, split: str = "train", **metrics: Any) -> None:
         report_finding(f"the loss is NaN at step {_current.step}", is_warning=True)
 
 
-def report_finding(text: str, *, is_warning: bool = False) -> None:
+def report_finding(text: str, *, is_warning: bool = False, field: str = "latest") -> None:
     """Print a line about the training state, and store it in the run directory on rank 0."""
     (logger.warning if is_warning else logger.notice)(text)
     if _current is not None and not _current.rank:
-        store_finding(_current.run, text, is_warning=is_warning)
+        store_finding(_current.run, text, is_warning=is_warning, field=field)
 
 
 def observed_step() -> int:
@@ -434,6 +489,13 @@ def note_resume(step: int) -> None:
     """Record that the script has restored a checkpoint from after `step` optimizer steps."""
     if _current is not None:
         _current.restart_at(step)
+
+
+def note_verified_step(step: int) -> None:
+    """Record the step at which a restart has turned out to be, unless its checkpoint is known."""
+    tracker = None if _current is None else _current.checkpoints
+    if tracker is not None and not tracker.latest.path and step < observed_step():
+        note_resume(step)
 
 
 def note_stop() -> None:

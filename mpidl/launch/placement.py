@@ -18,8 +18,9 @@ from mpidl.comm.nodes import software
 from mpidl.environment import BIND, SAVED
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
 from mpidl.fault.flight import NodeSlot
-from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments, lock_checkpoints
+from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
+from mpidl.launch.files.runs import lock_checkpoints
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs

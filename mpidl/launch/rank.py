@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import io
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -21,21 +22,23 @@ from typing import Any, NoReturn
 
 from mpidl.comm import launcher
 from mpidl.compat import differences
-from mpidl.errors import LOST, STOPPED, MpidlError, os_words
+from mpidl.errors import LOST, STOPPED, ConfigError, MpidlError, os_words
 from mpidl.launch import ending
 from mpidl.launch.ending import JobEnding
+from mpidl.launch.files.saving import wait_for_saves
+from mpidl.launch.files.watch import FileWatch
 from mpidl.launch.limit import LATEST, TimeLimit
 from mpidl.launch.meeting import create_shared_folder
-from mpidl.launch.observer import GRACE, ScriptObserver
+from mpidl.launch.observer import GRACE, ScriptObserver, report_finding
 from mpidl.launch.placement import JobPlan, place_rank
-from mpidl.launch.process.lifeline import attach_to_launcher
+from mpidl.launch.process.lifeline import attach_to_launcher, delay_death, shares_terminal
 from mpidl.launch.process.logs import RankLogs
 from mpidl.launch.process.signals import PreemptionWatch, ignore_warning, keep_ignoring_warning
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.steps import after_import
 from mpidl.launch.supervisor.loop import shell_status
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.launch.verify.script import verify_restarts
+from mpidl.launch.verify.script import active_verification, verify_restarts
 from mpidl.log import logger
 from mpidl.patches.workers import shield_workers
 
@@ -52,9 +55,13 @@ UNCONNECTED = (
 def run_rank(word: str) -> None:
     """Run the script of an encoded `ScriptLaunch`, and exit with its status if that is not 0."""
     ignore_warning()
-    settings, process, hook = ScriptLaunch.decode(word), os.getpid(), sys.excepthook
+    settings = ScriptLaunch.decode(word)
     if settings.lifeline:
+        if settings.rank is None and not shares_terminal():  # mpirun has started this rank
+            delay_death(partial(wait_for_saves, Path(settings.run_dir)))
         attach_to_launcher(settings.lifeline)
+    process = os.getpid()
+    hook = sys.excepthook
     observer, arguments = _start(settings)
     failure: BaseException | None = None
     try:
@@ -66,6 +73,8 @@ def run_rank(word: str) -> None:
     if os.getpid() != process:
         return
     keep_ignoring_warning()
+    if (verification := active_verification()) is not None:
+        verification.finish()
     status = 0 if failure is None else ending.exit_status(failure)
     if status == STOPPED or (not status and _was_stopped(observer, settings)):
         observer.close("stopped")
@@ -76,12 +85,31 @@ def run_rank(word: str) -> None:
             observer.on_exit(JobEnding(STOPPED, 0))
         sys.exit(STOPPED)
     if failure is not None and status:
+        JobNotes(settings.notes).note_hardware(failure)
         _fail(observer, failure, hook, settings.hang_timeout or EXITING * bool(settings.notes))
-    if not (observer.rank or observer.has_stepped or settings.is_plain_job):
-        logger.notice(_describe_idle_end(settings.script, observer.step, failure))
+    if not (observer.rank or observer.has_stepped):
+        observer.find_checkpoint()
+        _reject_borrowed_result(observer)
+        if not (settings.is_plain_job or (observer.has_saved and not observer.step)):
+            logger.notice(_describe_idle_end(settings.script, observer.step, failure))
     observer.close("finished")
     if not observer.rank:
         JobNotes(settings.notes).write("end")
+
+
+def _reject_borrowed_result(observer: ScriptObserver) -> None:
+    """Fail a job that has ended without training, if its checkpoint is another command's."""
+    if observer.checkpoints is None or (other := observer.checkpoints.latest.borrowed_from) is None:
+        return
+    error = ConfigError(
+        f"the script has not trained, and so reports the result of '{shlex.join(other.words)}', "
+        "whose checkpoint it was given",
+        remedy="give mpidl --overwrite or a new --run-dir for a new experiment, or --resume to use "
+        "that checkpoint",
+    )
+    observer.close("error", error.what)
+    sys.stdout.flush()
+    observer.end_job(JobEnding(1, 0, str(error), is_final=True))
 
 
 def _describe_idle_end(script: str, step: int, exit_call: BaseException | None) -> str:
@@ -100,7 +128,12 @@ def _describe_idle_end(script: str, step: int, exit_call: BaseException | None) 
             f"{script} has ended with exit status 0 without a PyTorch optimizer step. If it "
             "resumes from checkpoints, its training may already be complete"
         )
-    return text if exit_call is None else f"{text}\n{ending.format_failure(exit_call).rstrip()}"
+    if exit_call is None:
+        return text
+    if exit_call.__context__ is not None:  # the script may have hidden an error
+        return f"{text}\n{ending.format_failure(exit_call).rstrip()}"
+    call = traceback.extract_tb(exit_call.__traceback__)[-1]
+    return f'{text}. It has exited at "{call.filename}", line {call.lineno}: {call.line}'
 
 
 def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
@@ -122,6 +155,7 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
             slot=plan.slot(rank),
             hang_timeout=settings.hang_timeout,
         )
+        files = FileWatch(settings, observer)
     except (MpidlError, OSError) as error:
         time.sleep(GRACE if launcher.rank() else 0)  # rank 0 probably has the same error
         if isinstance(error, OSError):
@@ -141,6 +175,11 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
     after_import("torch", lambda torch: shield_workers())
     if not rank:
         verify_restarts(observer.run, observer.step)
+    if observer.checkpoints is not None and plan.restarts:
+        latest = observer.checkpoints.latest
+        if not (latest.has_steps or plan.step):
+            report_finding("restarted: not verified (no PyTorch optimizer has taken a step)")
+    files.install()
     if settings.rank == 0 and observer.ranks > 1:
         after_import("mpi4py.MPI", lambda mpi: logger.warning(UNCONNECTED))
     return observer, arguments
@@ -169,6 +208,8 @@ def _open_logs(settings: ScriptLaunch, rank: int, plan: JobPlan) -> RankLogs:
 def _announce(logs: RankLogs, notes: JobNotes, reason: JobEnding) -> None:
     """Pass the reason for which this rank ends the job to the supervisor and the console."""
     notes.write_ending(reason.status, reason.text)
+    if reason.is_final:
+        notes.write("final")
     logs.flush(reason.text and f"mpidl: error on rank {reason.rank}: {reason.text}")
 
 
@@ -255,6 +296,7 @@ def _fail(
         observer.follow(ending.read_job_ending(observer.job) or failure)
     logger.error(text, rank=observer.rank)
     observer.on_exit(failure)
+    wait_for_saves(observer.run)
     if timeout:
         timer = threading.Timer(min(timeout, EXITING), os._exit, [status])
         timer.daemon = True

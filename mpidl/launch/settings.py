@@ -13,6 +13,7 @@ import msgspec
 from mpidl.errors import UNDECODABLE, PlatformError
 
 RUNS = "mpidl-runs"  # contains the default run directories
+PLACEHOLDER = "{checkpoint}"
 SHUTDOWN_SECONDS = 30.0  # from SIGTERM until the ranks are killed, as with torchrun
 
 
@@ -51,6 +52,7 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
         job_name: With `layout`, a name that only the ranks of this attempt share.
         lifeline: With `layout`, the address of this node's launcher.
         rank: The rank of this process; None if mpirun or srun assigns it.
+        is_run_named: Whether the user has chosen `run_dir`.
     """
 
     script: str
@@ -79,6 +81,7 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
     job_name: str = ""
     lifeline: str = ""
     rank: int | None = None
+    is_run_named: bool = False
 
     @property
     def is_supervised(self) -> bool:

@@ -21,16 +21,27 @@ class RunVerification(msgspec.Struct, frozen=True):
     Attributes:
         latest: The line that was printed last.
         warnings: The lines that report a loss. A later correct restart does not undo one.
+        samples: The line on the sample order of the latest restart.
+        repeated_steps: Number of steps that restarts have taken again.
+        stall: Describes a pause of the latest job that has not ended.
     """
 
     latest: str = ""
     warnings: list[str] = []
+    samples: str = ""
+    repeated_steps: int = 0
+    stall: str = ""
 
     @property
     def lines(self) -> list[str]:
-        """Return the warnings, and then the latest line."""
+        """Return the warnings, and then the other findings."""
         lines = [f"warning: {text}" for text in self.warnings]
-        return lines if self.latest in ("", *self.warnings) else [*lines, self.latest]
+        if self.stall:
+            lines.append(f"warning: the job hangs, unless it has other work: {self.stall}")
+        lines += [line for line in (self.latest, self.samples) if line not in ("", *self.warnings)]
+        if self.repeated_steps:
+            lines.append(f"restarts have repeated {self.repeated_steps:,} step(s)")
+        return lines
 
 
 def read_verification(run: Path) -> RunVerification:
@@ -41,10 +52,22 @@ def read_verification(run: Path) -> RunVerification:
         return RunVerification()
 
 
-def store_finding(run: Path, text: str, *, is_warning: bool) -> None:
+def store_finding(run: Path, text: str, *, is_warning: bool, field: str = "latest") -> None:
     """Add a line to the findings in a run directory."""
     warnings = read_verification(run).warnings
     if is_warning and text not in warnings:
         warnings = [*warnings[: KEPT - 1], text]
-    with suppress(OSError):  # the line is in the job's output too
-        write_file(run / NAME, msgspec.json.encode(add_version(RunVerification(text, warnings))))
+    update_verification(run, warnings=warnings, **{field: text})
+
+
+def add_repeated_steps(run: Path, count: int) -> None:
+    """Count the steps between a restart's checkpoint and the end of the job before it."""
+    update_verification(run, repeated_steps=read_verification(run).repeated_steps + count)
+
+
+def update_verification(run: Path, **changes: object) -> None:
+    """Change fields of the `RunVerification` in a run directory."""
+    before = read_verification(run)
+    if (after := msgspec.structs.replace(before, **changes)) != before:
+        with suppress(OSError):  # the findings are in the job's output too
+            write_file(run / NAME, msgspec.json.encode(add_version(after)))

@@ -1,4 +1,4 @@
-"""Observes the batches of every DataLoader, for the trials of `mpidl check`."""
+"""Observes the batches of every DataLoader, for `mpidl check` and to verify restarts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import count
 from operator import length_hint
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from mpidl.patches.replace import FETCH_BATCH, NEXT_BATCH, NEXT_INDICES
@@ -21,24 +21,48 @@ def known_length(sized: object) -> int:
         return 0
 
 
+class LoaderBatch(NamedTuple):
+    """A batch that a DataLoader has yielded.
+
+    Attributes:
+        sampler: The batch sampler.
+        is_first: Whether a pass begins.
+        has_exact_indices: False for another library's iterator, which may skip batches unseen.
+    """
+
+    iterator: object
+    dataset: object
+    sampler: object
+    is_first: bool
+    indices: Any
+    has_exact_indices: bool
+    values: object
+
+
+def observe_fetches(around: Callable[[Any, Any], AbstractContextManager[Any]]) -> None:
+    """Read a map-style dataset within `around(dataset, indices)`, also in a worker."""
+    fetch = FETCH_BATCH.current()
+
+    def observed_fetch(fetcher: Any, indices: Any) -> Any:
+        with around(fetcher.dataset, indices):
+            return fetch(fetcher, indices)
+
+    FETCH_BATCH.replace_permanently(observed_fetch)
+
+
 def observe_loaders(
-    on_batch: Callable[[Any, bool, Any, Any, Any], None],
-    around_fetch: Callable[[Any, Any], AbstractContextManager[Any]],
-    choose_indices: Callable[[str, int, Any], Any],
+    on_batch: Callable[[LoaderBatch], None],
+    choose_indices: Callable[[str, int, Any], Any] | None = None,
 ) -> None:
     """Observe all DataLoaders until the process ends.
 
     Args:
-        on_batch: Receives the dataset, whether a pass begins, the indices, the batch and the
-            batch sampler.
-        around_fetch: Returns a context in which a map-style dataset is read, also in a worker. It
-            receives the dataset and the indices.
         choose_indices: Returns the indices to read. It receives a name of the loader that is equal
             in all jobs, the number of the batch in its pass, and the sampler's indices. It is not
             called if the order is a function of the epoch.
     """
-    next_indices, next_batch = NEXT_INDICES.current(), NEXT_BATCH.current()
-    fetch = FETCH_BATCH.current()
+    next_indices = NEXT_INDICES.current()
+    next_batch = NEXT_BATCH.current()
     # By iterator: its pass of the sampler, the indices that workers load ahead, and a counter
     pending: WeakKeyDictionary[Any, tuple[Any, deque[Any], count[int]]] = WeakKeyDictionary()
 
@@ -50,29 +74,32 @@ def observe_loaders(
     def observed_indices(iterator: Any) -> Any:
         indices = next_indices(iterator)
         queue = queue_of(iterator)
-        sampler = getattr(iterator._index_sampler, "sampler", iterator._index_sampler)
-        name = f"{type(sampler).__name__} {known_length(iterator._dataset)}"
-        # Lightning's wrapper has `set_epoch` whether or not the order depends on it.
-        if not hasattr(sampler, "set_epoch") or "Wrapper" in name:
-            indices = choose_indices(name, next(pending[iterator][2]), indices)
+        if choose_indices is not None:
+            sampler = getattr(iterator._index_sampler, "sampler", iterator._index_sampler)
+            name = f"{type(sampler).__name__} {known_length(iterator._dataset)}"
+            # Lightning's wrapper has `set_epoch` whether or not the order depends on it.
+            if not hasattr(sampler, "set_epoch") or "Wrapper" in name:
+                indices = choose_indices(name, next(pending[iterator][2]), indices)
         queue.append(indices)
         return indices
 
     def observed_batch(iterator: Any) -> Any:
-        batch, queue = next_batch(iterator), queue_of(iterator)
-        on_batch(
+        try:
+            values = next_batch(iterator)
+        finally:  # a script may skip a batch that fails
+            queue = queue_of(iterator)
+            indices = queue.popleft() if queue else []
+        batch = LoaderBatch(
+            iterator,
             iterator._dataset,
-            iterator._num_yielded == 1,
-            queue and queue.popleft(),
-            batch,
             iterator._index_sampler,
+            iterator._num_yielded == 1,
+            indices,
+            type(iterator).__module__.startswith("torch."),
+            values,
         )
-        return batch
-
-    def observed_fetch(fetcher: Any, indices: Any) -> Any:
-        with around_fetch(fetcher.dataset, indices):
-            return fetch(fetcher, indices)
+        on_batch(batch)
+        return values
 
     NEXT_INDICES.replace_permanently(observed_indices)
     NEXT_BATCH.replace_permanently(observed_batch)
-    FETCH_BATCH.replace_permanently(observed_fetch)

@@ -23,6 +23,8 @@
 
 # Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.
 : "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"
+# A site's WaitTime would end the last rank's final save.
+export SLURM_WAIT=${SLURM_WAIT:-0}
 # On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).
 source "${MPIDL_VENV:-.venv}/bin/activate"
 
@@ -30,7 +32,8 @@ task=${SLURM_ARRAY_TASK_ID:-}
 [ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml
 
 # Path prefix of this task's status files, through which the ranks report to the supervisor.
-notes=${MPIDL_JOBS:-$HOME/.local/state/mpidl/jobs}/sbatch-$SLURM_JOB_ID${task:+.$task}
+state=${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID
+notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
 [ -z "$task" ] || set -- "${@//%a/$task}"
 
@@ -219,9 +222,16 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
+{ read -r can_resume; read -r excluded; } <&4
 name=$SLURM_JOB_ID
 [ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
 echo "$cause: asking SLURM to run job $name again"
-scontrol requeue "$name" && exit 0
-echo "SLURM refuses: submit this script again, it continues from there" >&2
+# Only a pending job can exclude nodes, and requeueing sends SIGTERM to this script.
+[ -z "$excluded" ] || trap '' TERM
+if scontrol requeue "$name"; then
+    [ -z "$excluded" ] || scontrol update JobId="$name" ExcNodeList="$excluded"
+    exit 0
+fi
+trap - TERM
+echo "SLURM refuses: a new job with this script continues from there" >&2
 exit 75

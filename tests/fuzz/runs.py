@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import zipfile
 from pathlib import Path
 
 import msgspec
@@ -137,6 +138,24 @@ def _script_files(folder: Path) -> Target:
 
     read = by_file(folder / NAME, lambda path: CheckpointTracker(path.parent).latest.progress)
     return Target([b'{"files": {"a.pt": [1, 2]}, "path": "a.pt", "step": 3, "count": 1}'], read)
+
+
+@target("file events of a script", "mpidl.launch.files.record")
+def _file_events(folder: Path) -> Target:
+    from mpidl.launch.files.record import FOLDER, RunFiles
+
+    (folder / FOLDER).mkdir(exist_ok=True)
+    read = by_file(folder / FOLDER / "job+0", lambda path: RunFiles(folder).refresh())
+    return Target([b'{"action": "write", "path": "/a.pt", "step": 3, "source": "/b"}\n'], read)
+
+
+@target("archive of torch.save", "mpidl.launch.files.contents")
+def _saved_archive(folder: Path) -> Target:
+    from mpidl.launch.files.contents import holds_optimizer
+
+    with zipfile.ZipFile(path := folder / "a.pt", "w") as archive:
+        archive.writestr(zipfile.ZipInfo("a/data.pkl"), "weight param_groups")
+    return Target([path.read_bytes()], by_file(path, lambda path: holds_optimizer(str(path))))
 
 
 @target("identity of a run", "mpidl.launch.identity")

@@ -7,18 +7,14 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from functools import wraps
 from pathlib import Path
 from typing import Any
 
 from mpidl.check.script.mirror import detach_path
 from mpidl.check.script.records import TrialEvent, TrialPlan, append_record
+from mpidl.launch.files.access import CHECKPOINT_SUFFIXES, WRITE_FLAGS
 from mpidl.usercode.local import is_installed
 
-CHECKPOINT_SUFFIXES = {
-    *(".pt", ".pth", ".ckpt", ".tar", ".safetensors", ".distcp"),
-    *(".h5", ".hdf5", ".npz", ".pkl", ".pickle", ".bin"),
-}
 # Audit events that change files: the positions of each path and of its directory descriptor
 _Arguments = list[tuple[int, int | None]]
 _CHANGES_ENTRY: dict[str, _Arguments] = {
@@ -37,7 +33,6 @@ _CHANGES_TARGET: dict[str, _Arguments] = {
     "os.link": [(0, 2)],  # a write to the new name would change the file
     "shutil.rmtree": [(0, 1)],
 }
-_WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 
 def calling_line() -> str:
@@ -75,7 +70,7 @@ class WriteGuard:
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle an audit event of the interpreter."""
         if event == "open" and not isinstance(arguments[0], int):
-            if arguments[2] & _WRITES:
+            if arguments[2] & WRITE_FLAGS:
                 self._check(arguments[0], truncates=bool(arguments[2] & os.O_TRUNC))
             elif not self.step:
                 is_torch = sys._getframe().f_back and _is_called_by("torch.serialization")
@@ -95,31 +90,12 @@ class WriteGuard:
         real = os.path.realpath(os.fsdecode(name))
         return os.path.lexists(name) or any(path.is_relative_to(real) for path in self._writable)
 
-    def guarded(
-        self, writer: Any, position: int, keyword: str, suffix: str = "", *, has_mode: bool = False
-    ) -> Callable[..., Any]:
-        """Wrap a function that opens a file in native code, which raises no audit event.
-
-        Args:
-            position: The position of the file among the arguments, unless it is given as `keyword`.
-            suffix: Stands for the file's suffix, so that any name counts as a checkpoint.
-            has_mode: The next argument is a mode as in `h5py.File`.
-        """
-
-        @wraps(writer)
-        def write(*args: Any, **options: Any) -> Any:
-            given = dict(zip((keyword, "mode"), args[position:], strict=False)) | options
-            file = given.get(keyword)
-            name = file if isinstance(file, str | bytes | os.PathLike) else getattr(file, "name", 0)
-            mode = (given.get("mode") or "r") if has_mode else "w"
-            if name is file or (suffix and isinstance(name, str)):
-                if mode != "r":
-                    self._check(name, truncates=mode == "w", suffix=suffix)
-                elif not self.step:
-                    self._note_read(name)
-            return writer(*args, **options)
-
-        return write
+    def on_native_open(self, name: str, mode: str, is_torch: bool) -> None:
+        """Handle a file that a library opens without an audit event."""
+        if mode != "r":
+            self._check(name, truncates=mode == "w", suffix=".pt" if is_torch else "")
+        elif not self.step:
+            self._note_read(name)
 
     def _note_read(self, name: Any, suffix: str = "") -> None:
         if (suffix or Path(os.fsdecode(name)).suffix) in CHECKPOINT_SUFFIXES:

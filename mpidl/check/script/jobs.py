@@ -31,8 +31,9 @@ from mpidl.check.script.records import (
 )
 from mpidl.environment import COMMIT_STEPS, SAVED, TRIAL, outside_job
 from mpidl.errors import ConfigError
-from mpidl.launch.checkpoints import fill_arguments, find_files
+from mpidl.launch.checkpoints import choose_newest, fill_arguments
 from mpidl.launch.ending import read_ending
+from mpidl.launch.files.patterns import find_files
 from mpidl.log import logger
 
 PLACEHOLDER = "{scratch}"
@@ -200,7 +201,7 @@ class ScriptTrial:
         # As under `mpidl submit`, a pattern may match a directory, which is then the checkpoint.
         patterns = self._patterns or map(glob.escape, written)
         files = find_files(f"{glob.escape(str(self._work))}/{pattern}" for pattern in patterns)
-        newest = max(files, key=lambda name: (files[name], name), default="")
+        newest = choose_newest(files)
         extra = fill_arguments(self._command.restart_args, newest)
         job = self.run(purpose, last_step, seed, extra=extra, random=random)
         job.restart_args = shlex.join(word.replace(f"{self._work}/", "") for word in extra)

@@ -47,7 +47,7 @@ from mpidl.launch.steps import count_callers
 from mpidl.launch.verify.fingerprints import numbered_parameters, numbered_state, selection_checksum
 from mpidl.nn.torch.tensors import host_bytes
 from mpidl.patches import private
-from mpidl.patches.loaders import known_length, observe_loaders
+from mpidl.patches.loaders import LoaderBatch, known_length, observe_fetches, observe_loaders
 from mpidl.patches.private import has_compiled
 from mpidl.patches.replace import LOAD_STATE, SAVE_OBJECT
 from mpidl.usercode import generators
@@ -153,7 +153,8 @@ class StepRecorder:
         register_optimizer_step_pre_hook(_uncompiled(self._before_step))
         register_optimizer_step_post_hook(_uncompiled(self._after_step))
         self._random = RandomTransfer(self._plan.random, self._find_owned, lambda: _find_ranks()[0])
-        observe_loaders(self._note_batch, self._watch_fetch, self._random.choose_indices)
+        observe_loaders(self._note_batch, self._random.choose_indices)
+        observe_fetches(self._watch_fetch)
         self._guard.on_checkpoint = self._note_held
         load, save = LOAD_STATE.current(), SAVE_OBJECT.current()
 
@@ -259,9 +260,8 @@ class StepRecorder:
         self._draws += 1
         append_record(self._plan.records, RandomDraw(_find_ranks()[0], place, checksum))
 
-    def _note_batch(
-        self, dataset: Any, is_first: bool, indices: Any, batch: Any, sampler: Any = None
-    ) -> None:
+    def _note_batch(self, loaded: LoaderBatch) -> None:
+        _, dataset, sampler, is_first, indices, _, batch = loaded
         if torch.is_grad_enabled():
             if isinstance(indices, tuple) and hasattr(indices, "keys"):
                 # mpidl's loader reads a `BatchRequest` from a wrapper that is new in each epoch.

@@ -10,8 +10,8 @@ import msgspec
 from mpidl.check.script.guard import WriteGuard
 from mpidl.check.script.records import TrialPlan
 from mpidl.environment import TRIAL
+from mpidl.launch.files.access import observe_native_files
 from mpidl.launch.steps import after_import
-from mpidl.patches.replace import JIT_SAVE, ZIP_WRITER
 
 
 def enter_trial() -> None:
@@ -22,16 +22,7 @@ def enter_trial() -> None:
     def on_torch(torch: Any) -> None:
         from mpidl.check.script.recorder import StepRecorder
 
-        for patch, position in (ZIP_WRITER, 0), (JIT_SAVE, 1):
-            patch.replace_permanently(guard.guarded(patch.current(), position, "f", ".pt"))
         StepRecorder(guard).install()
 
-    def on_h5py(h5py: Any) -> None:
-        h5py.File.__init__ = guard.guarded(h5py.File.__init__, 1, "name", has_mode=True)
-
-    def on_safetensors(module: Any) -> None:
-        module.serialize_file = guard.guarded(module.serialize_file, 1, "filename")
-
+    observe_native_files(guard.on_native_open)
     after_import("torch", on_torch)
-    after_import("h5py", on_h5py)
-    after_import("safetensors", on_safetensors)

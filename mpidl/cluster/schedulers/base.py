@@ -189,10 +189,14 @@ class AllocationState:
     Attributes:
         has_ended: Whether the scheduler has ended the job, and is about to kill its processes.
         grace: Seconds of grace time that remain if the job is being preempted; otherwise None.
+        kill_wait: Seconds until the processes of a job without grace time are killed; 0 if unknown.
+        remaining: Seconds until the time limit; 0 if unknown.
     """
 
     has_ended: bool = False
     grace: float | None = None
+    kill_wait: float = 0
+    remaining: float = 0
 
 
 @dataclass(frozen=True)
@@ -295,6 +299,14 @@ class Scheduler(ABC):
             tasks: Array indices, ascending.
             after: ID of a job that must end first.
         """
+
+    def exclude_node(self, node: str) -> str:
+        """Return this job's excluded nodes with `node`; "" if the job cannot run without it."""
+        return ""
+
+    def replace_job(self, script: str) -> str:
+        """Return shell lines that submit a new job and exit, for when `again` is refused."""
+        return ""
 
     def job_number(self, output: str) -> str:
         """Extract the job ID from the submit command's output; "" if there is none."""

@@ -98,7 +98,7 @@ class Flux(Scheduler):
         return (
             'echo "$cause: submitting a job that continues"\n'
             f'number=$(flux --parent batch --env=MPIDL_TASK="$task" {script}) &&\n'
-            f'    echo "$number $task" >>{script}.jobs && exit 0\n'
+            '    echo "$number $task" >>"$state.jobs" && exit 0\n'
             f'echo "Flux refuses: on a login node, flux batch {script}" >&2'
         )
 

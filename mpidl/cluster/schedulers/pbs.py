@@ -103,7 +103,7 @@ class Pbs(Scheduler):
         return (
             'echo "$cause: submitting a job that continues"\n'
             f'number=$(qsub -v MPIDL_TASK="$task" {script}) &&\n'
-            f'    echo "$number $task" >>{script}.jobs && exit 0\n'
+            '    echo "$number $task" >>"$state.jobs" && exit 0\n'
             f'echo "PBS refuses: on a login node, qsub -v MPIDL_TASK=$task {script}" >&2'
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import getpass
 import os
 import re
@@ -56,6 +57,19 @@ CORE_SPEC = re.compile(r"(?:^|\s)(?:--core-spec[ =]|-S ?)(\d+)")
 # GPU types in GRES names, such as gpu:mi250:8
 VENDORS = {"AMD": r"gpu:(amd|instinct|radeon|mi\d)", "Intel": r"gpu:(intel|pvc|max_?1\d)"}
 SHORT = 600  # seconds
+QUERY_SECONDS = 10
+REPLACE_JOB = """
+# A job that is no longer running was canceled, or SLURM has requeued it already.
+if [ -n "$can_resume" ] && [ "$(squeue -h -j "$name" -o %T)" = RUNNING ] && number=$(
+    unset "${!SLURM_ARRAY_@}" "${!SLURM_MEM_@}" "${!SLURM_NTASKS@}" SLURM_NPROCS
+    sbatch --parsable --dependency=afterany:"$name" ${task:+--array="$task"} \\
+        ${excluded:+--exclude="$excluded"} @SCRIPT@
+); then
+    echo "submitted job ${number%;*}"
+    echo "${number%;*} $task" >>"$state.jobs"
+    echo "$SLURM_JOB_ID" >"$notes.closed"
+    exit 0
+fi"""
 
 
 class Slurm(Scheduler):
@@ -68,7 +82,9 @@ class Slurm(Scheduler):
     NODES = "$SLURM_JOB_NUM_NODES"
     PREPARE = (
         "# Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.\n"
-        ': "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"'
+        ': "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"\n'
+        "# A site's WaitTime would end the last rank's final save.\n"
+        "export SLURM_WAIT=${SLURM_WAIT:-0}"
     )
     TASK = "${SLURM_ARRAY_TASK_ID:-}"
     KEEPS_JOB_ID = True
@@ -103,20 +119,23 @@ class Slurm(Scheduler):
 
     def inspect_allocation(self, timeout: float) -> AllocationState:
         """Read the job's state and the times of a preemption from scontrol."""
-        job = os.environ.get("SLURM_JOB_ID", "")
-        with suppress(OSError, subprocess.TimeoutExpired):
-            done = subprocess.run(
-                ["scontrol", "--oneliner", "show", "job", job],
-                env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
-                capture_output=True,
-                timeout=max(timeout, 2),
-                check=False,
-            )
-            # The ID of one task of an array also names the whole array.
-            for line in done.stdout.decode(errors="replace").splitlines():
-                if line.startswith(f"JobId={job} "):
-                    return parse_allocation(line, time.time())
-        return AllocationState()
+        line = _show_this_job(timeout)
+        state = parse_allocation(line, time.time())
+        if state.grace == 0:
+            wait = re.search(r"KillWait *= *(\d+)", _query(["scontrol", "show", "config"], timeout))
+            return dataclasses.replace(state, kill_wait=int(wait[1]) if wait else 0)
+        end = parse_count(_parse_fields(line)["EndTime"])
+        return dataclasses.replace(state, remaining=max(end - time.time(), 0))
+
+    def exclude_node(self, node: str) -> str:
+        job = _parse_fields(_show_this_job(QUERY_SECONDS).replace("(null)", ""))
+        listing = ["sinfo", "-h", "-N", "-p", job["Partition"], "-o", "%N"]
+        nodes = set(_query(listing, QUERY_SECONDS).split())
+        excluded = ",".join(filter(None, (job["ExcNodeList"], node)))
+        if node not in nodes or node in _expand_nodes(job["ReqNodeList"]):
+            return ""
+        others = nodes.difference(_expand_nodes(excluded))
+        return excluded if len(others) >= max(parse_count(job["NumNodes"]), 1) else ""
 
     def directives(self, request: JobRequest) -> list[str]:
         options = [
@@ -154,9 +173,18 @@ class Slurm(Scheduler):
             "name=$SLURM_JOB_ID\n"
             '[ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task\n'
             'echo "$cause: asking SLURM to run job $name again"\n'
-            'scontrol requeue "$name" && exit 0\n'
-            'echo "SLURM refuses: submit this script again, it continues from there" >&2'
+            "# Only a pending job can exclude nodes, and requeueing sends SIGTERM to this script.\n"
+            "[ -z \"$excluded\" ] || trap '' TERM\n"
+            'if scontrol requeue "$name"; then\n'
+            '    [ -z "$excluded" ] || scontrol update JobId="$name" ExcNodeList="$excluded"\n'
+            "    exit 0\n"
+            "fi\n"
+            "trap - TERM\n"
+            'echo "SLURM refuses: a new job with this script continues from there" >&2'
         )
+
+    def replace_job(self, script: str) -> str:
+        return REPLACE_JOB.replace("@SCRIPT@", script)
 
     def submit(self, script: str, tasks: Sequence[int] = (), after: str = "") -> list[str]:
         array = [f"--array={ranges(tasks)}"] if tasks else []
@@ -209,13 +237,39 @@ class Slurm(Scheduler):
         return {name: limits.with_nodes(kinds[name]) for name, limits in partitions.items()}
 
 
+def _query(command: list[str], timeout: float) -> str:
+    """Return the output of a command within a job, or "" if it fails."""
+    environment = os.environ | {"SLURM_TIME_FORMAT": "%s"}
+    with suppress(OSError, subprocess.TimeoutExpired):
+        done = subprocess.run(
+            command, env=environment, capture_output=True, timeout=max(timeout, 2), check=False
+        )
+        return done.stdout.decode(errors="replace")
+    return ""
+
+
+def _show_this_job(timeout: float) -> str:
+    job = os.environ.get("SLURM_JOB_ID", "")
+    lines = _query(["scontrol", "--oneliner", "show", "job", job], timeout).splitlines()
+    # The ID of one task of an array also names the whole array.
+    return next((line for line in lines if line.startswith(f"JobId={job} ")), "")
+
+
+def _expand_nodes(nodes: str) -> list[str]:
+    return _query(["scontrol", "show", "hostnames", nodes], QUERY_SECONDS).split() if nodes else []
+
+
+def _parse_fields(line: str) -> defaultdict[str, str]:
+    return defaultdict(str, reversed(re.findall(r"(\w+)=(\S*)", line)))
+
+
 def parse_allocation(line: str, now: float) -> AllocationState:
     """Parse a job of `scontrol show job`, with times in seconds since 1970.
 
     When SLURM selects a job for preemption, it sets PreemptTime, and moves EndTime to the end of
     the grace time. It sets PreemptTime again when it then cancels the job, which scancel does not.
     """
-    fields = defaultdict(str, reversed(re.findall(r"(\w+)=(\S*)", line)))
+    fields = _parse_fields(line)
     preempted = parse_count(fields["PreemptTime"])
     end = parse_count(fields["EndTime"])
     if fields["JobState"] in ("", "RUNNING", "CONFIGURING", "RESIZING", "SIGNALING", "SUSPENDED"):

@@ -16,6 +16,7 @@ import signal
 import socket
 import struct
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -148,3 +149,21 @@ def attach_to_launcher(address: str) -> None:
         if isinstance(text, io.TextIOWrapper) and not text.isatty():
             # Each line is one write, so that the lines of several ranks do not mix in a log.
             text.reconfigure(line_buffering=True, write_through=False)
+
+
+def delay_death(wait: Callable[[], None]) -> None:
+    """Return in a child process. Its parent ends as the child does, after `wait` if it has failed.
+
+    mpirun kills all ranks within a second of the first failure that it sees, even while they save.
+    """
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
+    if not (child := os.fork()):
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return
+    signal.signal(signal.SIGTERM, lambda number, _: os.kill(child, number))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, BLOCKED)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)  # keeps the id from being reused
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
+        wait()
+    os._exit(128 - code if code < 0 else code)

@@ -24,10 +24,11 @@ from mpidl.environment import outside_job
 from mpidl.errors import LOST, STOPPED
 from mpidl.fault import flight
 from mpidl.fault.diagnosis import diagnose
-from mpidl.launch.checkpoints import PLACEHOLDER, CheckpointTracker
+from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.ending import read_job_ending
+from mpidl.launch.files.saving import wait_for_saves
 from mpidl.launch.process.lifeline import BLOCKED, Lifelines, shares_terminal
-from mpidl.launch.settings import SHUTDOWN_SECONDS, ScriptLaunch
+from mpidl.launch.settings import PLACEHOLDER, SHUTDOWN_SECONDS, ScriptLaunch
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.nodes import NodeLaunchers, NodeRendezvous
 from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult
@@ -115,9 +116,11 @@ class _LocalJob:
         if status == STOPPED:
             return AttemptResult("stopped", status)
         result = AttemptResult("killed", status, f"a rank was lost (exit status {status})")
+        ending = read_job_ending(max(jobs)) if jobs else None
+        if ending is not None and ending.is_final:
+            return replace(result, is_final=True)
         if nodes.node_rank or not jobs:
             return result
-        ending = read_job_ending(max(jobs))
         if ending is None and (flights := flight.read_all(max(jobs))):
             logger.error(f"{diagnose(flights).sentence} (exit status {status})")
         elif ending is not None and ending.status != LOST:
@@ -165,6 +168,8 @@ class _LocalJob:
             failure = shell_status(next(filter(None, codes), 0))
             if not status and (status := failure or self._nodes.poll_failure()):
                 self._nodes.report_failure(status, is_canceled=self._is_canceled())
+                if None in codes:
+                    wait_for_saves(self._nodes.run, self._is_canceled)
                 ranks.send(signal.SIGTERM)
                 may_save = status == STOPPED or self._is_canceled()
                 timeout = self._choose_timeout(is_handled=False)

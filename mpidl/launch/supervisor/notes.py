@@ -11,12 +11,18 @@ They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixe
 * `sigterm`: rank 0 has received SIGTERM, which may announce a preemption
 * `limit`: the allocation ends within this many seconds (from the supervisor)
 * `attempts`: the supervisor's own state, which a requeued job reads
+* `final`: the attempt has ended with an error after which a restart could only do harm
+* `hardware`: the node whose hardware has caused the attempt's error
+* `must-load`: the script is restarted only because it seems to resume itself
+* `closed`: the id of a job that must not run again, since it has finished or has a successor
 * `run`, `status`: the run directory and the final exit status, for `mpidl jobs`
 """
 
 from __future__ import annotations
 
 import os
+import re
+import socket
 import traceback
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,7 +31,15 @@ from pathlib import Path
 
 from mpidl import sharedfs
 from mpidl.environment import SAVED
-from mpidl.errors import LOST, RankLostError
+from mpidl.errors import LOST, MpidlError, RankLostError
+
+# Errors of CUDA, HIP and NVML that a faulty device or driver causes, unlike a bug of the program
+_HARDWARE = re.compile(
+    r"(?i)uncorrectable (ECC|NVLink)|ECC_?(un|not_?)correctable|fallen off the bus|GPU is lost"
+    r"|busy or unavailable|No (CUDA|HIP) GPUs are available|no \w+-capable device is detected"
+    r"|CUDA (error: )?unknown error|system not yet initialized|unspecified launch failure"
+    r"|CUDA driver initialization failed"
+)
 
 
 @dataclass(frozen=True)
@@ -47,6 +61,11 @@ class JobNotes:
     def path(self, kind: str) -> Path:
         """Return the path of a note."""
         return Path(f"{self.prefix}.{kind}")
+
+    def create_folder(self) -> None:
+        """Create the folder of the notes."""
+        with suppress(OSError):
+            self.path("").parent.mkdir(parents=True, exist_ok=True)
 
     def read(self, kind: str) -> str | None:
         """Return the text of a note, or None if it does not exist."""
@@ -74,6 +93,15 @@ class JobNotes:
         """Record why a rank ends the attempt. srun reports only the highest status of all ranks."""
         self.write("ending", f"{status} {text}".partition("\n")[0])
 
+    def note_hardware(self, error: BaseException) -> None:
+        """Record this node's name if its hardware has caused an error."""
+        # mpidl's own errors also quote the errors of other ranks.
+        causes = error, error.__cause__, error.__context__
+        if any(_HARDWARE.search(str(e)) for e in causes if not isinstance(e, MpidlError)):
+            is_task = "SLURM_STEP_NUM_TASKS" in os.environ  # mpirun forwards the first node's name
+            name = os.environ.get("SLURMD_NODENAME") if is_task else None
+            self.write("hardware", name or socket.gethostname().partition(".")[0])
+
     def read_ending(self) -> tuple[int, str]:
         """Return the status and the first line from `write_ending`, or (0, "")."""
         status, _, text = (self.read("ending") or "").partition(" ")
@@ -97,4 +125,5 @@ def note_failure(error: BaseException) -> None:
     cause = error.__cause__ or error
     functions = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(cause.__traceback__)]
     text = " in ".join([type(cause).__name__, *functions[-1:]])
+    JobNotes.of_this_job().note_hardware(error)
     JobNotes.of_this_job().write_ending(LOST if is_lost else 1, text)

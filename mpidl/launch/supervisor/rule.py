@@ -26,6 +26,8 @@ class AttemptResult(msgspec.Struct, frozen=True):
         is_out_of_time: Whether the allocation is about to end.
         can_resume: Whether another attempt would continue the work instead of repeating it.
         can_fall_back: Whether another attempt could use the checkpoint before the newest.
+        is_final: Whether another attempt could only do harm.
+        bad_node: The node whose hardware has caused the exception, if the job can avoid it.
     """
 
     outcome: AttemptOutcome
@@ -35,6 +37,8 @@ class AttemptResult(msgspec.Struct, frozen=True):
     is_out_of_time: bool = False
     can_resume: bool = True
     can_fall_back: bool = False
+    is_final: bool = False
+    bad_node: str = ""
 
 
 class AttemptHistory(msgspec.Struct, frozen=True):
@@ -45,6 +49,7 @@ class AttemptHistory(msgspec.Struct, frozen=True):
         has_progressed: Whether any attempt has made progress.
         errors: The exceptions since the last progress, without their numbers and addresses.
         has_fallen_back: Whether the previous checkpoint was chosen since the last progress.
+        has_excluded: Whether the job was ever requeued without a node.
     """
 
     attempts: int = 0
@@ -52,6 +57,7 @@ class AttemptHistory(msgspec.Struct, frozen=True):
     has_progressed: bool = False
     errors: tuple[str, ...] = ()
     has_fallen_back: bool = False
+    has_excluded: bool = False
 
 
 class RestartDecision(msgspec.Struct, frozen=True):
@@ -62,12 +68,14 @@ class RestartDecision(msgspec.Struct, frozen=True):
         history: The history, including this attempt.
         falls_back: Whether the next attempt must skip the newest checkpoint.
         reason: Why an unfinished job is given up; empty if that needs no explanation.
+        excluded: The node that the new allocation must not have, or "".
     """
 
     action: Literal["end", "restart", "requeue"]
     history: AttemptHistory
     falls_back: bool = False
     reason: str = ""
+    excluded: str = ""
 
 
 def decide_restart(
@@ -81,11 +89,13 @@ def decide_restart(
             as with torchrun. None for a submitted job, which continues while it makes progress.
     """
     if result.has_progressed:
-        history = AttemptHistory(history.attempts + 1, has_progressed=True)
+        history = AttemptHistory(
+            history.attempts + 1, has_progressed=True, has_excluded=history.has_excluded
+        )
     else:
         idle = history.idle + (result.outcome != "canceled")
         history = replace(history, attempts=history.attempts + 1, idle=idle)
-    if result.outcome in ("finished", "canceled"):
+    if result.outcome in ("finished", "canceled") or result.is_final:
         return RestartDecision("end", history)
 
     bug = ""
@@ -105,6 +115,9 @@ def decide_restart(
         return RestartDecision("restart", continued, falls_back)
     if result.outcome == "exception" and differences.EXCEPTION_RESTARTS.is_restored:
         return RestartDecision("end", history)
+    if bug and result.bad_node and result.can_resume and not history.has_excluded:
+        moved = replace(history, has_excluded=True)
+        return RestartDecision("requeue", moved, excluded=result.bad_node)
     if bug and not falls_back:
         return RestartDecision("end", history, reason=bug)
     if not result.can_resume and result.outcome != "evicted":

@@ -46,6 +46,27 @@ class OptimizerFingerprint(msgspec.Struct, frozen=True):
 Fingerprints = list[OptimizerFingerprint]
 
 
+class SamplePosition(msgspec.Struct):
+    """The pass over the training DataLoader at a checkpoint.
+
+    Attributes:
+        count: Number of batches that were read in it.
+        remaining: Number of further batches that the uninterrupted run is known to read in it.
+        is_from_start: False if a restart may have begun it in its middle.
+        head: Unless its sampler permutes the indices, digests of its first batches.
+        indices: Otherwise its first indices, as 64-bit integers.
+        following: Digests of the batches that were read after the next step.
+    """
+
+    loader: str
+    count: int
+    remaining: int
+    is_from_start: bool
+    head: list[int]
+    indices: bytes
+    following: list[int] = []
+
+
 class CheckpointFingerprint(msgspec.Struct):
     """The training state around a checkpoint.
 
@@ -54,12 +75,14 @@ class CheckpointFingerprint(msgspec.Struct):
         at_save: The state at each of its writes. A script may swap in averaged weights for some.
         at_next_step: The state that the next step found; empty if the job ended before.
         second_rate: A digest of the learning rate in the step after that one.
+        samples: Only for a script's latest own checkpoints.
     """
 
     step: int
     at_save: list[Fingerprints] = []
     at_next_step: Fingerprints = []
     second_rate: str = ""
+    samples: SamplePosition | None = None
 
 
 class FingerprintHistory(msgspec.Struct):

@@ -21,16 +21,18 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.files import partial_path
-from mpidl.launch.observer import count_jobs
+from mpidl.launch.observer import count_jobs, note_verified_step, report_finding
 from mpidl.launch.steps import after_import, count_callers
-from mpidl.launch.verify.history import FingerprintHistory
+from mpidl.launch.verify.history import CheckpointFingerprint, FingerprintHistory
 from mpidl.observe.versions import add_version, read_versioned
+from mpidl.patches.loaders import LoaderBatch, observe_loaders
 from mpidl.patches.replace import SAVE_OBJECT, SAVE_TENSORS, AttributePatch
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 NAME = "fingerprints.json"
+POSITIONS = 4  # checkpoints whose sample position is kept
 EARLIER_RUNS = 20  # that are searched for the checkpoints of a script that is started again by hand
 _UNREADABLE = (OSError, MpidlError, *UNDECODABLE)
 _active: ScriptVerification | None = None
@@ -63,6 +65,7 @@ class ScriptVerification:
     """
 
     def __init__(self, run: Path, step: int) -> None:
+        from mpidl.launch.verify.samples import SampleVerifier
         from mpidl.launch.verify.verifier import ExpectedRestart, RestartVerifier
 
         self.is_paused = False
@@ -71,10 +74,34 @@ class ScriptVerification:
         self._process = os.getpid()
         self._thread: int | None = None  # which trains
         self._copied_at: int | None = None  # the latest step with a call of `state_dict`
-        if count_jobs(run) > 1:
-            self.verifier.expect(_read_history(run), step, ExpectedRestart())
+        self._samples = SampleVerifier(_report_samples, self.store)
+        self._reads_batches = True
+        self.verifier.on_step = self._samples.note_step
+        self.verifier.on_checkpoint = self._add_position
+        with suppress(MpidlError):  # this version of PyTorch has other iterators
+            observe_loaders(self._note_batch)
+        restart = ExpectedRestart(is_possible_only=count_jobs(run) < 2, on_verdict=self._resume)
+        if not restart.is_possible_only:
+            self.verifier.expect(_read_history(run), step, restart)
         elif (earlier := _find_earlier_run(run)) is not None:
-            self.verifier.expect(_read_history(earlier), 0, ExpectedRestart(is_possible_only=True))
+            self.verifier.expect(_read_history(earlier), 0, restart)
+
+    def _note_batch(self, batch: LoaderBatch) -> None:
+        if self._reads_batches and os.getpid() == self._process:
+            try:
+                self._samples.note_batch(batch)
+            except Exception:  # an unusual batch or sampler leaves the order unverified
+                self._reads_batches = False
+
+    def _add_position(self, checkpoint: CheckpointFingerprint) -> None:
+        for earlier in self.verifier.history.checkpoints[:-POSITIONS]:
+            earlier.samples = None
+        checkpoint.samples = self._samples.describe() if self._reads_batches else None
+
+    def _resume(self, step: int | None, source: CheckpointFingerprint | None) -> None:
+        if step is not None:
+            note_verified_step(step)
+        self._samples.expect(None if source is None else source.samples, step)
 
     def store(self) -> None:
         """Write the history. It is not synced to disk: its loss only means "not verified"."""
@@ -133,6 +160,15 @@ class ScriptVerification:
         """Record the state once more: the script may have swapped its weights back after a save."""
         if self.verifier.is_saving and self._is_training_thread():
             self.verifier.note_save()
+
+    def finish(self) -> None:
+        """Report the sample order of a restart, if the job was too short to decide it."""
+        if os.getpid() == self._process:
+            self._samples.finish()
+
+
+def _report_samples(text: str, is_warning: bool) -> None:
+    report_finding(text, is_warning=is_warning, field="samples")
 
 
 def _read_history(run: Path) -> FingerprintHistory:

@@ -49,11 +49,13 @@ class ExpectedRestart:
         is_known: The job has loaded the newest checkpoint of the history.
         is_possible_only: The job may as well be a new run, and then nothing is reported.
         further_parts: Returns the results for other state, at the first step.
+        on_verdict: Called with the step and the checkpoint of the restart, if they are known.
     """
 
     is_known: bool = False
     is_possible_only: bool = False
     further_parts: Callable[[], Matches] = dict
+    on_verdict: Callable[[int | None, CheckpointFingerprint | None], None] = lambda *_: None
 
 
 def _weakly(method: Callable[[Optimizer], None]) -> Callable[[Optimizer], None]:
@@ -72,6 +74,8 @@ class RestartVerifier:
         step: Number of optimizer steps, including those before a restart.
         rank: Ranks other than 0 report only losses.
         expected: The restart that the next step verifies.
+        on_step: Called after each step.
+        on_checkpoint: Called with each new checkpoint.
     """
 
     def __init__(
@@ -81,6 +85,8 @@ class RestartVerifier:
         self.step = 0
         self.rank = 0
         self.expected: ExpectedRestart | None = None
+        self.on_step: Callable[[], None] = lambda: None
+        self.on_checkpoint: Callable[[CheckpointFingerprint], None] = lambda checkpoint: None
         self._accepts = accepts
         self._on_change = on_change
         self._last_steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
@@ -141,6 +147,7 @@ class RestartVerifier:
             if self._open is None or checksums is not None:
                 self._open = CheckpointFingerprint(self.step)
                 self.history.checkpoints = [*self.history.checkpoints[1 - KEPT :], self._open]
+                self.on_checkpoint(self._open)
             self._completes_open = not is_final
             if self._start is not None:
                 self._start.record(self.history)
@@ -158,6 +165,7 @@ class RestartVerifier:
 
     def _count(self, optimizer: Optimizer) -> None:
         self.step += 1
+        self.on_step()
 
     def _after_call(self, optimizer: Optimizer) -> None:
         if self._start is not None and self._start.is_running and not self._has_failed:
@@ -216,6 +224,7 @@ class RestartVerifier:
         elif verdict.parts.get(WEIGHTS) is False:
             self.step = 0
         self._report(verdict)
+        restart.on_verdict(verdict.step, source)
         self._schedule = _ScheduleWatch(optimizer, history)
         if source is not None and verdict.parts.get(RATE) and SCHEDULE not in verdict.parts:
             self._schedule.source = source

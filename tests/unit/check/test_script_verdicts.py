@@ -6,6 +6,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from mpidl.patches.loaders import LoaderBatch
+
 torch = pytest.importorskip("torch")
 
 from mpidl.check.findings import CheckReport, CheckResult, CheckRow, GrowingTable  # noqa: E402
@@ -243,7 +245,8 @@ def test_the_epochs_of_a_resumable_loader_belong_to_one_loader():
     recorder, dataset = StepRecorder(SimpleNamespace(plan=None)), [0, 1]
     readers = [SeededSamples(dataset, list, is_batched=True) for _ in range(2)]
     for epoch, reader in enumerate(readers):
-        recorder._note_batch(reader, True, BatchRequest([1, 0], [1, 0], 0, epoch), [1, 0])
+        request = BatchRequest([1, 0], [1, 0], 0, epoch)
+        recorder._note_batch(LoaderBatch(None, reader, None, True, request, True, [1, 0]))
     first, second = recorder._record.batches
     assert first.loader == second.loader and first.indices == [1, 0]
 

@@ -316,8 +316,9 @@ def test_a_script_is_submitted_and_followed(
     error = capsys.readouterr().err
     assert re.search("101.*ValueError: no data", error) and "my-train-101.out" in error
     checkpoint = checkpoint_path(folder / "runs" / "checkpoints", 42)
-    Path(f"{script}.saved").write_text(f"42 {checkpoint}\n")
-    Path(f"{script}.status").write_text("1\n")
+    state = folder / "mpidl-runs" / script.stem / ".jobs" / script.name
+    Path(f"{state}.saved").write_text(f"42 {checkpoint}\n")
+    Path(f"{state}.status").write_text("1\n")
     (folder / "runs").mkdir(exist_ok=True)
     store_finding(folder / "runs", "lost", is_warning=True)
     assert main(["jobs", "101"]) == 0
@@ -326,7 +327,11 @@ def test_a_script_is_submitted_and_followed(
     assert main(["why", "101"]) == 1
     assert re.search(f"{folder}/runs: .* 0 job", capsys.readouterr().err)
     assert main(["jobs", "101", "--continue"]) == 0
-    assert calls(folder)[2] == f"--parsable {script}" and not Path(f"{script}.status").exists()
+    assert calls(folder)[2] == f"--parsable {script}" and not Path(f"{state}.status").exists()
+    Path(f"{state}.jobs").write_text("104\n")  # from a node
+    Path(f"{state}.status").write_text("0\n")
+    (folder / "states").write_text("104|PREEMPTED|0:0\n")
+    assert {one["job"]: one["state"]["phase"] for one in listed(capsys)}["104"] == "done"
 
 
 def test_a_sweep_of_a_script_sets_its_arguments(
@@ -381,3 +386,84 @@ def test_arguments_before_the_dashes_are_explained(
     error = capsys.readouterr().err
     assert "imports absent_package" in error
     assert "each rank" in error
+
+
+SELF_RESUMING = """
+import os, sys, time
+from pathlib import Path
+first, path = 0, Path("state.json")
+{start}
+for step in range(first + 1, 5):
+    Path("partial").write_text(str(step))
+    os.rename("partial", path)
+    if step == 3 and not Path("warned").exists():
+        Path("warned").touch()
+        os.kill(os.getppid(), 10)
+        while "requeued" not in "".join(map(Path.read_text, Path().rglob("verification.json"))):
+            time.sleep(0.05)
+print("from", first)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("begin", "status", "saved"),
+    [
+        ("if path.exists(): first = int(path.read_text())", 0, "4"),
+        ("if os.path.isfile(path): print('overwriting')", 1, "3"),
+        ("if path.exists(): path.unlink()", 1, "3"),
+        ("", None, "4"),
+    ],
+)
+def test_only_a_script_that_resumes_itself_runs_again(begin, status, saved, stand_ins):
+    job(stand_ins, SELF_RESUMING.format(start=begin), notice=1)
+    done = start(stand_ins)
+    assert done.returncode == 0 and (stand_ins / "calls").exists() == bool(begin), done.stderr
+    if begin:
+        done = start(stand_ins)
+        assert done.returncode == status and ("from 3" in done.stdout) == (not status), done.stderr
+    assert ("--checkpoints" in done.stderr) == (status != 0)
+    assert (stand_ins / "state.json").read_text() == saved
+
+
+def test_a_finished_job_does_not_run_again(stand_ins):
+    job(stand_ins, "open('started', 'a').write('x')")
+    assert start(stand_ins).returncode == start(stand_ins).returncode == 0
+    assert (stand_ins / "started").read_text() == "x"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("state", ["RUNNING", "COMPLETING"])
+def test_a_refused_requeue_submits_a_successor_unless_canceled(state, stand_ins):
+    path = job(stand_ins, SAVES)
+    executable(stand_ins / "scontrol", "#!/bin/sh\nexit 1\n")
+    executable(stand_ins / "squeue", f"#!/bin/sh\necho {state}\n")
+    executable(stand_ins / "sbatch", '#!/bin/sh\necho "$@" >>calls; echo "13;cluster"\n')
+    assert start(stand_ins).returncode == (0 if state == "RUNNING" else 75)
+    assert (stand_ins / "calls").exists() == (state == "RUNNING")
+    if state == "RUNNING":
+        assert (stand_ins / "calls").read_text().split()[-2:] == ["--array=1", str(path)]
+        assert Path(f"{path}.jobs").read_text() == "13 1\n"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("error", "others", "options", "moves"),
+    [
+        ("uncorrectable ECC error", "other", "--checkpoints=a.pt", True),
+        ("uncorrectable ECC error", "", "--checkpoints=a.pt", False),
+        ("uncorrectable ECC error", "other", "", False),
+        ("out of memory", "other", "--checkpoints=a.pt", False),
+    ],
+)
+def test_a_job_leaves_a_faulty_node_once(error, others, options, moves, stand_ins):
+    node = os.uname().nodename.partition(".")[0]
+    job(stand_ins, f"raise RuntimeError('CUDA error: {error}')", options=options)
+    executable(stand_ins / "sinfo", f"#!/bin/sh\necho {node} {others}\n")
+    control = '#!/bin/bash\n[[ $* = *show* ]] && echo "$3" || echo "$@" >>calls\n'
+    executable(stand_ins / "scontrol", control)
+    assert start(stand_ins).returncode == (not moves)
+    if moves:
+        assert start(stand_ins).returncode == 1
+        expected = ["requeue", "11_1", "update", "JobId=11_1", f"ExcNodeList={node}"]
+        assert (stand_ins / "calls").read_text().split() == expected

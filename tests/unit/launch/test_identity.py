@@ -10,6 +10,7 @@ import pytest
 from mpidl.errors import ConfigError
 from mpidl.launch import identity
 from mpidl.launch.checkpoints import CheckpointTracker
+from mpidl.launch.files.record import FileEvent, append_event
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from tests.support.raising import raises
@@ -160,3 +161,12 @@ def test_a_second_state_finds_the_latest_periodic_commit(release, monkeypatch):
         second.restore()
         assert second.epochs == epoch
         state.epochs += 1
+
+
+def test_a_file_that_is_rewritten_only_before_the_first_step_is_no_checkpoint():
+    Path("run/flight/job").mkdir(parents=True)
+    append_event(Path("run/flight/job"), 0, FileEvent("rewrites", str(Path("train.py").absolute())))
+    tracker = CheckpointTracker(Path("run"))
+    assert tracker.poll(0) and tracker.latest.progress
+    tracker.begin_steps(0)
+    assert not (tracker.list_resumed() or tracker.latest.progress)

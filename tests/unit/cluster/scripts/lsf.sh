@@ -23,7 +23,8 @@ case $task in
 esac
 
 # Path prefix of this task's status files, through which the ranks report to the supervisor.
-notes=/home/me/job.sh${task:+.$task}
+state=/home/me/job.sh
+notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
 [ -z "$task" ] || set -- "${@//%a/$task}"
 
@@ -212,5 +213,6 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
+{ read -r can_resume; read -r excluded; } <&4
 echo "$cause: LSF runs this job again (exit status 75)"
 exit 75

@@ -22,7 +22,8 @@ case $task in
 esac
 
 # Path prefix of this task's status files, through which the ranks report to the supervisor.
-notes=/home/me/job.sh${task:+.$task}
+state=/home/me/job.sh
+notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
 [ -z "$task" ] || set -- "${@//%a/$task}"
 
@@ -211,8 +212,9 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
+{ read -r can_resume; read -r excluded; } <&4
 echo "$cause: submitting a job that continues"
 number=$(qsub -v MPIDL_TASK="$task" /home/me/job.sh) &&
-    echo "$number $task" >>/home/me/job.sh.jobs && exit 0
+    echo "$number $task" >>"$state.jobs" && exit 0
 echo "PBS refuses: on a login node, qsub -v MPIDL_TASK=$task /home/me/job.sh" >&2
 exit 75

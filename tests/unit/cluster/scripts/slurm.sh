@@ -15,6 +15,8 @@
 
 # Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.
 : "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"
+# A site's WaitTime would end the last rank's final save.
+export SLURM_WAIT=${SLURM_WAIT:-0}
 type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }
 module load openmpi
 
@@ -26,7 +28,8 @@ case $task in
 esac
 
 # Path prefix of this task's status files, through which the ranks report to the supervisor.
-notes=/home/me/job.sh${task:+.$task}
+state=/home/me/job.sh
+notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
 [ -z "$task" ] || set -- "${@//%a/$task}"
 
@@ -215,9 +218,27 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
+{ read -r can_resume; read -r excluded; } <&4
 name=$SLURM_JOB_ID
 [ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
 echo "$cause: asking SLURM to run job $name again"
-scontrol requeue "$name" && exit 0
-echo "SLURM refuses: submit this script again, it continues from there" >&2
+# Only a pending job can exclude nodes, and requeueing sends SIGTERM to this script.
+[ -z "$excluded" ] || trap '' TERM
+if scontrol requeue "$name"; then
+    [ -z "$excluded" ] || scontrol update JobId="$name" ExcNodeList="$excluded"
+    exit 0
+fi
+trap - TERM
+echo "SLURM refuses: a new job with this script continues from there" >&2
+# A job that is no longer running was canceled, or SLURM has requeued it already.
+if [ -n "$can_resume" ] && [ "$(squeue -h -j "$name" -o %T)" = RUNNING ] && number=$(
+    unset "${!SLURM_ARRAY_@}" "${!SLURM_MEM_@}" "${!SLURM_NTASKS@}" SLURM_NPROCS
+    sbatch --parsable --dependency=afterany:"$name" ${task:+--array="$task"} \
+        ${excluded:+--exclude="$excluded"} /home/me/job.sh
+); then
+    echo "submitted job ${number%;*}"
+    echo "${number%;*} $task" >>"$state.jobs"
+    echo "$SLURM_JOB_ID" >"$notes.closed"
+    exit 0
+fi
 exit 75
