@@ -177,6 +177,18 @@ RECORD_FIELDS = Difference(
     "all id fields follow the outputs, and presets apply",
     "only one field is the id, and presets need `--template`",
 )
+BATCH_WATCHDOG = Difference(
+    "0.5.0",
+    "runs batch inference in which one batch takes minutes",
+    "the watchdog ends the job, unless `MPIDL_WATCHDOG` allows that time",
+    "the job starts no watchdog",
+)
+PADDLE_RANKS = Difference(
+    "0.5.0",
+    "imports Paddle, and splits each batch between the ranks itself",
+    "after `fleet.init` or `init_parallel_env`, Paddle's sampler splits the data too (no warning)",
+    "these calls leave Paddle unchanged",
+)
 REPEATED_NAME = Difference(
     "0.6.0",
     "reads concatenated CSV files whose only column is text",

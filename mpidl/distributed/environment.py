@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from mpidl.compat import differences
 from mpidl.distributed import groups
 from mpidl.distributed.paddle import is_paddle_imported
 
@@ -19,7 +20,7 @@ def init_parallel_env(
 ) -> None:
     """Call `init`. If Paddle is imported, its samplers and `DataParallel` then use these ranks."""
     groups.init(comm, watchdog_seconds=watchdog_seconds, joinable=joinable)
-    if is_paddle_imported():
+    if is_paddle_imported() and not differences.PADDLE_RANKS.is_restored:
         from mpidl.distributed.paddle.parallel import attach_paddle
 
         attach_paddle(groups.world_context())

@@ -11,7 +11,7 @@ from mpidl.collectives import watchdog
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
 from mpidl.comm.context import Context
-from mpidl.compat import with_former_names
+from mpidl.compat import differences, with_former_names
 from mpidl.compat.names import warn
 from mpidl.compat.tables import GIVEN
 from mpidl.config import SyncConfig
@@ -138,7 +138,8 @@ def init(
     watchdog.start(context.comm, None if limit == "auto" else limit)
     _strategy = strategy
     _has_paddle = False
-    if all(context.allgather_object(is_paddle_imported(), bool)):
+    connects = is_paddle_imported() and not differences.PADDLE_RANKS.is_restored
+    if all(context.allgather_object(connects, bool)):
         _connect_paddle()
 
 

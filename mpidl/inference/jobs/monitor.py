@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mpidl.comm import phases
 from mpidl.comm.context import Context
+from mpidl.compat import differences
 from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
 from mpidl.fault.limits import start_watchdog
@@ -33,7 +34,8 @@ class JobMonitor:
         context = self._context
         folder = self._folder
         phases.enter("setup", 0)
-        start_watchdog("auto", None, context)
+        if not differences.BATCH_WATCHDOG.is_restored:
+            start_watchdog("auto", None, context)
         has_place = folder and context.on_root(folder.parent.is_dir, "checking --out", bool)
         recorder = open_recorder(folder, context) if folder and has_place else None
         if folder is None or recorder is None:
