@@ -148,6 +148,8 @@ def new_submission(
     name = job_name(wish.config)
     script = new_script_path(name)
     run = outputs[0] if outputs else run_dir or f"{RUNS}/{script.stem}"
+    if wish.sweep:  # programs expect only the folders of tasks in the folder of a sweep
+        run += "/task-0"
     return Submission(
         name,
         scheduler.NAME,
