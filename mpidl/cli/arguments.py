@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import argparse
 import signal
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, Self, get_origin
 
 from msgspec.structs import FieldInfo
 
@@ -217,7 +217,8 @@ class ReadingOptions(OptionGroup, frozen=True):
 
     Attributes:
         label: A label field or column of a table; may be given several times.
-        features: A feature field; may be given several times (default: inferred).
+        features: A feature field; may be given several times (default: inferred). In HDF5 files,
+            features and labels may be paths with * or a table's {COLUMN}, or end in a member.
         real_labels: Treat integer labels as regression targets instead of classes.
         format: File format (default: inferred from the suffix).
         words: Set the type or role of a column or array, as in "price=number soil=category". TYPE
@@ -237,6 +238,7 @@ class ReadingOptions(OptionGroup, frozen=True):
 
     AT_MOST_ONE = ("channels_first", "channels_last")
     HIDDEN = ("formats",)
+    FORMATS: ClassVar[tuple[str, ...]] = ()  # those whose options get a flag; empty for all
 
     label: Annotated[tuple[str, ...], Flag(metavar="NAME")] = ()
     features: Annotated[tuple[str, ...], Flag("--feature", metavar="NAME")] = ()
@@ -254,11 +256,11 @@ class ReadingOptions(OptionGroup, frozen=True):
     @classmethod
     def add_arguments(cls, parser: Any) -> None:
         super().add_arguments(parser)
-        _add_format_options(parser, _format_options())
+        _add_format_options(parser, _format_options(cls.FORMATS))
 
     @classmethod
     def take(cls, given: Mapping[str, Any]) -> Self:
-        values = {name: given[name] for name in _format_options()}
+        values = {name: given[name] for name in _format_options(cls.FORMATS)}
         formats = {name: value for name, value in values.items() if value not in (None, [])}
         formats |= {"tokenizer": str(formats["tokenizer"])} if "tokenizer" in formats else {}
         return super().take({**given, "formats": formats})
@@ -279,6 +281,12 @@ class ReadingOptions(OptionGroup, frozen=True):
             "plan": plan if plan != OPEN else None,
         }
         return {name: value for name, value in given.items() if value} | self.formats
+
+
+class InPlaceOptions(ReadingOptions, frozen=True):
+    """The options of `ReadingOptions` for the formats that can be read in place."""
+
+    FORMATS = ("hdf5", "netcdf")
 
 
 class RecordFlags(OptionGroup, frozen=True):
@@ -330,12 +338,12 @@ def _add_format_options(parser: Any, described: Mapping[str, tuple[Any, str]]) -
             parser.add_argument(*names, **options)
 
 
-def _format_options() -> dict[str, tuple[Any, str]]:
+def _format_options(formats: Sequence[str]) -> dict[str, tuple[Any, str]]:
     """Return the (type, help text) of every format-specific option, by name."""
     from mpidl.data.formats import IMPORTERS
 
     options: dict[str, tuple[Any, str]] = {}
-    for name in IMPORTERS:
+    for name in formats or IMPORTERS:
         section = IMPORTERS.options(name)
         docs = documented(section)
         for key, kind in section.keys().items():

@@ -1,18 +1,18 @@
 """Create a dataset from HDF5 or NetCDF-4 files in place, by writing a manifest instead of a copy.
 
-A sample is one row of the HDF5 datasets, or a whole file or group with --sample-per. Under mpirun,
-the ranks compute the classes, means and standard deviations in parallel.
+It selects, cuts and splits samples with the options of 'mpidl shard' (docs/how-to/hdf5.md). Under
+mpirun, the ranks compute the classes, means and standard deviations in parallel.
 """
 
 from __future__ import annotations
 
-import argparse
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
-from mpidl.cli.arguments import Missing, MissingValues, Plaintext, Recipients
+from mpidl.cli.arguments import InPlaceOptions, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
+from mpidl.cli.sample_options import SampleFlags
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.compat import differences
@@ -28,23 +28,15 @@ class IndexCommand(Command, frozen=True):
     """Options of `mpidl index`.
 
     Attributes:
-        files: HDF5 or NetCDF-4 files with the same datasets, in the order of their samples.
+        files: HDF5 or NetCDF-4 files in the order of their samples, and optionally a table with a
+            row for each sample.
         out: Output folder of the dataset.
-        features: A dataset that is a feature, by name or path (group/name); may be repeated.
-        labels: A dataset that is a label, by name or path (group/name); may be repeated.
-        rows: Use only this range of samples, counted over all files, as in 0:9000 or 9000:.
         checksum: Store the SHA-256 of each file, which data.verify then checks.
         statistics: Store the mean and standard deviation of the features (if omitted, set data.mean
             and data.std).
         sample: Estimate the statistics from this fraction of the samples, evenly spaced, as in 0.01
             (default: all).
         overwrite: Replace an existing dataset.
-        sample_per: What one sample is: a row along the first axis of the datasets (default), a
-            whole file, or a group. With file or group, a folder stands for its HDF5 files.
-        frames: Treat the rows as time steps, and make each sample a window of N steps. --rows then
-            selects steps.
-        ahead: With --frames: forecast horizon in steps after the end of the window.
-        stride: With --frames: steps between windows (default: 1, or --frames without labels).
         unpack: Apply scale_factor and add_offset while reading.
     """
 
@@ -52,21 +44,14 @@ class IndexCommand(Command, frozen=True):
 
     files: Annotated[tuple[Path, ...], Positional(metavar="FILE")]
     out: Path
-    features: Annotated[tuple[str, ...], Flag("--feature", metavar="NAME")] = ()
-    labels: Annotated[tuple[str, ...], Flag("--label", metavar="NAME")] = ()
-    rows: Annotated[tuple[int, int | None], Flag(read=row_range, metavar="START:STOP")] = (0, None)
+    reading: InPlaceOptions = InPlaceOptions()
+    samples: SampleFlags = SampleFlags()
     checksum: bool = False
     statistics: bool = True
     sample: Annotated[float, Flag(metavar="FRACTION")] = 1.0
-    missing: Missing = "refuse"
-    missing_value: MissingValues = ()
     overwrite: bool = False
-    sample_per: Literal["row", "file", "group"] | None = None
     seal_for: Recipients = ()
     plaintext: Plaintext = False
-    frames: Annotated[int | None, Flag(metavar="N")] = None
-    ahead: Annotated[int, Flag(metavar="N")] = 0
-    stride: Annotated[int, Flag(metavar="N")] = 0
     unpack: bool = True
 
     def run(self) -> JsonObject:
@@ -90,7 +75,9 @@ class IndexCommand(Command, frozen=True):
             self.files, self.out, options, context, note=notes.append, progress=advance
         )
         progress.close()
-        summary = describe(indexed.manifest) | {
+        notes = list(dict.fromkeys(notes))  # several splits may have the same
+        summaries = {name: describe(manifest) for name, manifest in indexed.parts.items()}
+        summary = summaries.get("", {"parts": summaries}) | {
             "out": str(self.out),
             "notes": notes,
             "missing": {name: asdict(counts) for name, counts in indexed.missing.items()},
@@ -100,41 +87,26 @@ class IndexCommand(Command, frozen=True):
         if context.is_root:
             for note in notes + describe_slow(indexed):
                 logger.notice(note)
-            if (packed := indexed.manifest.shards[0].packing) and not self.frames:
+            packings = (indexed.manifest.shards[0].packing or {}).items()
+            packed = [name for name, packing in packings if packing.load().is_scaled]
+            if packed and not self.samples.frames:
                 differences.PACKED_INDEX.warn(", ".join(packed))
         if context.is_root and not self.json:
-            print_index(self.out, summary, indexed.manifest.rows if self.frames else 0)
+            for name, manifest in indexed.parts.items():
+                shown = summaries[name] | {"sampled": manifest.sampled}
+                print_index(self.out / name, shown, manifest.rows if manifest.windows else 0)
         return summary
-
-
-def row_range(text: str) -> tuple[int, int | None]:
-    """Parse START:STOP, where either bound may be omitted."""
-    start, colon, stop = text.partition(":")
-    try:
-        if not colon:
-            raise ValueError
-        return int(start or 0), int(stop) if stop else None
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{text!r} is not START:STOP") from error
 
 
 def _options(args: IndexCommand) -> IndexOptions:
     from mpidl.data.prepare.index import IndexOptions
-    from mpidl.data.schema.plan_options import read_words
-    from mpidl.data.sources.series_windows import Windows
 
     return IndexOptions(
-        plan=read_words(missing=args.missing_value or ()),
-        features=args.features,
-        labels=args.labels,
-        rows=args.rows,
+        **vars(args.samples.choose(args.reading)),
         checksum=args.checksum,
         statistics=args.statistics,
         sample=args.sample,
-        missing=args.missing == "mean",
         overwrite=args.overwrite,
-        sample_per=args.sample_per,
-        windows=Windows.from_options(args.frames, args.ahead, args.stride),
         unpack=args.unpack and not differences.PACKED_INDEX.is_restored,
     )
 

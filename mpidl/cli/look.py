@@ -6,6 +6,7 @@ that 'mpidl shard' accepts.
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -67,6 +68,7 @@ class LookCommand(Command, frozen=True):
             if not self.json:
                 for report in result["parts"]:
                     print_report(report)
+                print_layout(result)
                 if result["picture"]:
                     print(f"picture of samples: {result['picture']}")
         return result
@@ -74,12 +76,18 @@ class LookCommand(Command, frozen=True):
 
 def examine(args: LookCommand) -> dict[str, Any]:
     """Scan the data, write the requested files, and return the report."""
+    from mpidl.data.formats.sample_list import is_sample_list
     from mpidl.data.prepare.inspection import open_parts, scan
+    from mpidl.data.prepare.outline import FileOutline, suggest_options
+    from mpidl.data.storage.hdf5 import is_hdf5
 
     notes: list[str] = []
     few = max(PLANNED, args.samples) if args.samples and args.write is None else 0
+    first = min(args.data, key=is_sample_list)
+    has_arrays = first.suffix != ".mat" and is_hdf5(first)
+    outline = FileOutline.of(first) if has_arrays else FileOutline()
     with route_notes(notes.append):
-        parts = open_parts(args.data, few=few, **args.reading.for_source())
+        parts = open_parts(args.data, outline, few=few, **args.reading.for_source())
     if args.write is not None:
         _write_plan(parts, args.write)
     reports = []
@@ -95,11 +103,41 @@ def examine(args: LookCommand) -> dict[str, Any]:
         }
         plan = {} if part.plan is None else _describe_plan(part.plan)
         reports.append(report | plan)
-    drawn = args.picture is not None and draw(parts, args.picture, name_files(args.data), notes)
+    drawn = (
+        args.picture is not None
+        and parts
+        and draw(parts, args.picture, name_files(args.data), notes)
+    )
     picture = str(args.picture) if drawn else None
-    return {"data": [str(path) for path in args.data], "parts": reports, "picture": picture} | {
-        "notes": notes
+    options = suggest_options(args.data, outline, args.reading.for_source()) if has_arrays else None
+    return {
+        "data": [str(path) for path in args.data],
+        "parts": reports,
+        "picture": picture,
+        "notes": notes,
+        "layout": [array.describe() for array in outline.arrays if array.needs_name],
+        "index": None if options is None else _write_command(args, options),
     }
+
+
+def _write_command(args: LookCommand, options: list[str]) -> str:
+    """Return the `mpidl index` command with the given and the suggested options."""
+    reading = args.reading
+    values = {
+        "--feature": reading.features,
+        "--label": reading.label,
+        "--read": reading.words,
+        "--axes": reading.axes,
+        "--rename": reading.rename,
+        "--missing-value": reading.missing_value,
+        "--format": [reading.format] if reading.format else [],
+        **{f"--{key.replace('_', '-')}": [str(value)] for key, value in reading.formats.items()},
+    }
+    words = [word for flag, given in values.items() for value in given for word in (flag, value)]
+    flags = ("real_labels", "channels_first", "channels_last")
+    words += [f"--{name.replace('_', '-')}" for name in flags if getattr(reading, name)]
+    files = map(str, args.data)
+    return shlex.join(["mpidl", "index", *files, *words, *options, "--out", "dataset"])
 
 
 def _describe_plan(plan: ReadingPlan) -> dict[str, Any]:
@@ -155,6 +193,17 @@ def draw(parts: list[FieldGroup], path: Path, title: str, notes: list[str]) -> b
     arrays |= {n: arrays[n].padded(0, f.shape) for n, f in part.fields.items() if f.ragged}
     plot_samples(part.fields, arrays, path, f"{title}: samples {shown}")
     return True
+
+
+def print_layout(result: dict[str, Any]) -> None:
+    """Print the repeated and compound arrays of an HDF5 file, and the command that indexes it."""
+    if result["layout"]:
+        print("arrays that --feature and --label select by these paths:")
+    for line in result["layout"][:SHOWN]:
+        print(f"  {printable(line, 1000)}")
+    if command := result["index"]:
+        print("to read it in place, adapt the fields of this command to your task:")
+        print(f"  {printable(command, len(command))}")
 
 
 def print_report(report: dict[str, Any]) -> None:

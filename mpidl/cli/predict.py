@@ -52,7 +52,8 @@ class PredictCommand(Command, frozen=True):
             outputs to keep.
         metrics: Also compute metrics against the targets, as 'mpidl evaluate' does.
         ids: Position of the sample number, key and class name columns (default: last; first for
-            models that mpidl 0.2.0 trained).
+            models that mpidl 0.2.0 trained). "source" adds the file, group, row, ids and time of
+            each sample to a table; other formats always have them.
         join: Write a .csv copy of the input table with added prediction columns, named after the
             target.
         watch: Predict for files as they arrive in this folder, until SIGTERM, SIGINT or a file

@@ -50,7 +50,9 @@ class DataConfig(Section, frozen=True):
         label: Label field, or a list of fields for a regression or multilabel task. Optional if the
             dataset has a single label field.
         layout: How to interpret 2-D samples: "image" is (height, width), "series" is (steps,
-            channels), and "auto" follows the model. Stored in checkpoints.
+            channels), and "auto" follows the model. "axes" gives a module or an mlp maps with
+            their time steps and levels as channels, as other models get them. Stored in
+            checkpoints.
         normalize: Input normalization: statistics per "channel" (or table column) or per "field".
             "auto" normalizes floats per channel and bytes per field, but 8-bit RGB images as a
             pretrained model from timm or transformers expects.
@@ -117,7 +119,7 @@ class DataConfig(Section, frozen=True):
     test: str | None = None
     feature: str | tuple[str, ...] | None = None
     label: str | tuple[str, ...] | None = None
-    layout: Literal["auto", "image", "series"] = "auto"
+    layout: Literal["auto", "image", "series", "axes"] = "auto"
     normalize: Literal["auto", "channel", "field"] = "auto"
     mean: float | Annotated[tuple[float, ...], Meta(min_length=1)] | None = None
     std: Rate | Annotated[tuple[Rate, ...], Meta(min_length=1)] | None = None

@@ -33,7 +33,7 @@ class Format:
 FORMATS = {
     "data set": Format(
         "`manifest.json` and the shards beside it",
-        {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.6.0"},
+        {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.6.0", 7: "0.7.0"},
     ),
     "checkpoint": Format(
         "`checkpoints/*.h5` of a run, quantized models",

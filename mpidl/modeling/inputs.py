@@ -22,7 +22,7 @@ from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
-from mpidl.task.spec import channel_shape, normalization, one_hot_columns
+from mpidl.task.spec import as_grid, channel_shape, misplaced_axes, normalization, one_hot_columns
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
@@ -59,6 +59,11 @@ def choose_task(manifest: Manifest, config: Config) -> Task:
         remedy = "set data.feature and data.label to different fields"
         raise DataError(what, where=where, setting="data.label", column=both[0], remedy=remedy)
     refuse_gaps(manifest, [*features, *labels], where)
+    is_gridded = _takes_maps(config) and config.task.name != "rollout" and bool(labels)
+    if is_gridded:
+        features, labels = ({n: as_grid(f) for n, f in part.items()} for part in (features, labels))
+    elif config.augment.entries:
+        _note_misplaced(features)
     name, options = config.task.decide(config.loss.name, features, labels)
     check_loss(name, config.loss.name)
     takes = config.model.chosen.samples
@@ -76,6 +81,12 @@ def choose_task(manifest: Manifest, config: Config) -> Task:
     )
     target = TASKS[name].describe_targets(options, TaskData(features, labels, layout, where))
     spec = InputSpec(name, specs, target, layout, arguments is not None, manifest.plan)
+    if name == "rollout":
+        from mpidl.task.rollout import Rollout
+
+        spec = Rollout.with_axes(options, spec, features, moves_channels=_takes_maps(config))
+    elif is_gridded:
+        spec = _with_stored_axes(spec, manifest)
     spec = _as_learned(spec, config)
     _check_exact(data, spec, where)
     if spec.apart and not data.legacy_inputs:
@@ -84,11 +95,42 @@ def choose_task(manifest: Manifest, config: Config) -> Task:
     task = TASKS[name](options, spec)
     task.maximized = config.task.maximize
     task.note_absent_classes(labels, logger.info)
-    if data.layout != "auto" and all(len(field.shape) != 2 for field in features.values()):
+    if data.layout in SIZES and all(len(field.shape) != 2 for field in features.values()):
         names, shape = task.spec.feature_names, specs[0].shape
         logger.info(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
     _check_dimensions(task, config.model.name, takes, where)
     return task
+
+
+def _takes_maps(config: Config) -> bool:
+    """Return whether the model gets the spatial axes first, by the stored axis names."""
+    model = config.model
+    is_spatial = not is_code(model.name) and (
+        model.chosen.samples == "image" or model.name == "fno"
+    )
+    return is_spatial or config.data.layout == "axes"
+
+
+def _with_stored_axes(spec: InputSpec, manifest: Manifest) -> InputSpec:
+    """Turn the specs of `as_grid` fields into specs that rearrange the stored fields."""
+
+    def stored(field: FieldSpec) -> FieldSpec:
+        names = misplaced_axes(manifest.fields[field.name])
+        return (
+            replace(field, shape=manifest.fields[field.name].shape, axes=names) if names else field
+        )
+
+    target = replace(spec.target, fields=tuple(map(stored, spec.target.fields)))
+    return replace(spec, features=tuple(map(stored, spec.features)), target=target)
+
+
+def _note_misplaced(features: dict[str, Field]) -> None:
+    for name, field in features.items():
+        if names := misplaced_axes(field):
+            logger.info(
+                f"{name!r} is ({', '.join(names)}), but this model and [augment] take its last "
+                'axis for the channels; data.layout = "axes" follows the names'
+            )
 
 
 def _check_exact(data: DataConfig, spec: InputSpec, where: str) -> None:

@@ -148,7 +148,9 @@ def find_local_rows(task: Task, samples: RankSamples) -> LocalRows | None:
         return None
     spec, parts = task.spec, divided.parts
     fields = [*spec.features, *(spec.target.fields if apart else ())]
-    if (apart and not task.has_rows) or any(f.shape[:1] != (parts.length,) for f in fields):
+    if (apart and not task.has_rows) or any(
+        f.axes or f.shape[:1] != (parts.length,) for f in fields
+    ):
         return None
     local_task = type(task)(task.options, _cut(spec, parts.group.size, targets=apart))
     if apart:

@@ -34,7 +34,7 @@ class _ImageProcessor(msgspec.Struct):
 
 def may_take_pretrained(config: Config, spec: InputSpec) -> bool:
     """Return whether the inputs are RGB images whose normalization the settings leave open."""
-    data, shape = config.data, spec.features[0].shape if len(spec.features) == 1 else ()
+    data, shape = config.data, spec.features[0].model_shape if len(spec.features) == 1 else ()
     is_open = (data.normalize, data.mean, data.std) == ("auto", None, None)
     return is_open and len(shape) == 3 and shape[-1] == 3
 

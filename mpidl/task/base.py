@@ -260,7 +260,7 @@ class Task(ABC):
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
         """Return the input arrays of a batch, before normalization."""
-        return [arrays[field.name] for field in self.spec.features]
+        return [field.to_model(arrays[field.name]) for field in self.spec.features]
 
     def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
         """Return the shape of the training input that is assembled from `features`."""
@@ -366,6 +366,8 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
     first = spec.features[0]
     new = shapes.get(first.name, ())
     axes = len(first.shape) - (len(first.shape) != 2 or spec.layout != "image")
+    if any(field.axes for field in (*spec.features, *spec.target.fields)):
+        return _regrid_named(task, shapes)
     if task.gives_tokens or spec.apart or axes < 1 or new[:axes] == first.shape[:axes]:
         return task
 
@@ -383,6 +385,28 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
     if spec.target.shape and labels != spec.target.fields:
         layout = spec.layout if len(labels) > 1 else "series"
         target = replace(target, shape=join_shapes([field.shape for field in labels], layout))
+    return type(task)(task.options, replace(spec, features=features, target=target))
+
+
+def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
+    """Implement `regrid` for fields that the task rearranges by the names of their axes."""
+    spec = task.spec
+    if spec.apart or any(len(shapes.get(f.name, ())) != len(f.shape) for f in spec.features):
+        return task
+    features = tuple(replace(field, shape=shapes[field.name]) for field in spec.features)
+    old, new = (fields[0].model_shape[:2] for fields in (spec.features, features))
+
+    def resize(field: FieldSpec) -> FieldSpec:
+        sizes = dict(zip(field.order, new, strict=False)) if field.model_shape[:2] == old else {}
+        return replace(field, shape=tuple(sizes.get(n, size) for n, size in enumerate(field.shape)))
+
+    if features == spec.features or (
+        task.needs_label and features != tuple(map(resize, spec.features))
+    ):
+        return task
+    target = replace(spec.target, fields=tuple(map(resize, spec.target.fields)))
+    if target.shape[:2] == old:
+        target = replace(target, shape=(*new, *target.shape[2:]))
     return type(task)(task.options, replace(spec, features=features, target=target))
 
 

@@ -12,7 +12,7 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays, Field
+from mpidl.data.schema.field import Arrays, Field, is_one_hot
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
@@ -69,6 +69,8 @@ class Classification(ClassTask):
     def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
         where = data.where
         name, field = one_label(data.labels, "classification", where)
+        if is_one_hot(field):
+            return TargetSpec((FieldSpec.of(name, field),), field.shape[0])
         refuse_real_labels(field, name, where)
         check_one_class(field, name, where)
         return TargetSpec(
@@ -78,15 +80,28 @@ class Classification(ClassTask):
     def check_targets(self, manifest: Manifest, where: str) -> None:
         (expected,) = self.spec.target.fields
         label = manifest.fields.get(expected.name)
+        if math.prod(expected.shape) > 1 or (label is not None and is_one_hot(label)):
+            if label is not None and label.shape == (self.classes,):
+                return
+            expected = msgspec.structs.replace(expected, shape=())
         if label is not None:
             check_one_class(label, expected.name, where)
-        check_classes(self.spec.target, label, where)
+        check_classes(msgspec.structs.replace(self.spec.target, fields=(expected,)), label, where)
 
     def fits(self, output_shape: Shape) -> bool:
         return output_shape == (self.classes,)
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        return np.array(arrays[self.spec.target.fields[0].name], np.int64)
+        name = self.spec.target.fields[0].name
+        labels = np.asarray(arrays[name])
+        if labels.size == len(labels):
+            return np.array(labels.reshape(-1) if labels.ndim > 2 else labels, np.int64)
+        from mpidl.data.storage.described.slices import are_one_hot
+
+        if not are_one_hot(labels).all():
+            what = f"the one-hot label {name!r} has a sample without exactly one class"
+            raise DataError(what, column=name, remedy='correct it, or use the task "multilabel"')
+        return np.asarray(labels.argmax(axis=-1), np.int64)
 
     def make_metrics(self) -> list[Metric]:
         metrics: list[Metric] = [Accuracy()]
@@ -272,7 +287,9 @@ class Multilabel(Task):
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         parts = [arrays[field.name] for field in self.spec.target.fields]
-        rows = [part.reshape(len(part), -1).astype(self.dtype) for part in parts]
+        rows = [
+            part.reshape(len(part), math.prod(part.shape[1:])).astype(self.dtype) for part in parts
+        ]
         return rows[0] if len(rows) == 1 else np.concatenate(rows, axis=1)
 
     def make_metrics(self) -> list[Metric]:
@@ -356,7 +373,7 @@ class Segmentation(ClassTask):
         check_classes(self.spec.target, label, where)
 
     def fits(self, output_shape: Shape) -> bool:
-        mask = squeeze(self.spec.target.fields[0].shape)
+        mask = squeeze(self.spec.target.fields[0].model_shape)
         return output_shape[-1:] == (self.classes,) and squeeze(output_shape[:-1]) == mask
 
     def _expected_outputs(self) -> tuple[str, str]:
@@ -365,7 +382,8 @@ class Segmentation(ClassTask):
         return what, "choose a model with an output for each pixel (unet or fno)"
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        mask = np.array(arrays[self.spec.target.fields[0].name], np.int64)
+        (field,) = self.spec.target.fields
+        mask = np.array(field.to_model(arrays[field.name]), np.int64)
         if self.options.ignore >= 0:
             mask[mask == self.options.ignore] = -1
         if (highest := int(mask.max(initial=-1))) >= self.classes:  # out of bounds on a GPU

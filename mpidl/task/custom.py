@@ -16,6 +16,12 @@ from mpidl.task.spec import CUSTOM, InputSpec, Shape, TargetSpec
 SPEC = InputSpec(CUSTOM, (), TargetSpec())
 
 
+def describe_inputs(manifest: Manifest) -> InputSpec:
+    """Return the spec of a run on a dataset, which only says how to read new files."""
+    plan = manifest.plan
+    return InputSpec(CUSTOM, (), TargetSpec(), plan=plan) if plan and plan.files else SPEC
+
+
 class CustomTask(Task):
     """The module's `training_step` and `validation_step` compute the loss and the metrics."""
 

@@ -160,16 +160,18 @@ class Regression(Task):
         fields = self.spec.target.fields
         widths = [self.channels]
         if len(fields) > 1:
-            widths = [channel_shape(field.shape, self.spec.layout)[-1] for field in fields]
+            widths = [channel_shape(field.model_shape, self.spec.layout)[-1] for field in fields]
         return np.concatenate(list(map(np.resize, numbers, widths)))
 
     def _stored(self, arrays: Arrays, dtype: Any) -> NDArray[Any]:
         """Return the unnormalized targets, (n, *shape)."""
         fields = self.spec.target.fields
         if len(fields) == 1:
-            return np.array(arrays[fields[0].name], dtype).reshape(-1, *self.shape)
+            return np.array(fields[0].to_model(arrays[fields[0].name]), dtype).reshape(
+                -1, *self.shape
+            )
         axes = self.shape[:-1]
-        parts = [arrays[field.name].astype(dtype) for field in fields]
+        parts = [field.to_model(arrays[field.name]).astype(dtype) for field in fields]
         return np.concatenate([part.reshape(len(part), *axes, -1) for part in parts], axis=-1)
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
@@ -198,4 +200,6 @@ class Regression(Task):
         return Scored(self._restored(outputs), self._stored(arrays, np.float64), result, arrays)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        return {"value": self._restored(outputs).astype(self.dtype)}
+        values = self._restored(outputs).astype(self.dtype)
+        fields = self.spec.target.fields
+        return {"value": fields[0].from_model(values) if len(fields) == 1 else values}

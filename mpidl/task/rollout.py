@@ -10,17 +10,19 @@ from itertools import accumulate
 from typing import Annotated, Any, Literal
 
 import numpy as np
-from msgspec import Meta
+from msgspec import UNSET, Meta
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend.plain.basic import philox_words
-from mpidl.data.schema.field import Arrays
+from mpidl.data.frames import FrameChoice
+from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.plan import AxisNames
 from mpidl.errors import ConfigError, DataError
 from mpidl.nn import Forward, FrameLoss, Loss, LossResult, Model, Unrolled
 from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
-from mpidl.task.classification import is_real
 from mpidl.task.metrics import Metric, Sums, ratio
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
 
@@ -37,6 +39,7 @@ class GridField:
         timed: Whether the first axis of the field is time.
         space: Shape of the spatial grid, or () if the field is uniform in space.
         components: The axes after time and space, which become channels.
+        order: The stored axis of each axis of `spec`, which has time first and channels last.
     """
 
     spec: FieldSpec
@@ -44,6 +47,7 @@ class GridField:
     timed: bool
     space: Shape
     components: Shape
+    order: tuple[int, ...]
 
     @property
     def channels(self) -> int:
@@ -54,16 +58,40 @@ class GridField:
     def scales(self) -> Scales:
         """Return the mean and the standard deviation of each channel."""
         mean, std = np.array(self.spec.mean), np.array(self.spec.std)
-        if not self.components and max(len(mean), len(std)) > 1:
+        is_moved = bool(self.order) and self.order[-1] != len(self.order) - 1
+        if (is_moved or not self.components) and max(len(mean), len(std)) > 1:
             # The statistics are by position on the last axis, with equally many values for each.
             mean, std = np.mean(mean)[None], np.sqrt(np.mean(std**2) + np.var(mean))[None]
         return np.resize(mean, self.channels), np.resize(std, self.channels)
 
     def frames(self, stored: NDArray[Any], grid: Shape) -> NDArray[Any]:
         """Return stored samples as (n, t, *grid, channels); t is 1 if the field has no time."""
+        stored = stored.transpose(0, *(axis + 1 for axis in self.order))
         steps = stored.shape[1] if self.timed else 1
         frames = stored.reshape(len(stored), steps, *(self.space or [1] * len(grid)), self.channels)
         return np.broadcast_to(frames, (len(stored), steps, *grid, self.channels))
+
+
+def frame_order(names: AxisNames, count: int) -> tuple[int, ...]:
+    """Return the permutation of `count` axes with these names to (time, *space, channels)."""
+    first = names.index("time") if "time" in names else None
+    return tuple(sorted(range(count), key=lambda n: (n != first, names[n : n + 1] == ("channel",))))
+
+
+def trajectory_axes(field: Field, *, is_static: bool = False) -> AxisNames:
+    """Return a field's axis names if they can be those of a trajectory; otherwise ()."""
+    names = field.axis_names or ()
+    if "time" in names:
+        return names if set(names) - {"time", "other"} or names[0] != "time" else ()
+    return names if is_static or names[:1] == ("other",) else ()
+
+
+def count_spatial_axes(names: AxisNames) -> int | None:
+    """Return the number of spatial axes of a trajectory, if its axis names determine that."""
+    frame = [names[axis] for axis in frame_order(names, len(names))[1:]]
+    if not frame or frame[-1] == "other":
+        return None
+    return len(frame) - frame.count("channel")
 
 
 def arrange_fields(
@@ -79,7 +107,12 @@ def arrange_fields(
         DataError: The fields do not share their time axis or grid.
         ConfigError: The number of spatial axes is ambiguous or impossible.
     """
+    orders = {spec.name: frame_order(spec.axes or (), len(spec.shape)) for spec in specs}
+    specs = [replace(s, shape=tuple(s.shape[axis] for axis in orders[s.name])) for s in specs]
     variables = [spec for spec in specs if spec.name not in kinds]
+    counts = (count_spatial_axes(spec.axes or ()) for spec in variables)
+    if dimensions == AUTO:
+        dimensions = next((count for count in counts if count is not None), AUTO)
     steps, grid = variables[0].shape[0], _find_grid(variables, dimensions)
     fields = []
     for spec in specs:
@@ -100,7 +133,7 @@ def arrange_fields(
                 "task.forcings; name the variables to predict in data.feature",
             )
         space = grid if on_grid else ()
-        fields.append(GridField(spec, kind, timed, space, frame[len(space) :]))
+        fields.append(GridField(spec, kind, timed, space, frame[len(space) :], orders[spec.name]))
     return grid, fields
 
 
@@ -255,7 +288,7 @@ class Rollout(Task):
     def describe_targets(cls, options: Any, data: TaskData) -> TargetSpec:
         kinds = _kinds(options)
         variables = {name: field for name, field in data.features.items() if name not in kinds}
-        unfit = [n for n, field in variables.items() if not is_real(field) or len(field.shape) < 2]
+        unfit = [n for n, field in variables.items() if field.classes or len(field.shape) < 2]
         if unfit or not variables:
             what = f"{unfit[0]!r} is {variables[unfit[0]].type_name}" if unfit else "there is none"
             raise DataError(
@@ -266,16 +299,44 @@ class Rollout(Task):
             )
         name, field = next(iter(variables.items()))
         needed = options.history + options.steps
-        if field.shape[0] < needed:
+        frames = field.shape[frame_order(trajectory_axes(field), len(field.shape))[0]]
+        if frames < needed:
             raise ConfigError(
                 f"task.history + task.steps is {needed}, but trajectories of {name!r} have "
-                f"{field.shape[0]} frames",
+                f"{frames} frames",
                 setting="task.steps",
-                remedy=f"reduce their sum to at most {field.shape[0]}",
+                remedy=f"reduce their sum to at most {frames}",
             )
-        specs = [FieldSpec.of(name, field) for name, field in data.features.items()]
-        arrange_fields(specs, kinds, options.dimensions)
+        if not any(map(trajectory_axes, variables.values())):  # otherwise see `with_axes`
+            specs = [FieldSpec.of(name, field) for name, field in data.features.items()]
+            arrange_fields(specs, kinds, options.dimensions)
         return TargetSpec()
+
+    @staticmethod
+    def with_axes(
+        options: Any, spec: InputSpec, fields: Mapping[str, Field], *, moves_channels: bool
+    ) -> InputSpec:
+        """Return `spec` with the stored axis names, if the shapes alone would be misread.
+
+        Args:
+            moves_channels: False for a user's module, which keeps the channels where they are.
+        """
+        named = tuple(
+            replace(
+                f, axes=trajectory_axes(fields[f.name], is_static=f.name in options.static) or UNSET
+            )
+            for f in spec.features
+        )
+        try:
+            arrange_fields(spec.features, _kinds(options), options.dimensions)
+        except (ConfigError, DataError):
+            return replace(spec, features=named)
+        orders = [frame_order(field.axes or (), len(field.shape)) for field in named]
+        is_late = any(
+            "time" in (f.axes or ()) and order[0] for f, order in zip(named, orders, strict=True)
+        )
+        is_moved = any(list(order) != sorted(order) for order in orders)
+        return replace(spec, features=named) if is_late or (is_moved and moves_channels) else spec
 
     def __init__(self, options: Any, spec: InputSpec) -> None:
         if spec.apart:
@@ -294,10 +355,9 @@ class Rollout(Task):
 
     def check_targets(self, manifest: Manifest, where: str) -> None:
         for name in (variable.spec.name for variable in self._variables):
-            if not is_real(manifest.fields[name]):
+            if manifest.fields[name].classes:
                 raise DataError(
-                    f"the model was trained for real numbers, but {name!r} holds "
-                    f"{manifest.fields[name].dtype}",
+                    f"the model was trained for real numbers, but {name!r} holds classes",
                     file=where,
                     column=name,
                     remedy="shard the dataset again with a floating-point dtype",
@@ -345,23 +405,41 @@ class Rollout(Task):
         return FrameLoss(loss)
 
     # --- batches ---
+    @property
+    def time_axes(self) -> dict[str, int]:
+        """Return the stored time axis of each field that has one."""
+        return {field.spec.name: field.order[0] for field in self._fields if field.timed}
+
+    def choose_frames(self) -> FrameChoice:
+        """Return the windows of `draw`, for a loader that reads only these."""
+        length = self.options.history + self.options.steps
+        places = np.uint64(self._variables[0].spec.shape[0] - length + 1)
+
+        def starts(
+            samples: NDArray[np.int64], place: tuple[int, int], seed: int
+        ) -> NDArray[np.int64]:
+            numbers = samples.astype(np.uint64)
+            epoch, step = place
+            # A counter-based generator keyed by sample, epoch and step makes the window independent
+            # of the rank that processes the sample.
+            words = philox_words(numbers, numbers >> np.uint64(32), epoch, STREAM + step, seed)
+            return np.asarray((words[:, 0] * places) >> np.uint64(32), np.int64)
+
+        return FrameChoice(self.time_axes, length, starts)
+
     def draw(
         self, arrays: Arrays, samples: NDArray[np.int64], place: tuple[int, int], seed: int
     ) -> Arrays:
-        length = self.options.history + self.options.steps
-        whole = arrays[self._variables[0].spec.name]
-        numbers = samples.astype(np.uint64)
-        epoch, step = place
-        # A counter-based generator keyed by sample, epoch and step makes the window independent of
-        # the rank that processes the sample.
-        words = philox_words(numbers, numbers >> np.uint64(32), epoch, STREAM + step, seed)[:, 0]
-        places = np.uint64(whole.shape[1] - length + 1)
-        starts = ((words * places) >> np.uint64(32)).astype(np.int64)
-        window = np.arange(len(samples))[:, None], starts[:, None] + np.arange(length)
-        return {
-            field.spec.name: arrays[field.spec.name][window if field.timed else slice(None)]
-            for field in self._fields
-        }
+        choice = self.choose_frames()
+        steps = choice.starts(samples, place, seed)[:, None] + np.arange(choice.length)
+        drawn = {field.spec.name: arrays[field.spec.name] for field in self._fields}
+        for name, axis in choice.axes.items():
+            frames = np.moveaxis(drawn[name], axis + 1, 1)
+            if frames.shape[1] > choice.length:  # otherwise the loader has cut the window
+                drawn[name] = np.moveaxis(
+                    frames[np.arange(len(samples))[:, None], steps], 1, axis + 1
+                )
+        return drawn
 
     def _frames(self, fields: Sequence[GridField], arrays: Arrays, times: slice) -> NDArray[Any]:
         """Return the time steps `times` of the fields as one array (n, t, *space, channels)."""
@@ -433,10 +511,12 @@ class Rollout(Task):
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         frames, arrays = self._restored(outputs).astype(self.dtype), {}
-        for spec in (variable.spec for variable in self._variables):
+        for variable in self._variables:
+            spec = variable.spec
             key = "value" if len(self._variables) == 1 else f"value_{spec.name}"
             values = frames[..., self._channels[spec.name]]
-            arrays[key] = values.reshape(*frames.shape[:2], *spec.shape[1:])
+            values = values.reshape(*frames.shape[:2], *spec.shape[1:])
+            arrays[key] = values.transpose(0, 1, *(np.argsort(variable.order[1:]) + 2))
         return arrays
 
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
+import numpy as np
+from msgspec import UNSET, UnsetType
+from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Field, refuse_other
 from mpidl.data.schema.manifest import Manifest, require_dense
-from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.schema.plan import AxisNames, ReadingPlan
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 from mpidl.nn.specs import Shape as Shape
@@ -21,6 +24,7 @@ OTHER_DATA = (
     "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "
     "a new model"
 )
+SPACE = ("y", "x")
 CUSTOM = "custom"  # the task of a module with `training_step`
 
 
@@ -44,6 +48,8 @@ class FieldSpec(msgspec.Struct, frozen=True):
             "int64" or "bool" means as stored. Before the model is built, it is the dtype to try
             first, and may also be "mask" for integers that are 0 or 1. It is empty if the model has
             one input or is from mpidl 0.3.0, which normalized all fields.
+        axes: The names of the stored axes, if the task rearranges them. Spatial axes then come
+            first, and the others are merged into the channels.
     """
 
     name: str
@@ -57,6 +63,32 @@ class FieldSpec(msgspec.Struct, frozen=True):
     missing: tuple[float, ...] = ()
     present: float = 1.0
     dtype: Literal["", "float", "int64", "mask", "bool"] = ""
+    axes: AxisNames | UnsetType = UNSET
+
+    @property
+    def order(self) -> tuple[int, ...]:
+        """The permutation that moves the spatial axes to the front."""
+        names = self.axes or ("x",) * len(self.shape)
+        return tuple(sorted(range(len(names)), key=lambda axis: names[axis] not in SPACE))
+
+    @property
+    def model_shape(self) -> Shape:
+        """The shape of one sample after `to_model`."""
+        return grid_shape(self.shape, self.axes or ())
+
+    def to_model(self, samples: NDArray[Any]) -> NDArray[Any]:
+        """Rearrange stored samples as `axes` requires."""
+        if not self.axes:
+            return samples
+        moved = samples.transpose(0, *(axis + 1 for axis in self.order))
+        return np.ascontiguousarray(moved).reshape(len(samples), *self.model_shape)
+
+    def from_model(self, samples: NDArray[Any]) -> NDArray[Any]:
+        """Undo `to_model`."""
+        if not self.axes:
+            return samples
+        moved = samples.reshape(len(samples), *(self.shape[axis] for axis in self.order))
+        return np.ascontiguousarray(moved.transpose(0, *(np.argsort(self.order) + 1)))
 
     @property
     def is_integer(self) -> bool:
@@ -144,12 +176,14 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         """
         if self.apart:
             return (sum(map(math.prod, self.fields.values())),)
-        return join_shapes([field.shape for field in self.features], self.layout)
+        return join_shapes([field.model_shape for field in self.features], self.layout)
 
     @property
     def fields(self) -> FieldShapes:
         """The shapes of the input fields, for a model that takes them separately."""
-        shapes = {field.name: channel_shape(field.shape, self.layout) for field in self.features}
+        shapes = {
+            field.name: channel_shape(field.model_shape, self.layout) for field in self.features
+        }
         return FieldShapes(shapes, {field.name: field.dtype or "float" for field in self.features})
 
     def taken_as(self, dtypes: Mapping[str, str]) -> InputSpec:
@@ -179,7 +213,10 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             fields=_named_as(self.target.fields, other.target.fields),
         )
         features = _named_as(self.features, other.features)
-        return msgspec.structs.replace(self, features=features, target=target)
+        # The options that selected the arrays may differ, as long as the fields are the same.
+        plans = [plan for plan in (self.plan, other.plan) if plan and plan.files]
+        plan = other.plan if plans else self.plan
+        return msgspec.structs.replace(self, features=features, target=target, plan=plan)
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
         """Return a copy with the normalization of the matching fields of `other`."""
@@ -233,6 +270,36 @@ def _field_named_as(field: FieldSpec, other: FieldSpec) -> FieldSpec:
     if other.reference:  # later releases record more metadata for the same data
         reference = {**other.reference, **(field.reference or {})}
     return msgspec.structs.replace(field, columns=columns, shape=shape, reference=reference)
+
+
+def misplaced_axes(field: Field) -> AxisNames:
+    """Return the axis names of a map if they are not (y, x) or (y, x, channels); otherwise ()."""
+    names = field.axis_names or ()
+    is_map = sorted(name for name in names if name in SPACE) == ["x", "y"]
+    is_usual = {*names[:2]} == {*SPACE} and len(names) <= 3
+    return names if is_map and not is_usual and "other" not in names else ()
+
+
+def grid_shape(shape: Shape, names: AxisNames) -> Shape:
+    """Return the spatial axes followed by the product of the others; `shape` without `names`."""
+    if not names:
+        return shape
+    space = [size for size, name in zip(shape, names, strict=True) if name in SPACE]
+    return (*space, math.prod(shape) // math.prod(space))
+
+
+def as_grid(field: Field) -> Field:
+    """Return the field that a model of maps sees, whose time steps and levels are channels."""
+    names = misplaced_axes(field)
+    if not names:
+        return field
+    shape = grid_shape(field.shape, names)
+    statistics = field.statistics
+    if statistics is not None:
+        repeats = 0 if names[-1] in SPACE else shape[-1] // field.shape[-1]
+        means, stds = (v * repeats for v in (statistics.channel_means, statistics.channel_stds))
+        statistics = statistics.with_checksum(statistics.mean, statistics.std, means, stds)
+    return msgspec.structs.replace(field, shape=shape, statistics=statistics, axis_names=UNSET)
 
 
 def channel_shape(shape: Shape, layout: str) -> Shape:

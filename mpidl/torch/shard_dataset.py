@@ -5,20 +5,23 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from mpidl.comm import launcher
 from mpidl.data.admission import open_signed
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, merge_ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
+from mpidl.log import logger
 
 MAX_CHANNELS = 16  # a longer last axis is taken for a spatial axis
 _ROLE_ORDER = ("feature", "label", "other")
@@ -35,8 +38,8 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         folder: A dataset of `mpidl shard` or `mpidl index`.
         fields: The fields to read. The default is all features, then labels, then other fields.
         transform: A function that is applied to the first field of each sample.
-        channels_first: Return images of up to 16 channels as (c, h, w). A forecast of
-            `mpidl index` always keeps the axis order of its files.
+        channels_first: Return images of up to 16 channels as (c, h, w), except in a forecast of
+            `mpidl index`. "axes" moves the axis that the dataset names as channels, and no other.
 
     Attributes:
         fields: The field names, in the order of a sample's tensors.
@@ -53,7 +56,7 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         *,
         fields: Sequence[str] | None = None,
         transform: Callable[[Tensor], Any] | None = None,
-        channels_first: bool = True,
+        channels_first: bool | Literal["axes"] = True,
     ) -> None:
         self._reader = open_signed(Path(folder).absolute(), None)
         known = self._reader.fields
@@ -65,7 +68,7 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
                 raise ConfigError(f"has no field {name!r}", file=folder, column=name, remedy=remedy)
         self._reader.select(self.fields)
         self.transform = transform
-        self._channels_first = channels_first and may_hold_images(self._reader)
+        self._channels = find_channel_axes(self._reader, channels_first)
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -86,7 +89,7 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         for index in numbers[(numbers < -len(self)) | (numbers >= len(self))]:
             raise IndexError(f"index {index} is out of range for {len(self)} samples")
         arrays = read_indices(self._reader, numbers % len(self))
-        columns = [list(to_tensors(arrays[name], self._channels_first)) for name in self.fields]
+        columns = [list(to_tensors(arrays[name], self._channels.get(name))) for name in self.fields]
         if self.transform is not None:
             columns[0] = list(map(self.transform, columns[0]))
         return list(zip(*columns, strict=True))
@@ -104,17 +107,38 @@ def read_indices(reader: Reader, indices: Indices) -> Arrays:
     return arrays
 
 
-def may_hold_images(reader: Reader) -> bool:
-    """Return False for a forecast that is read in place, whose last axis is not channels."""
-    return not (reader.manifest.in_place and reader.manifest.windows)
+def find_channel_axes(reader: Reader, choice: bool | Literal["axes"]) -> dict[str, int]:
+    """Return the axis of a sample that `channels_first` moves to the front, by field."""
+    manifest = reader.manifest
+    plan = manifest.plan or OPEN
+    # Programs for datasets that earlier releases could create rely on the guess from the sizes.
+    has_options = plan.files and (plan.files.axes or "channels" in plan.files.options)
+    is_new = (manifest.in_place and has_options) or (plan.series and plan.series.within)
+    axes: dict[str, int] = {}
+    for name, field in reader.fields.items():
+        if not choice or field.ragged or len(field.shape) < 3:
+            continue
+        names = field.axis_names or ()
+        named = names.index("channel") if "channel" in names else None
+        is_known = bool(set(names) - {"other", "time"})
+        is_forecast = manifest.in_place and manifest.windows and not is_new
+        if is_known and (choice == "axes" or is_new):
+            axes |= {} if named is None else {name: named}
+        elif field.shape[-1] <= MAX_CHANNELS and not is_forecast:
+            axes[name] = len(field.shape) - 1
+            if is_known and names[-1] in ("time", "y", "x") and launcher.rank() == 0:
+                logger.warning(
+                    f"{name!r} in {reader.folder} is ({', '.join(names)}), but its short last axis "
+                    'is moved first as if it held channels; channels_first="axes" follows the names'
+                )
+    return axes
 
 
-def to_tensors(array: NDArray[Any] | Ragged, channels_first: bool) -> Tensor | list[Tensor]:
+def to_tensors(array: NDArray[Any] | Ragged, channels: int | None) -> Tensor | list[Tensor]:
     """Return samples as a tensor that may share their memory, or as a list of copies if ragged."""
     if isinstance(array, Ragged):
         return [torch.from_numpy(np.array(sample)) for sample in array]
     if array.dtype in (np.uint16, np.uint32, np.uint64):
         array = array.astype(np.int64)
     tensor = torch.from_numpy(array)
-    is_image = channels_first and tensor.dim() >= 4 and tensor.shape[-1] <= MAX_CHANNELS
-    return tensor.movedim(-1, 1) if is_image else tensor
+    return tensor if channels is None else tensor.movedim(channels + 1, 1)

@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from torch import distributed as c10d
 from torch.utils.data import IterableDataset, get_worker_info
@@ -27,7 +27,7 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.torch.shard_dataset import may_hold_images, read_indices, to_tensors
+from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensors
 
 WHERE = "mpidl.torch.Shards"
 
@@ -47,7 +47,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
         global_batch: The batch size over all ranks.
         seed: The seed of the order.
         shuffle: If False, read the samples in file order.
-        channels_first: Yield images as (n, c, h, w), as PyTorch's layers expect.
+        channels_first: Yield images as (n, c, h, w), as PyTorch's layers expect; see
+            `ShardDataset`.
         context: The participating ranks; None for all, also under torchrun.
         drop_last: Omit the last batch of an epoch if it is incomplete.
         window_bytes: Memory for samples over all ranks; None for the default of `mpidl train`.
@@ -62,7 +63,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         *,
         seed: int = 0,
         shuffle: bool = True,
-        channels_first: bool = True,
+        channels_first: bool | Literal["axes"] = True,
         context: Context | None = None,
         drop_last: bool = False,
         window_bytes: int | None = None,
@@ -100,7 +101,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         if differences.SHARDS_ORDER.is_restored and window_bytes is None:
             del self._order["window"]
         self._initial_order = self._order
-        self._channels_first = channels_first and may_hold_images(self._reader)
+        self._channels = find_channel_axes(self._reader, channels_first)
         self._steps = self._build_sampler().steps
         self._loader: Loader | None = None
         self._process = os.getpid()
@@ -110,6 +111,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
         self._warnings: set[str] = set()
         self.epoch = 0
         self.step = 0
+        # The epochs that were at most looked at since `set_epoch`, each with its first step
+        self._unused = {0: 0}
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the threads and the communicator, for a spawned process."""
@@ -140,7 +143,8 @@ class Shards(IterableDataset):  # type: ignore[misc]
                         self.step += 1
                         position = (self.epoch, self.step)
                         self._reached = position
-                        yield tuple(to_tensors(a, self._channels_first) for a in arrays.values())
+                        yield tuple(to_tensors(a, self._channels.get(n)) for n, a in arrays.items())
+                        self._unused.pop(position[0], None)  # a look does not ask for more
                         if iteration != self._iterations:
                             if not self._return_to(*position):
                                 return
@@ -171,6 +175,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
         if self._reached == (self.epoch, self.step) and self.step >= len(self):
             self.epoch += 1
             self.step = 0
+            self._unused[self.epoch] = 0
 
     def _begin_iteration(self) -> None:
         if (worker := get_worker_info()) is not None:
@@ -179,6 +184,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 what = f"each of the {worker.num_workers} DataLoader workers would read all batches"
                 raise ConfigError(what, where=WHERE, remedy=remedy)
             self._warn_once(f"a worker keeps its position, so epochs may repeat an order: {remedy}")
+        self._warn_of_order()
         if self._ranks() != self._mpi_ranks and differences.PROCESS_GROUP.needs_warning:
             self._warn_once(differences.PROCESS_GROUP.message)
         self._iterations += 1
@@ -196,6 +202,12 @@ class Shards(IterableDataset):  # type: ignore[misc]
                 "an iteration ended early, so this one yields only the rest of the epoch. To start "
                 "again, set shards.step = 0; for validation data, pass shuffle=False"
             )
+
+    def _warn_of_order(self) -> None:
+        roles = [field.role for field in self._reader.fields.values()]
+        if "label" in roles and "feature" in roles[roles.index("label") :]:
+            order = ", ".join(f"{name!r} ({f.role})" for name, f in self._reader.fields.items())
+            self._warn_once(f"a batch has a label before a feature: its tensors are {order}")
 
     def _ranks(self) -> tuple[int, int]:
         """Return this rank and the rank count. A trainer may have created its process group."""
@@ -267,6 +279,10 @@ class Shards(IterableDataset):  # type: ignore[misc]
         if epoch != self.epoch or self._reached == (epoch, len(self)):
             self.epoch = epoch
             self.step = 0
+        if epoch in self._unused and self._reached is not None:
+            self.step = self._unused[epoch]
+            self._reached = None
+        self._unused = {}
 
     def state_dict(self) -> dict[str, int]:
         """Return the epoch and step of the next batch, and the settings that define the order."""
@@ -286,6 +302,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
             self.step = 0
             self._last_size = 0
             self._order = self._initial_order
+        self._unused = {self.epoch: self.step}
 
 
 def _torch_ranks() -> tuple[int, int]:

@@ -321,7 +321,7 @@ def _build_model(
             from mpidl.modeling.custom.batches import select_fields
             from mpidl.modeling.custom.build import build_step_model
             from mpidl.modeling.custom.settings import check_settings
-            from mpidl.task.custom import SPEC
+            from mpidl.task.custom import describe_inputs
 
             check_settings(config)
 
@@ -330,7 +330,7 @@ def _build_model(
                 try_large_module(config, data, ops, layer)
 
             model = build_step_model(config.model, ops, config.train.precision, examine)
-            task = config.task.create(SPEC)
+            task = config.task.create(describe_inputs(reader.manifest))
         else:
             task, model = _build_standard_model(config, reader, division, ops, loss)
         if division is not None:

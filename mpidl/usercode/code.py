@@ -248,6 +248,7 @@ def _warn_of_unsaved(code: Code, imported: set[str], folders: list[str]) -> None
     home = code.location().absolute()
     # `multiprocessing` adds the script under a second name when it is first imported.
     known = {"__mp_main__", code.module or home.stem, *(file.module for file in code.imports)}
+    known.add("mpidl_autoload")  # part of mpidl, but outside its package
     unsaved = []
     for name in sorted(imported):
         file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")

@@ -20,7 +20,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.data.schema.plan import ReadingPlan
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
@@ -230,14 +229,19 @@ class UntrustedCheckpoint(SecurityError):
     """A checkpoint has no valid signature of a trusted signer."""
 
 
-def version_for(config: Mapping[str, Any], plan: ReadingPlan | None = None) -> int:
+def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int:
     """Return the oldest checkpoint format version that can store a run with these settings.
 
     Version 5 adds the state of custom code, parameter groups, averaged weights and
     `ReadingPlan.lines`. Version 6 adds the sample orders of `data.order`, and `data.drop_last`.
-    Version 7 adds lengths in steps and `train.round_micro_batches`.
+    Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
     Earlier releases can still read the checkpoints of other runs.
     """
+    plan = spec.plan if spec else None
+    has_axes = spec and any(field.axes for field in (*spec.features, *spec.target.fields))
+    has_options = plan and (plan.files or (plan.series and plan.series.within is not None))
+    if has_axes or has_options or config.get("data", {}).get("layout") == "axes":
+        return VERSION
     in_steps = "steps" in config.get("train", {}) or "warmup_steps" in config.get("optim", {})
     if in_steps or "round_micro_batches" in config.get("train", {}):
         return VERSION

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.config.sections import Split
 from mpidl.config.suggest.facts import Facts
 from mpidl.data.loading.training import count_class_samples
-from mpidl.data.schema.field import Field, is_cut
+from mpidl.data.schema.field import Field, is_cut, is_one_hot
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
@@ -21,7 +21,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
-from mpidl.task.spec import join_shapes
+from mpidl.task.spec import as_grid, join_shapes
 
 CLOSE = 1e-5  # tolerance relative to the std: inputs and labels may be rounded differently
 FARTHEST = 512  # steps
@@ -175,10 +175,16 @@ def read_manifest(
         raise DataError(
             "has no samples", file=where, remedy="shard data that has at least one sample"
         )
-    features = _features(manifest, wish, where)
+    features = _chosen(manifest, "feature", wish.features, where)
     if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")
+    if wish.joins and wish.task != "rollout":  # a rollout places its fields on one grid itself
+        _check_joinable(features, "feature", where)
     labels = _labels(manifest, wish, features, where)
+    if labels:
+        features, labels = ({n: as_grid(f) for n, f in part.items()} for part in (features, labels))
+    if wish.task == AUTO and [is_one_hot(field) for field in labels.values()] == [True]:
+        wish = replace(wish, task="classification")
     task = TaskConfig.read({"name": wish.task}, Place()).decide(AUTO, features, labels)[0]
     return Facts(
         tuple(map(str, folders)),
@@ -193,10 +199,13 @@ def read_manifest(
 
 
 def _are_trajectories(manifest: Manifest, features: Mapping[str, Field]) -> bool:
-    """Return whether samples are unlabeled time windows of a single spatial field."""
-    (field, *others) = features.values()
-    alone = not others and all(other.role != "label" for other in manifest.fields.values())
-    return alone and len(field.shape) > 2 and is_cut(field)
+    """Return whether samples are unlabeled spatial fields with a time axis."""
+    if any(field.role == "label" for field in manifest.fields.values()):
+        return False
+    return all(
+        (len(field.shape) > 2 and is_cut(field)) or {"time", "x"} <= set(field.axis_names or ())
+        for field in features.values()
+    )
 
 
 def _chosen(
@@ -211,13 +220,6 @@ def _chosen(
             raise
         raise error.replace(remedy=f"name one of these with --{role}") from None
     return {name: manifest.fields[name] for name in wanted}
-
-
-def _features(manifest: Manifest, wish: DataWish, where: str) -> dict[str, Field]:
-    features = _chosen(manifest, "feature", wish.features, where)
-    if wish.joins and wish.task != "rollout":  # a rollout places its fields on one grid itself
-        _check_joinable(features, "feature", where)
-    return features
 
 
 def _labels(
@@ -267,7 +269,7 @@ def _labels(
 def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
     """Check that the fields can be concatenated along their channels."""
     try:
-        join_shapes([field.shape for field in fields.values()], "image")
+        join_shapes([as_grid(field).shape for field in fields.values()], "image")
     except DataError as error:
         raise error.replace(
             file=where,
@@ -291,7 +293,11 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
             )
         facts = replace(facts, look_like_classes=_looks_like_classes(name, field, readers))
         return replace(facts, lead=_find_lead(facts, readers, name, field))
-    if not field.classes or np.dtype(field.dtype).kind not in "biu":
+    if (
+        (is_one_hot(field) and facts.task == "classification")
+        or not field.classes
+        or np.dtype(field.dtype).kind not in "biu"
+    ):
         return facts
     if facts.task == "classification" and not field.shape:
         facts = replace(facts, counts=tuple(count_class_samples(readers, name).tolist()))

@@ -6,6 +6,7 @@ from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.data.loading.training import UNEVEN
 from mpidl.data.schema.plan import OPEN
 from mpidl.storage import current_operation
+from mpidl.task.spec import misplaced_axes
 
 LISTED = 50  # maximum number of class weights to write
 WIDE = 20  # a wide table has at least this many columns, and fewer rows per column
@@ -17,7 +18,11 @@ def suggest_data(facts: Facts) -> Block:
     settings = [Setting("train", folders, f"{facts.samples:,} samples")]
     settings += _held_out(facts)
     settings += _names(facts)
-    if facts.layout is not None:
+    stored = [facts.manifest.fields[name] for name in (*facts.features, *facts.labels)]
+    if not facts.is_rollout and any(map(misplaced_axes, stored)):
+        why = "the model gets maps, with their time steps and levels as channels"
+        settings.append(Setting("layout", "axes", why))
+    elif facts.layout is not None:
         settings.append(_layout(facts))
     if facts.kind != "tokens":
         settings.append(_normalization(facts))
@@ -116,15 +121,17 @@ def _is_wide_table(facts: Facts) -> bool:
 
 
 def _rollout(facts: Facts) -> list[Setting]:
-    field = next(iter(facts.features.values()))
+    frames, *frame = facts.trajectory
     settings = []
-    if field.shape[0] >= 3:
+    if frames >= 3:
         why = "autoregressive steps per sample: more are slower, but reduce drift"
         settings.append(Setting("steps", 2, why))
     shapes = [feature.shape for feature in facts.features.values()]
-    ambiguous = len(field.shape) == 3 or len(shapes) > 1 or not facts.frame_axes
+    ambiguous = len(frame) == 2 or len(shapes) > 1 or facts.frame_axes != max(1, len(frame) - 1)
     if ambiguous and len(set(shapes)) == 1:  # fields of different shapes show their common grid
-        why = f"number of spatial axes in frames of shape {field.shape[1:]}"
+        why = f"number of spatial axes in frames of shape {tuple(frame)}"
+        if facts.named_frame_axes is None:
+            why += ": a guess, which --axes of mpidl index or shard decides"
         settings.append(Setting("dimensions", facts.frame_axes, why))
     return settings
 
@@ -139,7 +146,7 @@ def _why_task(facts: Facts) -> str:
             return f"{label}: floats with few integer values; shard classes as integers"
         return f"{label}: continuous target"
     if facts.task == "rollout":
-        frames = next(iter(facts.features.values())).shape[0]
+        frames = facts.trajectory[0]
         return f"trajectories of {frames} frames {facts.shape}: the next frame is the target"
     if facts.task == "language_model":
         return "tokens without a label: the next token is the target"

@@ -9,9 +9,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from mpidl.data.schema.field import Field, is_cut
+from mpidl.data.schema.field import Field, is_cut, is_one_hot
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import DataError
+from mpidl.task.rollout import count_spatial_axes, frame_order, trajectory_axes
 from mpidl.task.spec import Shape, join_shapes
 
 Layout = Literal["image", "series"]
@@ -89,7 +90,15 @@ class Facts:
         if self.is_rollout:
             return None
         flat = [field for field in self.features.values() if len(field.shape) == 2]
-        return choose_layout(flat[0], self.labels) if flat else None
+        if not flat:
+            return None
+        names = set(flat[0].axis_names or ())
+        if names == {"y", "x"}:
+            return "image"
+        is_series = flat[0].axis_names and (
+            flat[0].axis_names[0] == "time" or flat[0].axis_names[1] == "channel"
+        )
+        return "series" if is_series else choose_layout(flat[0], self.labels)
 
     @property
     def is_rollout(self) -> bool:
@@ -97,20 +106,35 @@ class Facts:
         return self.task == "rollout"
 
     @cached_property
+    def trajectory(self) -> Shape:
+        """Return the shape (t, *space, channels) of the first variable of a rollout."""
+        field = next(iter(self.features.values()))
+        return tuple(field.shape[n] for n in frame_order(trajectory_axes(field), len(field.shape)))
+
+    @cached_property
+    def named_frame_axes(self) -> int | None:
+        """Return the number of spatial axes if the stored axis names determine it."""
+        counts = (count_spatial_axes(trajectory_axes(field)) for field in self.features.values())
+        return next((count for count in counts if count is not None), None)
+
+    @cached_property
     def frame_axes(self) -> int:
         """Return the number of spatial axes of samples (t, *space, channels); may be 0."""
-        frame = next(iter(self.features.values())).shape[1:]
+        frame = self.trajectory[1:]
+        if self.named_frame_axes is not None:
+            return self.named_frame_axes
         if len(frame) == 1:
             return int(frame[0] >= FEWEST)
         if len(frame) == 2:
             return 1 if frame[-1] <= CHANNELS else 2
-        return len(frame) - 1
+        is_volume = len(frame) == 3 and frame[-1] > CHANNELS and frame[-1] >= min(frame[:-1])
+        return len(frame) - (not is_volume)
 
     @cached_property
     def shape(self) -> Shape:
         """Return the shape of all input fields joined; for forecasting, of one time step."""
         if self.is_rollout:
-            frame = next(iter(self.features.values())).shape[1:]
+            frame = self.trajectory[1:]
             return frame if len(frame) > self.frame_axes else (*frame, 1)
         shapes = [field.shape for field in self.features.values()]
         try:
@@ -156,7 +180,9 @@ class Facts:
     def classes(self) -> int:
         """Number of classes or vocabulary size; 0 for continuous targets."""
         fields = self.labels or self.features
-        return next(iter(fields.values())).classes or 0
+        field = next(iter(fields.values()))
+        is_class_axis = is_one_hot(field) and self.task == "classification"
+        return field.shape[0] if is_class_axis else field.classes or 0
 
     @property
     def class_names(self) -> tuple[str, ...]:

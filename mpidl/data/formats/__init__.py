@@ -12,25 +12,31 @@ from msgspec import structs
 from mpidl.comm.context import Context, together
 from mpidl.data.formats.merging import group_files, merge_sources
 from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
+from mpidl.data.formats.roles import (
+    apply_roles,
+    check_plan_applies,
+    check_roles,
+    find_field,
+    user_roles,
+    with_field_names,
+    with_user_plan,
+)
 from mpidl.data.schema.field import Reference
-from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, ReadingPlan, Role
-from mpidl.data.sources.array_files import plain_field
+from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.labels import (
     doubtful_words,
-    number_words,
-    plain_labels,
     real_labels,
-    without_missing,
 )
-from mpidl.data.sources.selection import without_fields
+from mpidl.data.sources.layout.origins import with_places
+from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
+from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 from mpidl.files import meant
-from mpidl.messages import MessageText, Option
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -57,6 +63,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     },
 )
 
+_FLAGS = ("unlabeled", "in_place", "unpack", "pads", "rows")
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
 _OF_SAMPLES = (
@@ -91,7 +98,8 @@ def open_source(
         plan: How to interpret the columns and arrays, as specified by the user or stored with a
             trained model.
         options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`,
-            `training` and `unlabeled` (see `Roles`), and `context` (the ranks that read together).
+            `training`, `unlabeled`, `in_place`, `unpack`, `pads` and `rows` (see `Roles`), and
+            `context` (the ranks that read together).
 
     Raises:
         DataError: A file is malformed, lacks a named field, or has an ambiguous channel order.
@@ -103,17 +111,19 @@ def open_source(
         plan = plan.with_words(ReadingPlan(labels="number"))
     context: Context | None = options.pop("context", None)
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
-    unlabeled, where = options.pop("unlabeled", False), name_files(paths)
+    flags = {key: options.pop(key) for key in _FLAGS if key in options}
+    where = name_files(paths)
     with together(context, f"opening {where}"):
         current_operation().authorize_data(*filter(Path.exists, paths))
         paths = expand_folders(paths)
-        importer, given = _choose_importer(paths, format, options)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
+        format = format or _find_hdf5(paths, (*features, *labels), options | flags)
+        importer, given = _choose_importer(paths, format, options)
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
-            labels += tuple(name for name in _user_roles(plan, "label") if name not in labels)
+            labels += tuple(name for name in user_roles(plan, "label") if name not in labels)
         roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
-        roles = replace(roles, unlabeled=unlabeled)
-        _check_roles(roles, where)
+        roles = replace(roles, **flags)
+        check_roles(roles, where)
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
         if not format and (other := _format_by_content(importer, paths[0], roles)):
             importer, given = _choose_importer(paths, other, options)
@@ -123,14 +133,40 @@ def open_source(
     else:
         source = _open_or_merge(importer, paths, roles, given, context)
     with together(context, f"opening {where}"):
-        source = source if importer.HEEDS_ROLES else _with_roles(source, roles, where)
-        source = real_labels(source, plan, where)
+        source = keeping_first(source) if roles.in_place else source
+        roles = with_field_names(roles, source)
+        source = source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
+        source = real_labels(source, roles.plan, where)
         in_table = issubclass(importer, TableImporter)
         notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
         source = replace(source, notes=notes, missing=missing)
-        source = channels_last(source, channels, where, plan, training)
-        source = with_past_fields(source, [_find_field(name, source.fields) for name in past])
-        return source if known else _check_plan_applies(source, plan, where)
+        source = channels_last(
+            source, channels, where, roles.plan, training, in_place=roles.in_place
+        )
+        source = with_places(
+            source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
+        )
+        copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
+        source = with_past_fields(source, copied)
+        return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _find_hdf5(
+    paths: Sequence[Path], names: Sequence[str], options: Mapping[str, Any]
+) -> str | None:
+    """Return a format if the options require HDF5 arrays, whatever the suffix and the content."""
+    from mpidl.data.formats.hdf5 import needs_slices
+    from mpidl.data.formats.sample_list import is_sample_list
+
+    if options.keys() & {"dim", "variables", "table"}:
+        return "netcdf" if options.get("in_place") else None
+    if options.get("in_place"):
+        return "hdf5"
+    first = next((path for path in (paths[0], paths[-1]) if is_hdf5(path)), None)
+    if first is None or first.suffix == ".mat":
+        return None
+    has_list = any(map(is_sample_list, paths)) and not IMPORTERS["hdf5-table"].accepts(first)
+    return "hdf5" if "sample_per" in options or has_list or needs_slices(paths, names) else None
 
 
 def open_tables(
@@ -243,6 +279,10 @@ def _merge_files(
     importer: type[Importer], paths: Sequence[Path], roles: Roles, options: Any
 ) -> Source | None:
     """Return the merged variables of the files, or None if they do not hold different ones."""
+    from mpidl.data.formats.hdf5 import needs_slices
+
+    if needs_slices(paths, (*roles.features, *roles.labels)):
+        return None  # slices are looked up in all files
     listed = (getattr(options, "variables", None) or "").replace(" ", "").split(",")
     every = structs.replace(options, variables=None) if any(listed) else options
     unnamed = replace(roles, features=(), labels=())
@@ -250,7 +290,7 @@ def _merge_files(
     parts = []
     for fields, files in groups.items():
         features, labels, variables = (
-            tuple(name for name in names if _find_field(name, fields))
+            tuple(name for name in names if find_field(name, fields))
             for names in (roles.features, roles.labels, listed)
         )
         if variables or (not any(listed) and (features or labels or not roles.features)):
@@ -284,46 +324,6 @@ def _several_formats(
             return []
         importers.append((importer, given if importer is first else importer.Options()))
     return importers if len({importer for importer, _ in importers}) > 1 else []
-
-
-def _check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
-    """Check that the user's options in `said` apply to arrays of the source.
-
-    Raises a `DataError` if no array has as many axes as --axes names. If an option names an unknown
-    array, the returned source has a note about it.
-    """
-    plan = source.plan or OPEN
-    counts = {len(array.axes) for array in plan.arrays.values()}
-    counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
-    if said.axes and len(said.axes) not in counts:
-        actual = (
-            f"arrays have {', '.join(map(str, sorted(counts)))}"
-            if counts
-            else "there are no arrays"
-        )
-        raise DataError(
-            f"--axes names {len(said.axes)} axes, but {actual}",
-            file=where,
-            option="--axes",
-            remedy="name every axis in file order, including the sample or time axis",
-        )
-    unknown = [
-        name
-        for name, array in said.arrays.items()
-        if array.kind != "drop" and not _find_field(name, source.fields) and not plan.columns
-    ]
-    if not unknown:
-        return source
-    note = f"no field is called {unknown[0]!r}: its options have no effect; the fields are "
-    return replace(source, notes=(*source.notes, note + ", ".join(sorted(source.fields))))
-
-
-def _user_roles(plan: ReadingPlan, role: Role) -> list[str]:
-    """Return the names of the arrays that the user has marked as `role`, such as "label".
-
-    Roles that are stored with a trained model do not count.
-    """
-    return [name for name, array in plan.arrays.items() if array.role == role and not array.why]
 
 
 def detect_format(path: Path, options: Collection[str] = ()) -> str:
@@ -380,95 +380,3 @@ def _read_options(name: str, given: dict[str, Any]) -> Section:
             )
     remedy = "see 'mpidl shard --help'"
     return kind.read(given, Place(origin=lambda key: f"--{key.replace('_', '-')}", remedy=remedy))
-
-
-def _check_roles(roles: Roles, where: str) -> None:
-    """Reject a name in both roles, except in a time series, where its past is the feature."""
-    if roles.plan.series is None and (both := set(roles.labels) & set(roles.features)):
-        raise DataError(
-            f"{sorted(both)[0]!r} is both a feature and a label",
-            file=where,
-            column=sorted(both)[0],
-            remedy=MessageText(
-                "give it only one role: name it with ",
-                Option("--feature"),
-                " or with ",
-                Option("--label"),
-            ),
-        )
-
-
-def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
-    """Return the source with the user's choice of features and labels, minus dropped fields."""
-    source = without_fields(
-        source, {n for n, array in roles.plan.arrays.items() if array.kind == "drop"}
-    )
-    source = _with_named(source, roles.labels, roles.features, where)
-    assigned: dict[str, Role] = dict.fromkeys(_user_roles(roles.plan, "feature"), "feature")
-    assigned |= dict.fromkeys(_user_roles(roles.plan, "other"), "other")
-    return source.with_metadata({name: {"role": role} for name, role in assigned.items()})
-
-
-def _with_roles(source: Source, roles: Roles, where: str) -> Source:
-    """Apply the user's choice of features and labels, and convert string labels to classes."""
-    source = with_named_roles(source, roles, where)
-    source = _with_missing_values(without_missing(source, roles.plan), roles.plan)
-    amounts = roles.training.label_kind == "number"
-    said_labels = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan
-    source = plain_labels(source, said_labels, where, trained=bool(roles.known))
-    try:
-        return number_words(source, where, unlabeled=roles.unlabeled)
-    except DataError:
-        if roles.labels or not roles.known:  # a trained model needs no labels
-            raise
-        return source
-
-
-def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
-    """Record `--missing-value` in the source, so that it also applies to files read later."""
-    arrays = {name: ArrayPlan(missing=array.missing) for name, array in said.arrays.items()}
-    arrays = {name: array for name, array in arrays.items() if array.missing}
-    if not arrays and not said.missing:
-        return source
-    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays, missing=said.missing))
-    return replace(source, plan=plan)
-
-
-def _with_named(
-    source: Source, labels: Sequence[str], features: Sequence[str], where: str
-) -> Source:
-    """Give the fields that the user has named as features or labels those roles."""
-    has_label = source.label is not None  # the importer has handled the first label
-    named: dict[str, Role] = dict.fromkeys(features, "feature")
-    named |= dict.fromkeys(labels[1:] if has_label else labels, "label")
-    if not named:
-        return source
-    named = {_require_field(name, source.fields, role, where): role for name, role in named.items()}
-    if features:
-        known = {name for name, entry in source.metadata.items() if "role" in entry}
-        named |= {
-            name: "other"
-            for name, entry in source.fields.items()
-            if entry.role == "feature" and name not in {*named, *known}
-        }
-    return source.with_metadata({name: {"role": role} for name, role in named.items()})
-
-
-def _require_field(name: str, fields: Collection[str], role: Role, where: str) -> str:
-    """Return the field for a name or HDF5 path; raise a `DataError` if there is none."""
-    if field := _find_field(name, fields):
-        return field
-    raise DataError(
-        f"has no field {name!r}, only {', '.join(sorted(fields))}",
-        file=where,
-        column=name,
-        option=f"--{role}",
-        remedy=f"name one of these with --{role}",
-    )
-
-
-def _find_field(name: str, fields: Collection[str]) -> str | None:
-    """Return the field for a name or HDF5 path, or None."""
-    path = name.strip("/")
-    usual = (name, path.replace("/", "."), path.rpartition("/")[2], plain_field(name))
-    return next((known for known in usual if known in fields), None)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,15 +17,27 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
-from mpidl.data.formats.hdf5_samples import SUFFIXES, Hdf5Samples, SamplePer, is_variable_length
-from mpidl.data.schema.field import Arrays
+from mpidl.data.formats.hdf5_paths import Hdf5Files
+from mpidl.data.formats.hdf5_samples import (
+    SUFFIXES,
+    Hdf5Samples,
+    SamplePer,
+    is_variable_length,
+    list_hdf5_files,
+)
+from mpidl.data.formats.hdf5_slices import open_slices
+from mpidl.data.formats.sample_list import is_sample_list
+from mpidl.data.schema.description import FieldSlice, SampleBlocks
+from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.packing import Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, TrainingData
+from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.array_files import PartOptions, choose_part, divide_names, source_of_arrays
 from mpidl.data.sources.axes import read_axes, sample_axis
 from mpidl.data.sources.hdf5_attributes import is_placeholder
 from mpidl.data.sources.hdf5_discovery import (
     NO_NUMBERS,
+    SCALAR,
     ExaminedFile,
     Hdf5Variable,
     check_alike,
@@ -33,7 +47,17 @@ from mpidl.data.sources.hdf5_discovery import (
     match_paths,
     remarks,
 )
-from mpidl.data.sources.source import Importer, Roles, Source, concatenated, read_values
+from mpidl.data.sources.layout.hdf5_columns import FileColumns
+from mpidl.data.sources.layout.hdf5_unpacking import find_scaled, unpack_in_place
+from mpidl.data.sources.layout.places import SourcePlaces, is_id_name
+from mpidl.data.sources.source import (
+    LABEL_NAMES,
+    Importer,
+    Roles,
+    Source,
+    concatenated,
+    read_values,
+)
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
@@ -62,7 +86,7 @@ class Hdf5Importer(Importer):
     features plus the HDF5 datasets with one value per sample, such as labels and ids.
     """
 
-    INPUT = "HDF5 files with datasets of equal length, or with one sample per file or group"
+    INPUT = "HDF5 files whose samples are rows, groups or files, optionally with a table of them"
     SUFFIXES = SUFFIXES
     SEVERAL_FILES = True
     COLLECTIVE = True
@@ -78,17 +102,37 @@ class Hdf5Importer(Importer):
     ) -> Source:
         with together(context, f"opening {paths[0]}"):
             per = options.sample_per
-            if per not in ("file", "group"):
+            is_sliced = needs_slices(paths, (*roles.features, *roles.labels))
+            is_sliced = is_sliced or any(map(is_sample_list, paths))
+            if not is_sliced and per not in ("file", "group"):
                 per = _separate_samples(paths[0], roles, rows=per == "row")
-            if per is None:
-                static = _static_features(paths[0], roles)
-                features = tuple(name for name in roles.features if name not in static)
-                source = cls._open_rows(paths, replace(roles, features=features), options)
-                return _with_static(source, paths, replace(roles, features=static))
+            if not is_sliced and per is None:
+                sliced = _roles_of_slices(paths[0], roles)
+                if sliced is None and (source := cls._open_uniform(paths, roles, options)):
+                    return source
+                roles = sliced or roles
+                is_sliced = True
             if options.part is not None:
-                what = f"--part cannot be used with one sample per {per}"
+                what = "--part needs arrays with names such as x_train and x_test"
                 raise DataError(what, option="--part", remedy="name only the files of that part")
+        if is_sliced or per is None:
+            return open_slices(paths, roles, per, context)
         return Hdf5Samples(paths, per, roles, context).source(context)
+
+    @classmethod
+    def _open_uniform(
+        cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options
+    ) -> Source | None:
+        """Open rows of one shape. Return None if they differ, and the caller may pad them."""
+        static = _static_features(paths[0], roles)
+        features = tuple(name for name in roles.features if name not in static)
+        try:
+            source = cls._open_rows(paths, replace(roles, features=features), options)
+        except DataError:
+            if roles.pads and roles.features:
+                return None
+            raise
+        return _with_static(source, paths, replace(roles, features=static))
 
     @classmethod
     def _open_rows(cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options) -> Source:
@@ -101,25 +145,33 @@ class Hdf5Importer(Importer):
         files = [examine(path, named).called(chosen.paths) for path in paths]
         ignored = _note_ignored(files[0], roles.training)
         files = [_as_trained(file, roles.training).lacking(roles.plan) for file in files]
-        check_alike(files)
+        variables = [file.variables for file in files]
+        check_alike(files, find_scaled(variables) if roles.in_place and roles.unpack else ())
         first = files[0]
-        beside = set.intersection(*(_single_values(examined, words.values()) for examined in files))
+        beside = set(words.values())
+        if not roles.in_place or beside:
+            single = set.intersection(*(_single_values(file, words.values()) for file in files))
+            beside = single & beside if roles.in_place else single
         beside -= {*first.paths.values(), *chosen.others}
         taken = beside | set(first.paths)
         datasets = {_field_name(path, taken): path for path in sorted(beside - set(first.paths))}
-        datasets |= first.paths
-        opened = lru_cache(MOST_OPEN)(lambda path: _open(path, datasets))
+        datasets = first.paths | datasets if roles.in_place else datasets | first.paths
+        # Planning reads little, and must not leave the user's files open.
+        kept = 0 if roles.in_place and roles.plan.files is None else MOST_OPEN
+        opened = lru_cache(kept * len(datasets))(partial(_open, lru_cache(kept)(open_file)))
         packed = {name for name, known in roles.known.items() if "scale_factor" in known}
+        packed |= set(first.variables) if roles.in_place else set()
         packings = {
             name: variable.packing.kept(name in packed)
             for name, variable in first.variables.items()
         }
         beside = {name for name, path in datasets.items() if path in chosen.beside}
         unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
-        unused += [] if options.sample_per or roles.known else doubt_rows(files, roles.plan)
-        unused += note_unwritten(text for f in files for text in f.describe_unwritten(0, f.samples))
+        is_decided = options.sample_per or roles.known or roles.plan.series
+        unused += [] if is_decided else doubt_rows(files, roles.plan)
+        unused += _note_unwritten(files, roles.rows) + _note_absent(paths[0], roles)
         source = replace(
-            concatenated([_file_source(examined, opened, packings) for examined in files]),
+            concatenated([_file_source(f, datasets | f.paths, opened, packings) for f in files]),
             notes=(*chosen.notes, *ignored, *unused),
             metadata={
                 name: var.describe(packed=name in packed) for name, var in first.variables.items()
@@ -127,7 +179,123 @@ class Hdf5Importer(Importer):
             plan=_plan(first, roles),
             parts=chosen.parts,
         )
-        return source.with_metadata({name: {"role": "other"} for name in beside})
+        beside -= {name.rpartition("/")[2] for name in roles.labels}
+        source = _with_places(
+            source, paths, files, roles, {n: p for n, p in datasets.items() if p in words.values()}
+        )
+        source = source.with_metadata({name: {"role": "other"} for name in beside})
+        return unpack_in_place(source, variables, roles.unpack) if roles.in_place else source
+
+
+def _note_unwritten(files: Sequence[ExaminedFile], rows: tuple[int, int | None]) -> list[str]:
+    starts = [0, *accumulate(file.samples for file in files)]
+    spans = overlaps(starts, *slice(*rows).indices(starts[-1])[:2])
+    return note_unwritten(text for n, *span in spans for text in files[n].describe_unwritten(*span))
+
+
+def _note_absent(path: Path, roles: Roles) -> list[str]:
+    dropped = [name for name, plan in roles.plan.arrays.items() if plan.kind == "drop"]
+    if roles.known or not dropped:
+        return []
+    stored = [name for names in list_variables(path) for name in names]
+    known = {*stored, *(name.replace("/", ".") for name in stored)}
+    absent = [name for name in dropped if not match_paths(name.strip("/"), known)]
+    return [f"--read {name}=drop has no effect: {path} has no such array" for name in absent]
+
+
+def needs_slices(paths: Sequence[Path], names: Sequence[str]) -> bool:
+    """Return whether a name selects a pattern, a compound or complex array, or a member."""
+    with suppress(DataError):  # the importer reports it
+        arrays = [path for path in paths if not is_sample_list(path)] if names else []
+        with closing(Hdf5Files(list_hdf5_files(arrays))) as files:
+            return bool(arrays) and any(map(files.needs_slices, names))
+    return False
+
+
+def _roles_of_slices(path: Path, roles: Roles) -> Roles | None:
+    """Return roles that name all fields, if some array does not have its samples first."""
+    variables, left_out = list_variables(path)
+    scalars = [name for name, reason in left_out.items() if reason == SCALAR]
+    labels = [path for name in roles.labels for path in match_paths(name.strip("/"), variables)]
+    named = [path for name in roles.features for path in match_paths(name.strip("/"), variables)]
+    usual = [
+        name
+        for name, variable in variables.items()
+        if not variable.coordinate and _array_plan(name, roles).kind != "drop"
+    ]
+
+    def find_axis(name: str) -> int | None:
+        variable = variables[name]
+        short = name.rpartition("/")[2]
+        plan = read_axes(short, len(variable.layout.shape), roles.plan, str(path)) or variable.plan
+        return sample_axis(plan.axes) if plan.axes else 0
+
+    if roles.features:
+        has_scalar = any(
+            match_paths(n.strip("/"), scalars) and not match_paths(n.strip("/"), variables)
+            for n in (*roles.features, *roles.labels)
+        )
+        axes = [find_axis(name) for name in (*named, *labels)]
+        is_turned = any(axis != 0 for axis in axes)
+        is_needed = (
+            roles.in_place or (any(axes) and bool(roles.labels)) or None in axes[len(named) :]
+        )
+        return roles if has_scalar or (is_turned and is_needed) else None
+    is_whole = roles.in_place and _select_datasets(path, replace(roles, known={}), None).whole
+    if not is_whole and all(find_axis(name) is not None for name in labels):
+        return None
+    labels = labels or [name for name in usual if name.rpartition("/")[2].lower() in LABEL_NAMES]
+    features = [
+        name
+        for name in usual
+        if name not in labels and find_axis(name) is not None
+        if variables[name].layout.shape[1:] or "float" in variables[name].dtype
+    ]
+    return replace(roles, features=tuple(features), labels=roles.labels or tuple(labels))
+
+
+def _with_places(
+    source: Source,
+    paths: Sequence[Path],
+    files: Sequence[ExaminedFile],
+    roles: Roles,
+    strings: Mapping[str, str],
+) -> Source:
+    """Add where the files have each field, and their ids and times.
+
+    Args:
+        strings: The HDF5 path of each label that holds strings.
+    """
+    rows = [file.samples for file in files]
+    blocks = SampleBlocks.of(paths, rows)
+    metadata: dict[str, FieldMetadata] = {
+        name: {"slice": FieldSlice(path, "text"), "blocks": blocks}
+        for name, path in strings.items()
+    }
+    for name, variable in files[0].variables.items():
+        inner = [file.paths[name] for file in files]
+        is_same = len(set(inner)) == 1
+        metadata[name] = {
+            "slice": FieldSlice(inner[0] if is_same else "", variable.dtype),
+            "blocks": blocks if is_same else SampleBlocks.of(paths, rows, groups=inner),
+            "dimensions": variable.dimensions[1:],
+        }
+    columns = FileColumns(files)
+    series = columns.plan_series() if roles.plan.series is not None else None
+
+    def values(name: str) -> NDArray[Any]:
+        is_column = roles.in_place or (series is not None and name in series.order)
+        return (
+            columns.read_numbers(name)
+            if is_column and name != "file"
+            else read_values(source, name)
+        )
+
+    ids = [name for name in columns.names if is_id_name(name) and not roles.plan.array(name).kind]
+    ids += [name for name, array in roles.plan.arrays.items() if array.kind == "id"]
+    places = SourcePlaces(blocks, column=lru_cache(4)(columns.read), ids=tuple(ids))
+    plan = structs.replace(source.plan or OPEN, series=series)
+    return source.with_metadata(metadata, places=places, values=values, plan=plan)
 
 
 def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | None:
@@ -155,7 +323,8 @@ def _separate_samples(path: Path, roles: Roles, *, rows: bool) -> SamplePer | No
         lists = [name for name in others if is_variable_length(file[name])]
     dense = any(len(var.layout.shape) > 1 or "float" in var.dtype for var in arrays.values())
     text = any(name in roles.features for name in others)
-    if text or any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense)):
+    has_lists = any(map(is_named, lists)) or (lists and not roles.features and (rows or not dense))
+    if (text or has_lists) and not roles.in_place:
         return "row"
     whole = [_is_sample(name, variable, roles, path) for name, variable in arrays.items()]
     undecided = None in whole and (not roles.known or roles.training.unplanned)
@@ -199,7 +368,8 @@ def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
         return source.read(start, stop) | repeated
 
     plan = (source.plan or OPEN).with_words(static.plan or OPEN)
-    return source.with_metadata(static.metadata, read=read, column=None, plan=plan)
+    known: dict[str, FieldMetadata] = {n: {**m, "slice": None} for n, m in static.metadata.items()}
+    return source.with_metadata(known, read=read, column=None, plan=plan)
 
 
 def _is_sample(path: str, variable: Hdf5Variable, roles: Roles, file: Path) -> bool | None:
@@ -318,8 +488,12 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
         said = said.with_words(roles.plan)
         parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=said)))
     plan = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
+    places = SourcePlaces(SampleBlocks.of(paths, [part.samples for part in parts]))
     return replace(
-        concatenated(parts), notes=(*parts[0].notes, *note_unwritten(unwritten)), plan=plan
+        concatenated(parts),
+        notes=(*parts[0].notes, *note_unwritten(unwritten)),
+        plan=plan,
+        places=places,
     )
 
 
@@ -374,20 +548,20 @@ def _single_values(examined: ExaminedFile, words: Collection[str]) -> set[str]:
         }
 
 
-def _open(path: Path, datasets: Mapping[str, str]) -> dict[str, Any]:
-    """Return a file's sliceable arrays by field name; h5py datasets keep the file open."""
-    with reading(path):
-        file = open_file(path)
-        items = {name: trusted_dataset(file, place, path) for name, place in datasets.items()}
-        return {name: open_array_rows(item, path) for name, item in items.items()}
+def _open(opened: Callable[[Path], Any], path: Path, name: str) -> Any:
+    """Return a sliceable array; an h5py dataset keeps its file open."""
+    return open_array_rows(trusted_dataset(opened(path), name, path), path)
 
 
 def _file_source(
-    file: ExaminedFile, opened: Callable[[Path], dict[str, Any]], packings: Mapping[str, Packing]
+    file: ExaminedFile,
+    datasets: Mapping[str, str],
+    opened: Callable[[Path, str], Any],
+    packings: Mapping[str, Packing],
 ) -> Source:
     def stored(name: str, start: int, stop: int) -> NDArray[Any]:
         with reading(file.path):
-            return np.asarray(opened(file.path)[name][start:stop])
+            return np.asarray(opened(file.path, datasets[name])[start:stop])
 
     readers = {}
     for name, variable in file.variables.items():
@@ -405,6 +579,6 @@ def _file_source(
         return packing.signed(values) if packing.unpacked is None else packing.decode(values)
 
     def read(start: int, stop: int) -> Arrays:
-        return {name: column(name, start, stop) for name in opened(file.path)}
+        return {name: column(name, start, stop) for name in datasets}
 
     return Source(file.samples, read, column=column)

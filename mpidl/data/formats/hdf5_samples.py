@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 from bisect import bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate, chain, pairwise
 from pathlib import Path
 from typing import Any, Literal
@@ -15,6 +16,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
+from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
@@ -27,7 +29,10 @@ from mpidl.data.sources.hdf5_discovery import (
     field_names,
     list_variables,
 )
+from mpidl.data.sources.layout.hdf5_unpacking import unpack_in_place
+from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples
+from mpidl.data.sources.series_order import is_steady
 from mpidl.data.sources.source import (
     LABEL_NAMES,
     Roles,
@@ -40,7 +45,7 @@ from mpidl.data.sources.source import (
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
-from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import fill_value_of, h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
 from mpidl.usercode.python_state import list_names
@@ -55,9 +60,7 @@ class Hdf5Samples:
     Args:
         paths: Files, or folders that contain them.
         roles: The requested features and labels. If it names features, only these features and the
-            labels become fields.
-        raw: If true, `scale_factor` and `add_offset` are not applied and strings are omitted, as
-            `mpidl index` requires.
+            labels become fields. In place, strings are omitted.
 
     Attributes:
         files: Paths of the files.
@@ -74,10 +77,8 @@ class Hdf5Samples:
         per: SamplePer,
         roles: Roles,
         context: Context | None,
-        *,
-        raw: bool = False,
     ) -> None:
-        self._per, self._raw, self._roles = per, raw, roles
+        self._per, self._raw, self._roles = per, roles.in_place, roles
         self._size_checks: dict[str, ChunkSizeCheck] = {}  # of the open file
         self._open: tuple[int, Any] = (-1, None)
         self._members: list[list[str]] = []
@@ -86,7 +87,7 @@ class Hdf5Samples:
         self._unwritten: list[str] = []
         activity = f"listing the samples of {name_files(paths)}"
         with together(context, activity):
-            self.files = _list_files(paths)
+            self.files = list_hdf5_files(paths)
             local = rank_range(len(self.files), context) if per == "group" else ()
             members = [self._find_groups(number) for number in local]
         if per == "group":
@@ -225,7 +226,7 @@ class Hdf5Samples:
 
     def _packing(self, name: str, dataset: Any) -> Packing:
         named = name in self.variables and self.variables[name].plan.axes
-        unwritten = None if named and dataset.dtype.kind == "f" else dataset.fillvalue
+        unwritten = None if named and dataset.dtype.kind == "f" else fill_value_of(dataset)
         attributes = packing_attributes(dataset) if len(dataset.attrs) else {}
         return Packing.of(dataset.dtype, attributes, unwritten=unwritten)
 
@@ -263,7 +264,7 @@ class Hdf5Samples:
             raise DataError(
                 "has no groups of datasets to read as samples", file=path, remedy=remedy
             )
-        return sorted(groups, key=_natural_key)
+        return sorted(groups, key=natural_key)
 
     def _choose_fields(self) -> None:
         """Choose the fields from the HDF5 datasets of the first sample."""
@@ -276,6 +277,7 @@ class Hdf5Samples:
                 if "link" not in reason and name in top:
                     left_out[name] = self._unusable(top[name])
                     usable |= {} if left_out[name] else {name: None}
+        self._grids = self._find_grids(variables, group)
         usual = [
             name
             for name, variable in usable.items()
@@ -284,6 +286,7 @@ class Hdf5Samples:
         wanted = [*usual, *roles.labels]
         if roles.features:
             labels = [name for name in usual if name.rpartition("/")[2].lower() in LABEL_NAMES]
+            labels = [name for name in labels if name not in self._grids]
             wanted = [*roles.features, *(roles.labels or labels)]
         chosen = choose_datasets(usable, left_out, wanted, path)
         self.datasets = dict(zip(field_names(chosen), chosen, strict=True))
@@ -291,6 +294,32 @@ class Hdf5Samples:
         self._first_members = self._list_members(0, group)
         if omitted := [f"{name} ({reason})" for name, reason in left_out.items() if reason]:
             self.notes.append(f"cannot be fields: {list_names(omitted)}")
+
+    def _find_grids(self, variables: Mapping[str, Hdf5Variable], group: str) -> set[str]:
+        """Return the vectors t, x, y and z that are coordinates: the same in all samples."""
+        shapes = [variable.layout.shape for variable in variables.values()]
+        sizes = {(size,) for shape in shapes if len(shape) > 1 for size in shape}
+        names = {
+            name
+            for name, variable in variables.items()
+            if name.rpartition("/")[2].lower() in ("t", "x", "y", "z")
+            if variable.layout.shape in sizes
+        }
+        last = len(self.files) - 1
+        if len(names) < 2 or self._per == "row" or (0, group) == (last, self.groups(last)[-1]):
+            return set()
+
+        def read(number: int, group: str, name: str) -> NDArray[Any]:
+            path = self.files[number]
+            with reading(path):
+                dataset = trusted_dataset(self._file(number), f"{group}/{name}", path)
+                return np.asarray(open_array_rows(dataset, path)[()])
+
+        with suppress(DataError):
+            other = last, self.groups(last)[-1]
+            names = {n for n in names if np.array_equal(read(0, group, n), read(*other, n))}
+            return {name for name in names if is_steady(read(0, group, name).astype(np.float64))}
+        return set()
 
     def _list_members(self, number: int, group: str) -> set[str]:
         """Return the paths of all objects in the HDF5 groups that hold one sample's fields."""
@@ -339,18 +368,38 @@ class Hdf5Samples:
         with together(context, f"opening {self.files[0]}"):
             plan = self.plan()
             scalars = [n for n, f in source.fields.items() if f.role == "feature" and not f.shape]
-        metadata = {n: var.describe(packed=self._raw) for n, var in self.variables.items()}
+            missing = self._roles.plan.missing_in
+            variables = {name: var.lacking(missing(name)) for name, var in self.variables.items()}
+        metadata = {name: var.describe(packed=self._raw) for name, var in variables.items()}
+        scalars += [name for name, path in self.datasets.items() if path in self._grids]
         for known in () if self._raw else metadata.values():
             known["fill"] = None  # `Packing.decode` has replaced it by NaN
             known["fits_float32"] = False  # other samples may have other scales
         for name in scalars:  # times, weights and the like, unless --feature names them
             metadata.setdefault(name, {})["role"] = "other"
-        return source.with_metadata(
+        blocks = self._list_blocks()
+        for name, field in source.fields.items() if self._per != "row" else ():
+            known = metadata.setdefault(name, {})
+            known["dimensions"] = variables[name].dimensions if name in variables else ()
+            known["slice"] = FieldSlice(self.datasets[name], field.dtype, None)
+            known["blocks"] = blocks
+        described = source.with_metadata(
             metadata,
+            places=SourcePlaces(blocks, self._per == "row"),
             plan=plan,
             notes=tuple(self.notes),
             values=lambda n: self.file_numbers() if n == "file" else read_values(source, n),
         )
+        if not self._raw:
+            return described
+        return unpack_in_place(described, [variables] * len(self.files), self._roles.unpack)
+
+    def _list_blocks(self) -> SampleBlocks:
+        if not self._members:
+            return SampleBlocks.of(self.files, np.diff(self._starts))
+        groups = list(chain(*self._members))
+        files = self.file_numbers()
+        return SampleBlocks.of(self.files, np.ones_like(files), files=files, groups=groups)
 
 
 def is_variable_length(dataset: Any) -> bool:
@@ -383,12 +432,12 @@ def _is_dropped(path: str, plan: ReadingPlan) -> bool:
     return any(plan.array(name).kind == "drop" for name in names)
 
 
-def _natural_key(name: str) -> str:
+def natural_key(name: str) -> str:
     """Return a key that sorts "config_2" before "config_10"."""
     return re.sub(r"[0-9]+", lambda number: number[0].zfill(20), name) + "\0" + name
 
 
-def _list_files(paths: Sequence[Path]) -> list[str]:
+def list_hdf5_files(paths: Sequence[Path]) -> list[str]:
     """Return the files, with each folder replaced by its HDF5 files in natural order."""
     files = []
     for path in paths:
@@ -400,7 +449,7 @@ def _list_files(paths: Sequence[Path]) -> list[str]:
         if not names:
             remedy = f"name the files, or a folder with files {', '.join(SUFFIXES)}"
             raise DataError("holds no HDF5 files", file=path, remedy=remedy)
-        files += sorted(names, key=_natural_key)
+        files += sorted(names, key=natural_key)
     for first, second in pairwise(sorted(files)):
         if first == second:
             raise DataError("is given twice", file=first, remedy="name each file once")

@@ -251,12 +251,18 @@ def _source(
     classes: tuple[str, ...] | None = None,
 ) -> Source:
     """Return a source over (path, class index) pairs, with labels if `classes` is given."""
-    first = reader.read(files[0][0])
+    probed: dict[Any, NDArray[Any]] = {}  # the first image of each split is read for its shape
+
+    def decode(path: Any) -> NDArray[Any]:
+        image = probed[path] if path in probed else reader.read(path)
+        return probed.setdefault(path, image) if len(probed) < 4 else image
+
+    first = decode(files[0][0])
 
     def read(start: int, stop: int) -> Arrays:
         images = np.empty((stop - start, *first.shape), first.dtype)
         for row, (path, _) in enumerate(files[start:stop]):
-            images[row] = reader.read(path)
+            images[row] = decode(path)
         return {"image": images, "label": labels[start:stop]} if classes else {"image": images}
 
     def column(name: str, start: int, stop: int) -> NDArray[Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import reduce
 from itertools import combinations
 from pathlib import Path
@@ -13,8 +12,9 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, name_files, read_values
@@ -73,7 +73,12 @@ def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]]) -> Source:
         column=lambda name, start, stop: owners[name].read_field(name, start, stop),
         plan=reduce(ReadingPlan.with_words, plans),
         values=lambda name: read_values(owners.get(name, sources[0]), name),
+        places=max(sources[: len(timed) or 1], key=_count_bytes).places,
     )
+
+
+def _count_bytes(source: Source) -> int:
+    return sum(field.sample_bytes for field in source.fields.values())
 
 
 def _is_static(source: Source) -> bool:
@@ -90,7 +95,13 @@ def _repeated(source: Source, samples: int) -> Source:
 
     plans = (source.plan or OPEN).arrays
     arrays = {name: structs.replace(p, axes=("sample", *p.axes)) for name, p in plans.items()}
-    return replace(source, samples=samples, read=read, column=None, plan=ReadingPlan(arrays=arrays))
+    shared: dict[str, FieldMetadata] = {
+        name: {"blocks": structs.replace(known["blocks"], rows=IntSequence.of([samples]))}
+        for name, known in source.metadata.items()
+        if known.get("slice")
+    }
+    plan = ReadingPlan(arrays=arrays)
+    return source.with_metadata(shared, samples=samples, read=read, column=None, plan=plan)
 
 
 def _check_aligned(first: tuple[str, Source], second: tuple[str, Source]) -> None:

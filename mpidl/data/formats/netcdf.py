@@ -14,16 +14,20 @@ from numpy.typing import NDArray
 
 from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
+from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.schema.packing import UNWRITTEN
+from mpidl.data.schema.packing import UNWRITTEN, StoredPacking
 from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.sources.layout.places import SourcePlaces, is_id_name
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
 from mpidl.data.sources.variables import (
     ChosenVariables,
     VariableOptions,
     beside,
+    calendar_of,
     check_variables,
     choose_variables,
+    describe_coordinates,
     grids_of,
     holds_words,
     reference_of,
@@ -32,7 +36,14 @@ from mpidl.data.sources.variables import (
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.hdf5_values import GzipRows, open_gzip_rows
 from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
-from mpidl.data.storage.hdf5 import LOCKING, h5py, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import (
+    LOCKING,
+    fill_value_of,
+    h5py,
+    open_file,
+    stored_dtype,
+    trusted_dataset,
+)
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import COPY, read_error, reading
@@ -80,20 +91,70 @@ def join_datasets(
         check_variables((paths[0], first), (path, dataset), chosen)
     files = zip(paths, opened, strict=True)
     unwritten = note_unwritten(text for file in files for text in _list_unwritten(*file, chosen))
+    parts = [_part(path, each, chosen) for path, each in zip(paths, opened, strict=True)]
+    blocks = SampleBlocks.of(paths, [part.samples for part in parts])
     return replace(
-        concatenated([_part(path, each, chosen) for path, each in zip(paths, opened, strict=True)]),
-        metadata={name: _describe(opened, name, chosen) for name in chosen.names},
+        concatenated(parts),
+        metadata={name: _describe(opened, name, chosen, blocks) for name in chosen.names},
+        places=_describe_places(opened, chosen, blocks),
         plan=ReadingPlan(arrays=chosen.plans, series=series_of(first, chosen)),
         notes=(*chosen.notes, *unwritten),
         grids=grids_of(first, chosen),
     )
 
 
-def _describe(opened: Sequence[Any], name: str, chosen: ChosenVariables) -> FieldMetadata:
+def _describe_places(
+    opened: Sequence[Any], chosen: ChosenVariables, blocks: SampleBlocks
+) -> SourcePlaces:
+    first = opened[0]
+    dim = chosen.dim
+
+    def column(name: str) -> NDArray[Any]:
+        if any(name not in each.variables or each[name].dims != (dim,) for each in opened):
+            raise KeyError(name)
+        for path, each in zip(blocks.paths, opened, strict=True):
+            with reading(path):
+                _open_size_check(Path(path), each[name], dim)(0, each.sizes[dim])
+        return np.concatenate([each[name].values for each in opened])
+
+    calendar = calendar_of(first[dim].attrs) if dim in first.coords else ""
+    kinds = {str(name): chosen.said.array(name).kind for name in first.variables}
+    ids = [name for name, kind in kinds.items() if kind == "id" or (not kind and is_id_name(name))]
+    ids += [dim] if dim and dim in first.coords and not calendar else []
+    coordinates = describe_coordinates(first, chosen)
+    return SourcePlaces(blocks, dim is not None, column, tuple(ids), calendar, coordinates)
+
+
+def _describe_slice(opened: Sequence[Any], name: str, chosen: ChosenVariables) -> FieldSlice | None:
+    """Return the slice of a NetCDF-4 variable that gives the values of `_part`."""
+    variable = opened[0][name]
+    if any(
+        "hdf5" not in each[name].encoding or each[name].dims != variable.dims for each in opened
+    ):
+        return None
+    path = variable.encoding["hdf5"]
+    axis = variable.dims.index(chosen.dim) if chosen.dim in variable.dims else None
+    if holds_words(variable):
+        return FieldSlice(path, "text", axis)
+    packings = [chosen.packing(each, name) for each in opened]
+    dtype = stored_dtype(np.empty(0, packings[0].meant))
+    if any(packing.meant != packings[0].meant for packing in packings):
+        return None
+    if packings[0].stays_whole(label=name in chosen.whole):
+        return FieldSlice(path, dtype, axis)
+    return FieldSlice(path, dtype, axis, packing=tuple(map(StoredPacking.of, packings)))
+
+
+def _describe(
+    opened: Sequence[Any], name: str, chosen: ChosenVariables, blocks: SampleBlocks
+) -> FieldMetadata:
     dataset = opened[0]
     packing = chosen.packing(dataset, name)
     units = dataset[name].attrs.get("units")
     return {
+        "slice": _describe_slice(opened, name, chosen),
+        "blocks": blocks,
+        "dimensions": tuple(str(dim) for dim in dataset[name].dims if dim != chosen.dim),
         "units": None if units is None else str(units),
         "reference": reference_of(dataset, name, packed=name in chosen.packed),
         "fill": packing.fill if packing.stays_whole(label=name in chosen.whole) else None,
@@ -168,7 +229,7 @@ def _open(path: Path, group: str = "") -> Any:
                 if dataset.is_scale:  # xarray reads it when it opens the file
                     ChunkSizeCheck(dataset).check(trusted_dataset(file, place, path))
                 if dataset.dtype.kind in "iu":
-                    unwritten[name] = dataset.fillvalue
+                    unwritten[name] = fill_value_of(dataset)
     try:
         # HDF5 refuses to open a file twice with different locking: as in `open_file`
         opened = xarray.open_dataset(

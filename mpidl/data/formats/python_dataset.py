@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.hashes import sample_leaves
-from mpidl.data.formats import with_named_roles
+from mpidl.data.formats.roles import with_named_roles
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import seems_first
 from mpidl.data.sources.channels import Channels, channels_last

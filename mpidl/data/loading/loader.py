@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from threading import Event, Lock
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +27,9 @@ from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.staged_copy import cancel_waits_on
 from mpidl.errors import DataError
 from mpidl.log import logger
+
+if TYPE_CHECKING:
+    from mpidl.data.frames import FrameChoice
 
 AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows
 
@@ -72,12 +75,14 @@ class _LoadedWindow:
         place: The row in `arrays` of each sample, listed in dataset order; None if `arrays` is in
             dataset order.
         in_order: Whether `arrays` contains the batches consecutively.
+        is_whole: False if `arrays` has only some frames of each sample.
     """
 
     window: EpochWindow
     arrays: Arrays
     place: Indices | None
     in_order: bool
+    is_whole: bool = True
 
 
 _Pending = Future[_LoadedWindow | None]
@@ -130,6 +135,7 @@ class Loader:
     ) -> None:
         self.reader = reader
         self.sampler = sampler
+        self.frames: FrameChoice | None = None  # lets samples that are not cached be read in part
         self._kept: _LoadedWindow | None = None
         # While this rank waits for data, nothing else needs its cores: they read
         self._threads = count_read_threads(context)
@@ -174,18 +180,18 @@ class Loader:
         is_verifying = self.reader.verifies_on_read and not self._has_started
         self._has_started = True
         depth = AHEAD if self._pool and not is_verifying else 1
-        ahead = deque(self._fetch(windows, waiting) for _ in range(depth))
+        ahead = deque(self._fetch(epoch, windows, waiting) for _ in range(depth))
         try:
             while (loaded := self._next(ahead)) is not None:
                 window, first = loaded.window, 0
                 while self._pool and len(ahead) < AHEAD:
-                    ahead.append(self._fetch(windows, waiting))
+                    ahead.append(self._fetch(epoch, windows, waiting))
                 for step, rows in enumerate(window.rows, window.first_step):
                     yield self._batch(loaded, epoch, step, first)
                     first += len(rows)
-                self._spare.append(loaded.arrays)
+                self._release(loaded)
                 if not self._pool:
-                    ahead.append(self._fetch(windows, waiting))
+                    ahead.append(self._fetch(epoch, windows, waiting))
         finally:
             self._recycle(ahead)
 
@@ -228,17 +234,19 @@ class Loader:
                 )
             self._noted = True
 
-    def _fetch(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> _Pending:
+    def _fetch(
+        self, epoch: int, windows: Iterator[EpochWindow], waiting: deque[_Pending]
+    ) -> _Pending:
         """Start loading the next few steps' samples. The result is None at the epoch's end."""
         future: _Pending = Future()
         waiting.append(future)
         if self._pool is not None:
-            self._pool.submit(self._load, windows, waiting)
+            self._pool.submit(self._load, epoch, windows, waiting)
         else:
-            self._load(windows, waiting)
+            self._load(epoch, windows, waiting)
         return future
 
-    def _load(self, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> None:
+    def _load(self, epoch: int, windows: Iterator[EpochWindow], waiting: deque[_Pending]) -> None:
         """Load the samples of the next few steps, and set them as the oldest future's result."""
         with self._lock:  # windows in order, whichever thread comes first
             future = waiting.popleft()
@@ -249,9 +257,32 @@ class Loader:
                 return
             memory = None if self._keep or not self._spare else self._spare.popleft()
         try:
-            future.set_result(self._read(window, memory) if window else None)
+            loaded = (
+                self._read_frames(epoch, window) or self._read(window, memory) if window else None
+            )
+            future.set_result(loaded)
         except BaseException as error:
             future.set_exception(error)
+
+    def _read_frames(self, epoch: int, window: EpochWindow) -> _LoadedWindow | None:
+        """Read only the frames that the steps use. Return None if whole samples are cheaper."""
+        frames = self.frames
+        if frames is None or self._keep or window.partners:
+            return None
+        batches = [sample_numbers(window.pieces, rows) for rows in window.rows]
+        samples = np.concatenate([np.empty(0, np.int64), *batches])
+        if not frames.saves_reading(self.reader, samples):
+            return None
+        steps = enumerate(batches, window.first_step)
+        starts = [frames.starts(batch, (epoch, step), self.sampler.seed) for step, batch in steps]
+        with Span("reading", "read a window"):
+            arrays = frames.read(self.reader, samples, np.concatenate(starts), self._threads)
+        check_values(self.reader, arrays, [(sample, sample + 1) for sample in samples.tolist()])
+        return _LoadedWindow(window, arrays, None, in_order=True, is_whole=False)
+
+    def _release(self, loaded: _LoadedWindow) -> None:
+        if loaded.is_whole:
+            self._spare.append(loaded.arrays)
 
     def _read(self, window: EpochWindow, memory: Arrays | None) -> _LoadedWindow:
         kept = self._kept
@@ -279,7 +310,7 @@ class Loader:
             if self.reader.verifies_on_read and not future.done():
                 continue  # waiting for checksums would delay the checkpoint after a stop signal
             if future.exception() is None and (loaded := future.result()) is not None:
-                self._spare.append(loaded.arrays)
+                self._release(loaded)
 
     def _gather(self, loaded: _LoadedWindow, rows: Indices, buffers: Arrays) -> Arrays:
         """Copy rows of the loaded samples into `buffers`, and return the filled arrays."""

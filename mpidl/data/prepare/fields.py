@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import MAX_CLASSES, Field, Statistics, plain_name
+from mpidl.data.schema.field import MAX_CLASSES, Field, Statistics, is_one_hot, plain_name
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, channels_of, statistics_of
 from mpidl.data.schema.plan_options import write_option
@@ -87,6 +87,11 @@ class Tally:
             bounds = np.array([plain.min(), plain.max()], np.float64)
         low, high = bounds.tolist()
         self.extent = (min(self.extent[0], low), max(self.extent[1], high))
+
+
+def without_moments(tallies: Mapping[str, Tally]) -> dict[str, Tally]:
+    """Return the tallies of another split, of which only the classes count."""
+    return {name: dataclasses.replace(tally, segments={}) for name, tally in tallies.items()}
 
 
 def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, tuple[int, int]]:
@@ -351,7 +356,8 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
     """
     if np.dtype(field.dtype).kind == "f":
         text = f"the label {name!r} holds real numbers: models learn a regression, not classes"
-        logger.info(MessageText(Phrase("regression_note", text)))
+        if not is_one_hot(field):
+            logger.info(MessageText(Phrase("regression_note", text)))
         return None
     lowest = min(tally.lowest for tally in tallies)
     highest = max(tally.highest for tally in tallies)

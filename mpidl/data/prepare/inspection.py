@@ -13,8 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.formats import open_source
+from mpidl.data.formats.sample_list import is_sample_list
 from mpidl.data.formats.tabular import Hdf5TableImporter
 from mpidl.data.prepare.fields import infer_fields
+from mpidl.data.prepare.outline import FileOutline
 from mpidl.data.schema.field import Arrays, Field, to_storable
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.schema.missing import with_nan
@@ -22,16 +24,15 @@ from mpidl.data.schema.moments import Moments
 from mpidl.data.schema.plan import ReadingPlan, Role
 from mpidl.data.schema.ragged import join_samples, values_of
 from mpidl.data.schema.ranges import Ranges
-from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, Hdf5Variable, list_variables
+from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, RECORDS, Hdf5Variable, list_variables
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.chunks import ChunkLayout
-from mpidl.data.storage.hdf5 import SIGNATURE, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import is_hdf5, open_file, trusted_dataset
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files import reading
 from mpidl.log import logger, route_messages
-from mpidl.storage import is_sealed, open_encrypted
 
 BLOCKS = 256  # number of evenly spaced ranges that the scanned samples come from
 SCAN_BYTES = 256 << 20  # limit on the bytes scanned, unless all samples are requested
@@ -216,23 +217,41 @@ def _describe(known: Field, values: FieldValues, part: FieldGroup, name: str) ->
 SHOWN_REASONS = 8
 
 
-def open_parts(paths: Sequence[Path], **options: Any) -> list[FieldGroup]:
+def open_parts(
+    paths: Sequence[Path], outline: FileOutline | None = None, **options: Any
+) -> list[FieldGroup]:
     """Open a dataset folder or raw files, and return their fields grouped by length.
 
     Args:
+        outline: The outline of the first file, whose repeated groups are listed once.
         options: Arguments for `open_source`.
 
     Raises:
         DataError: The data cannot be read.
         ConfigError: An option is invalid.
     """
-    first = paths[0]
+    first = min(paths, key=is_sample_list)
     if len(paths) == 1 and (first / NAME).is_file():
         return [_data_set(first)]
     # Other reading options need the importer, which shows the data as `mpidl shard` would copy them
-    if len(paths) == 1 and not set(options) - {"label", "few"} and _is_hdf5(first):
-        return _hdf5(first, options.get("label") or ())
-    source = open_source(paths, missing=True, **options)
+    is_listed = not set(options) - {"label", "few"} and _is_hdf5(first)
+    outline = outline or FileOutline()
+    labels = options.get("label") or ()
+    has_table = is_listed and any(map(is_sample_list, paths))
+    if is_listed and (len(paths) == 1 or has_table):
+        return _hdf5(first, labels, outline)
+    try:
+        source = (
+            None if is_listed and outline.repeats else open_source(paths, missing=True, **options)
+        )
+    except DataError as error:
+        if not (is_listed and all(map(is_hdf5, paths))):
+            raise
+        logger.info(f"the files cannot be joined without options: {error.where}: {error.what}")
+        source = None
+    if source is None:
+        logger.info(f"showing only {first}")
+        return _hdf5(first, labels, outline)
     for text in source.notes:
         logger.info(text)
 
@@ -247,10 +266,7 @@ def open_parts(paths: Sequence[Path], **options: Any) -> list[FieldGroup]:
 
 def _is_hdf5(path: Path) -> bool:
     """Return whether a path is a plain or encrypted HDF5 file that does not hold a table."""
-    if not path.is_file() or Hdf5TableImporter.accepts(path):
-        return False
-    with reading(path), open_encrypted(path) if is_sealed(path) else open(path, "rb") as file:
-        return file.read(len(SIGNATURE)) == SIGNATURE
+    return path.suffix != ".mat" and is_hdf5(path) and not Hdf5TableImporter.accepts(path)
 
 
 def _data_set(folder: Path) -> FieldGroup:
@@ -259,14 +275,14 @@ def _data_set(folder: Path) -> FieldGroup:
     first = manifest.shards[0]
     layouts, slow = {}, {}
     with reading(reader.path(0)), open_file(reader.path(0)) as file:
-        for name, field in () if first.groups else manifest.fields.items():
+        for name, field in () if first.groups or manifest.table else manifest.fields.items():
             path = first.dataset(manifest.copies.get(name, name))
             path += "/values" if field.ragged else ""
             layout = ChunkLayout.of(trusted_dataset(file, path, reader.path(0)))
             layouts[name] = layout.describe()
             if layout.is_bad:
                 slow[name] = layout.describe_cost()
-    files = {shard.file: shard.samples for shard in manifest.shards}
+    files = {} if manifest.table else {shard.file: shard.samples for shard in manifest.shards}
 
     def read(pieces: Ranges) -> Arrays:
         arrays = reader.read(pieces)
@@ -276,15 +292,15 @@ def _data_set(folder: Path) -> FieldGroup:
     return FieldGroup(manifest.samples, manifest.fields, read, layouts, slow, files, manifest.plan)
 
 
-def _hdf5(path: Path, labels: Sequence[str]) -> list[FieldGroup]:
+def _hdf5(path: Path, labels: Sequence[str], outline: FileOutline) -> list[FieldGroup]:
     """Return the HDF5 datasets of a file, grouped by their number of samples."""
-    variables, left_out = list_variables(path)
+    variables, left_out = list_variables(path, skipped=outline.repeats)
     for name, variable in list(variables.items()):
         if max(variable.layout.sample_bytes, variable.layout.read_bytes) > LARGEST_SAMPLE:
             left_out[name] = f"a sample has {variable.layout.sample_bytes:,} bytes"
             del variables[name]
     reasons = [f"{name}: {why}" for name, why in left_out.items()]
-    if not variables:
+    if not variables and RECORDS not in left_out.values():
         shown = "; ".join(reasons[:SHOWN_REASONS]) or "none at all"
         raise DataError(
             f"has no numeric HDF5 datasets that can be read: {shown}",

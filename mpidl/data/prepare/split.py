@@ -9,10 +9,11 @@ from dataclasses import replace
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, is_one_hot
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.selection import HELD_BYTES, reordered, subset
-from mpidl.data.sources.source import Source, read_values
+from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
@@ -127,14 +128,14 @@ def shuffle_source(source: Source, seed: int) -> Source:
     for start in range(0, count, run * GROUP_RUNS):
         rng.shuffle(rows[start : start + run * GROUP_RUNS])
     if is_small and not (source.separate or source.sizes):
-        return replace(subset(source, rows), read=reordered(source, rows).read)
+        return replace(subset(source, rows), read=reordered(source, rows).read, column=None)
 
     def read(start: int, stop: int) -> Arrays:
         wanted, back = np.unique(rows[start:stop], return_inverse=True)
         arrays = subset(replace(source, separate=True), wanted).read(0, len(wanted))
         return {name: array[back] for name, array in arrays.items()}
 
-    return replace(subset(source, rows), read=read)
+    return replace(subset(source, rows), read=read, column=None)
 
 
 def divide_series(spans: NDArray[np.float64], fractions: Mapping[str, float]) -> dict[str, Indices]:
@@ -169,12 +170,13 @@ def read_groups(source: Source, name: str) -> Indices:
     """Return a group index for each sample; samples with the same value of `name` share a group.
 
     Args:
-        name: A column or field, or "file" to group the samples by their file.
+        name: A column or field, or one of `PLACE_NAMES`.
     """
     try:
-        return np.unique(read_values(source, name), return_inverse=True)[1]
+        return np.unique(read_keys(source, name), return_inverse=True)[1]
     except KeyError:
         columns = [*(source.plan.columns if source.plan else ()), *source.fields]
+        columns += [*source.places.ids, *PLACE_NAMES] if source.places else []
         raise DataError(
             f"there is no column {name!r} with one value for each sample",
             column=name,
@@ -217,6 +219,8 @@ def read_classes(source: Source, start: int, stop: int) -> Indices:
     Raises:
         DataError: The source does not have exactly one class for each sample.
     """
+    if one_hot := [name for name, field in source.labels.items() if is_one_hot(field)]:
+        source = source.with_arrays(lambda name, a, _: a.argmax(-1) if name in one_hot else a)
     labels = source.labels
     if len(labels) != 1 or np.dtype(next(iter(labels.values())).dtype).kind not in "iu":
         raise DataError(

@@ -7,7 +7,7 @@ import math
 import shutil
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain, pairwise
 from pathlib import Path
@@ -30,6 +30,7 @@ from mpidl.data.prepare.fields import (
     infer_fields,
     local_segments,
     note_roles,
+    without_moments,
 )
 from mpidl.data.prepare.shared_file import Placement, WrittenRows, find_placements, write_rows
 from mpidl.data.schema.field import Arrays, Field, to_storable
@@ -37,11 +38,13 @@ from mpidl.data.schema.manifest import Layout, Manifest, Shard, new_manifest, sa
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.ragged import Ragged, offsets_of
+from mpidl.data.sources.layout.origins import describe_origins
 from mpidl.data.sources.series_windows import WrittenSource
 from mpidl.data.sources.source import Source, rank_range
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.arrays.shard_index import append_index
 from mpidl.data.storage.chunks import ChunkLayout
+from mpidl.data.storage.described.origins_file import save_origins, with_origins
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, MpidlError
@@ -134,6 +137,7 @@ def write_parts(
                 remedy="remove --shared, or seal it afterwards: mpidl seal",
             )
         seal = protection.create_key()
+    samples = parts
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
         parts = {name: written.source for name, written in stored.items()}
@@ -161,6 +165,10 @@ def write_parts(
             for name, manifest in described.items():
                 note_roles(manifest.fields, parts[name].candidates)
         manifests = {name: options.amend(manifest) for name, manifest in described.items()}
+        for name in (name for name, part in samples.items() if part.places and options.inputs):
+            save = partial(write_origins, samples[name], unfinished / name, seal)
+            digest = context.on_root(save, f"writing {unfinished}", str)
+            manifests[name] = with_origins(manifests[name], digest)
 
         def publish() -> None:
             for name, manifest in manifests.items():
@@ -173,6 +181,13 @@ def write_parts(
             shutil.rmtree(unfinished, ignore_errors=True)
         raise
     return manifests
+
+
+def write_origins(source: Source, folder: Path, seal: SealingKey | None) -> str:
+    """Write the origins of samples that come from files, and return their SHA-256."""
+    origins = describe_origins(source)
+    assert origins is not None
+    return save_origins(folder, origins, seal)
 
 
 def _write_splits(writers: Sequence[_Writer], options: WriteOptions, context: Context) -> None:
@@ -272,7 +287,7 @@ class _Writer:
             writers: The finished writers of all splits, over which the classes are counted.
         """
         others = [
-            {name: replace(tally, segments={}) for name, tally in part.items()}
+            without_moments(part)
             for writer in writers.values()
             if writer is not self
             for part in writer.everywhere

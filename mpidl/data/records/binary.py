@@ -117,12 +117,15 @@ class _ImageListReader(FileReader):
     def __init__(self, path: Path, images: ImageList) -> None:
         super().__init__(path)
         self._names = images.names
+        self._is_folder = images.is_folder
         self._folder = path if images.is_folder else Path()
 
     def entries(self, offset: int, line: int, stop: int = END) -> Iterator[Entry]:
         for number, encoded in enumerate(self._names[offset:stop], offset):
             name = Path(os.fsdecode(encoded))
-            fields = {"key": str(name), "image": name.name, "label": name.parent.name or None}
+            # As in `mpidl shard`, nested folders belong to the outermost one.
+            label = "".join(name.parent.parts[:1]) if self._is_folder else name.parent.name
+            fields = {"key": str(name), "image": name.name, "label": label or None}
             yield number, 0, FileRecord(self._folder / name, 0, fields)
         self.position = min(stop, len(self._names)), 0
 

@@ -19,8 +19,9 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
+from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.packing import Fill
-from mpidl.data.schema.plan import Role
+from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 from mpidl.errors import DataError
 
@@ -219,6 +220,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         present: Fraction of label values that are not missing. Losses and metrics skip the rest.
         ragged: Variable-length axes, if any; readers then return a `Ragged`.
         encoded: Meaning of uint8 values: booleans, or the UTF-8 bytes of a string.
+        axis_names: The meaning of each axis of a sample, if any is known.
     """
 
     dtype: str
@@ -239,6 +241,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     # UNSET is not written, so that earlier releases can read datasets without these features.
     ragged: RaggedAxes | UnsetType = UNSET
     encoded: Encoded | UnsetType = UNSET
+    axis_names: AxisNames | UnsetType = UNSET
 
     @property
     def instead(self) -> tuple[float, ...]:
@@ -303,6 +306,11 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return stored != 0 if self.encoded == "bool" else stored
 
 
+def is_one_hot(field: Field) -> bool:
+    """Return whether a label holds one-hot vectors."""
+    return field.axis_names == ("class",)
+
+
 class FieldMetadata(TypedDict, total=False):
     """The attributes of a `Field` that are known before any sample is read."""
 
@@ -315,6 +323,10 @@ class FieldMetadata(TypedDict, total=False):
     fill: Fill | None
     encoded: Encoded
     fits_float32: bool  # see `Packing.fits_float32`
+    axis_names: AxisNames
+    dimensions: tuple[str, ...]  # the file's own names of a sample's axes
+    slice: FieldSlice | None  # with `blocks`: where an HDF5 file has the values
+    blocks: SampleBlocks
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:
@@ -327,6 +339,8 @@ def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Fie
     """
     dtype = to_storable(array).dtype
     units = known.get("units")
+    axes = known.get("axis_names", ())
+    has_names = len(axes) == array.ndim - 1 and set(axes) - {"other"}
     return Field(
         dtype.name if dtype.kind in "biuf" else dtype.str,  # np.dtype rejects names like "str32"
         array.shape[1:],
@@ -338,6 +352,7 @@ def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Fie
         columns=known.get("columns", ()),
         fill=known.get("fill"),
         encoded=known.get("encoded", UNSET) if dtype == np.uint8 else UNSET,
+        axis_names=axes if has_names else UNSET,
     )
 
 

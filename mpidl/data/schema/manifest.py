@@ -13,6 +13,7 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 
 import mpidl
+from mpidl.data.schema.description import SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.packing import StoredPacking
 from mpidl.data.schema.plan import ReadingPlan
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
-VERSION = 6  # earlier ones: see mpidl.migrations
+VERSION = 7  # earlier ones: see mpidl.migrations
 PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
 Layout = Literal["shards", "shared", "in-place"]
 
@@ -96,6 +97,9 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         release: The mpidl release that wrote the dataset.
         windows: Sliding windows that define the samples if the files store time steps; otherwise
             None.
+        table: Where the files that are used in place have the samples, if `shards` alone cannot
+            describe that.
+        origins: The SHA-256 of the file that names the source of each sample.
     """
 
     format: str
@@ -108,6 +112,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     plan: ReadingPlan | None = None
     release: str = ""
     windows: StoredWindows | None = None
+    table: SampleTable | UnsetType = UNSET
+    origins: str | UnsetType = UNSET
 
     @property
     def in_place(self) -> bool:
@@ -122,6 +128,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def rows(self) -> int:
         """Return the number of stored rows: samples, or time steps if `windows` is set."""
+        if self.table:
+            return self.table.numbers.length
         return sum(shard.samples for shard in self.shards)
 
     @property
@@ -131,6 +139,11 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def locate(self, sample: int) -> tuple[int, int]:
         """Return which file holds a sample or time step, and its row in that file."""
+        if self.table:
+            blocks = self.table.blocks[0]
+            places = blocks.locate(self.table.numbers.take(np.array([sample])))
+            files = [shard.file for shard in self.shards]
+            return files.index(blocks.file(places.blocks[0])), int(places.rows[0])
         starts = [0, *accumulate(shard.samples for shard in self.shards)]
         index = min(bisect_right(starts, sample) - 1, len(self.shards) - 1)
         return index, sample - starts[index] + self.shards[index].first
@@ -221,7 +234,8 @@ def new_manifest(
     """Return a new manifest, in the oldest format version that supports its contents."""
     samples = sum(shard.samples for shard in shards)
     extended = any(f.ragged or f.encoded or len(f.missing) > MAX_CHANNELS for f in fields.values())
-    extended = extended or (plan is not None and plan.lines is not None)
+    extended = extended or any(field.axis_names for field in fields.values())
+    extended = extended or bool(plan and (plan.lines or plan.files))
     return Manifest(
         FORMAT,
         VERSION if extended or any(s.groups or s.index for s in shards) else PLAIN_VERSION,
@@ -278,6 +292,8 @@ def parse_manifest(raw: bytes, path: Path) -> Manifest:
 
             head = open_tree("data set", head, PLAIN_VERSION, str(path), DataError)
         manifest = msgspec.convert(head, Manifest)
+    except DataError as error:  # of a `PackedArray`, which does not know its file
+        raise (error if error.where else error.replace(file=path)) from None
     except msgspec.MsgspecError as error:
         raise _manifest_error(path, " in ".join(at_place(error))) from error
     except RecursionError as error:
@@ -312,13 +328,28 @@ def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
         yield "it names a shard file twice"
     for shard in manifest.shards:
         yield from (_in_place_problems if manifest.in_place else _shard_problems)(shard)
-        if shard.datasets is not None:
+        if shard.datasets is not None and not manifest.table:
             yield from _datasets_problems(manifest, shard)
+    if manifest.table:
+        yield from _table_problems(manifest, manifest.table)
+    has_groups = manifest.table or all(shard.groups for shard in manifest.shards)
     for name, field in manifest.fields.items():
         yield from _field_problems(path, name, field)
-        if field.ragged and manifest.in_place and not all(s.groups for s in manifest.shards):
+        if field.ragged and manifest.in_place and not has_groups:
             yield f"the ragged field {name!r} needs one group for each sample"
     yield from _packing_problems(manifest)
+
+
+def _table_problems(manifest: Manifest, table: SampleTable) -> Iterator[str]:
+    yield from table.find_problems()
+    files = {shard.file for shard in manifest.shards if not (shard.packing or shard.groups)}
+    if not manifest.in_place or any(not files.issuperset(part.paths) for part in table.blocks):
+        yield "its samples must be in the files that it uses in place"
+    stored = stored_fields(manifest)
+    if sorted([*table.slices, *table.columns]) != sorted(stored):
+        yield "its slices and columns do not match the fields"
+    if any(stored[name].shape for name in table.columns):
+        yield "a column must have one number for each sample"
 
 
 def _packing_problems(manifest: Manifest) -> Iterator[str]:
@@ -336,7 +367,8 @@ def _packing_problems(manifest: Manifest) -> Iterator[str]:
 
 def _windows_problems(manifest: Manifest, windows: StoredWindows) -> Iterator[str]:
     """Yield a message if the sliding windows do not match the stored time steps or the fields."""
-    if manifest.samples != windows.samples or windows.steps > manifest.rows:
+    is_outside = windows.starts.extent[0] < 0 or windows.steps > manifest.rows
+    if manifest.samples != windows.samples or is_outside:
         yield (
             f"it claims {manifest.samples} samples in {manifest.rows} time steps, but its sliding "
             f"windows make {windows.samples} samples and need {windows.steps} time steps"
@@ -394,6 +426,8 @@ def _field_problems(path: Path, name: str, field: Field) -> Iterator[str]:
         known = False  # numpy reads "1,2" and "(2" as descriptions of structures
     if not known:
         yield f"field {name!r} has the unknown dtype {field.dtype!r}"
+    if field.axis_names and len(field.axis_names) != len(field.shape):
+        yield f"field {name!r} must have one name for each axis"
     names = len(field.class_names or ())
     if names > (field.classes or 0):
         yield f"field {name!r} has {names} class names for {field.classes} classes"

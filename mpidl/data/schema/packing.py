@@ -181,6 +181,11 @@ class Packing:
         return marks.values[0] if alone else marks
 
     @property
+    def is_scaled(self) -> bool:
+        """Return whether the scale or the offset changes the values."""
+        return (self.scale, self.offset) != (1, 0)
+
+    @property
     def fits_float32(self) -> bool:
         """Return whether rounding the decoded values to float32 loses no stored information."""
         if self.meant.kind not in "iu" or self.meant.itemsize > 2:

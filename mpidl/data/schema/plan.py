@@ -23,6 +23,9 @@ Axis = Literal["sample", "time", "channel", "y", "x", "other"]
 Text = Annotated[str, Meta(max_length=1000)]
 Cells = Annotated[tuple[Text, ...], Meta(max_length=1000)]
 Axes = Annotated[tuple[Axis, ...], Meta(max_length=32)]
+# The axes of one sample; "class" is the axis of a one-hot label
+AxisNames = tuple[Literal[Axis, "class"], ...]
+FileOption = Literal["format", "sample_per", "dim", "table", "channels", "in_place", "unpack"]
 _Part = TypeVar("_Part", bound=msgspec.Struct)
 
 
@@ -79,12 +82,14 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
             day; empty for file order.
         step: Usual interval between steps: seconds for dates, otherwise in the column's units.
         why: Human-readable reason for these choices.
+        within: Whether each row, group or file is a trajectory with a time axis of its own.
     """
 
     by: tuple[str, ...] = ()
     order: tuple[str, ...] = ()
     step: float | None = None
     why: Text = ""
+    within: bool | None = None
 
 
 class LinePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -95,6 +100,28 @@ class LinePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     skip_footer: Annotated[int, Meta(ge=0)] | None = None
     comment: Text | None = None
     sheet: Text | None = None
+
+
+class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The options that selected the arrays of a dataset, to be applied to new files.
+
+    Attributes:
+        shapes: The shape of each feature and label, before windows are cut; 0 for a ragged axis.
+        targets: The names of the label fields.
+        options: Arguments of `open_source` that are strings or flags, such as `sample_per`.
+        axes: The values of --axes by array; "" is the default.
+        pad: The value of --pad, as a string because JSON has no NaN.
+        windows: The values of --frames and --ahead.
+    """
+
+    shapes: Mapping[str, tuple[int, ...]] = {}
+    targets: tuple[str, ...] = ()
+    features: tuple[str, ...] = ()
+    labels: tuple[str, ...] = ()
+    options: Mapping[FileOption, str | bool] = {}
+    axes: Mapping[str, Axes] = {}
+    pad: Annotated[str, Meta(pattern=r"^(|nan|-?inf|-?\d+(\.\d+)?(e[+-]\d+)?)\Z")] = ""
+    windows: tuple[int, int] | None = None
 
 
 class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -110,6 +137,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         names: Column renames, from the name in a file to the name in `columns`.
         lines: The user's choice of lines in text tables and workbooks; None if all is detected.
         template: How the text fields were built from records, as values of --template.
+        files: How the arrays were selected; None if no option was needed.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -121,6 +149,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     names: Mapping[Text, Text] = {}
     lines: LinePlan | None = None
     template: tuple[str, ...] = ()
+    files: FilePlan | None = None
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -150,6 +179,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             {**self.names, **said.names},
             _either(self.lines, said.lines),
             said.template or self.template,
+            said.files or self.files,
         )
 
 

@@ -43,3 +43,9 @@ def expand_ranges(starts: Indices, lengths: Indices) -> Indices:
     indices: Indices = (starts + lengths - lengths.cumsum()).repeat(lengths)
     indices += np.arange(len(indices))
     return indices
+
+
+def list_indices(ranges: Ranges | Indices) -> Indices:
+    """Return the concatenated indices of (start, stop) pairs."""
+    pairs = np.asarray(ranges, np.int64).reshape(-1, 2)
+    return expand_ranges(pairs[:, 0], pairs[:, 1] - pairs[:, 0])

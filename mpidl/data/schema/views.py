@@ -84,7 +84,7 @@ class SampleView:
     ) -> None:
         """Read each step of `origin` into the first frame that needs it; copy it to the others."""
         assert self.cutter is not None
-        firsts = np.concatenate([self.cutter.firsts[slice(*span)] for span in pieces or [(0, 0)]])
+        firsts = self.cutter.firsts(pieces)
         samples = np.arange(len(firsts)) if place is None else place
         loaded: dict[int, NDArray[Any]] = {}
         for name, array in arrays.items():

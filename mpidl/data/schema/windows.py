@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Annotated, Any
 
 import msgspec
@@ -13,12 +13,13 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Count
-from mpidl.data.schema.ranges import Indices, Ranges, merge_ranges
+from mpidl.data.schema.ranges import Indices, Ranges, list_indices, merge_ranges
+from mpidl.data.schema.sequences import IntSequence
 
 Some = Annotated[int, Meta(ge=1, le=1 << 40)]
 
 
-class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class StoredWindows(msgspec.Struct, frozen=True, dict=True, forbid_unknown_fields=True):
     """The sliding windows over a stored time series that make up a dataset's samples.
 
     Attributes:
@@ -29,6 +30,7 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             single time step.
         labels: Fields whose value is taken `ahead` steps after the end of the window.
         copies: Features that are not stored, each with the field whose steps it is cut from.
+        firsts: The first step of each sample, instead of `runs` if these would be many.
     """
 
     frames: Some
@@ -37,6 +39,19 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     features: tuple[str, ...]
     labels: tuple[str, ...] = ()
     copies: dict[str, str] | UnsetType = UNSET
+    firsts: IntSequence | UnsetType = UNSET
+
+    def starting_at(self, firsts: Indices) -> StoredWindows:
+        """Return the windows that begin at these ascending time steps."""
+        packed = IntSequence.of(firsts)
+        if len(packed.runs) == 1 and packed.runs[0][3] == 1:
+            return msgspec.structs.replace(self, runs=(packed.runs[0][:3],), firsts=UNSET)
+        return msgspec.structs.replace(self, runs=(), firsts=packed)
+
+    @cached_property
+    def starts(self) -> IntSequence:
+        """Return the time step at which each sample's sliding window begins."""
+        return self.firsts or IntSequence(tuple((*run, 1, 0) for run in self.runs))
 
     @property
     def span(self) -> int:
@@ -45,13 +60,12 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def samples(self) -> int:
-        return sum(samples for _, samples, _ in self.runs)
+        return self.starts.length
 
     @property
     def steps(self) -> int:
         """Return how many time steps the files must hold for all sliding windows to fit."""
-        last = (first + (samples - 1) * stride for first, samples, stride in self.runs)
-        return max(last, default=0) + self.span
+        return self.starts.extent[1] + self.span
 
     def offsets(self, name: str) -> range:
         """Return the steps that a sample takes from a field, counted from its first step."""
@@ -59,29 +73,6 @@ class StoredWindows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return range(self.frames)
         stop = self.span if name in self.labels else self.frames
         return range(stop - 1, stop)
-
-    def first_steps(self) -> Indices:
-        """Return the time step at which each sample's sliding window begins."""
-        return np.concatenate(
-            [
-                np.arange(first, first + samples * stride, stride)
-                for first, samples, stride in self.runs
-            ]
-        )
-
-
-def runs_of(firsts: Indices) -> tuple[tuple[int, int, int], ...]:
-    """Encode the ascending start steps of sliding windows as (first step, count, stride) runs."""
-    steps = np.diff(firsts)
-    changes = [*(np.flatnonzero(np.diff(steps)) + 1).tolist(), len(steps)]
-    runs, start = [], 0
-    while start < len(steps):
-        last = changes[bisect_right(changes, start)]  # with the same stride
-        runs.append((int(firsts[start]), last - start + 1, int(steps[start])))
-        start = last + 1
-    if start == len(steps):
-        runs.append((int(firsts[start]), 1, 1))
-    return tuple(runs)
 
 
 def cut_windows(
@@ -108,7 +99,10 @@ class WindowCutter:
 
     def __init__(self, windows: StoredWindows) -> None:
         self.windows = windows
-        self.firsts = windows.first_steps()
+
+    def firsts(self, pieces: Ranges) -> Indices:
+        """Return the first time step of each sample in the ranges `pieces`."""
+        return self.windows.starts.take(list_indices(pieces))
 
     def cover(self, pieces: Ranges) -> tuple[list[tuple[int, int]], Indices]:
         """Return the ranges of time steps to read for the (start, stop) sample ranges `pieces`.
@@ -130,7 +124,7 @@ class WindowCutter:
     def _cover(
         self, pieces: Ranges, offsets: Sequence[range]
     ) -> tuple[list[tuple[int, int]], Indices]:
-        firsts = np.concatenate([self.firsts[start:stop] for start, stop in pieces or [(0, 0)]])
+        firsts = self.firsts(pieces)
         starts = np.stack([firsts + steps.start for steps in offsets])
         lengths = np.repeat([len(steps) for steps in offsets], len(firsts))
         begins, ends = merge_ranges(starts.reshape(-1), lengths)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -10,7 +10,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axes, ReadingPlan, TrainingData
 from mpidl.data.sources.axes import (
     SAID,
@@ -26,6 +26,7 @@ from mpidl.errors import DataError
 Channels = Literal["first", "last"]
 SIZES = "their sizes"
 TRAINED = "the shape of the training data"
+_BY_SIZE = ", judging by its sizes"
 _FEW = (1, 3, 4)  # channels of gray and color images
 _IMAGE: Axes = ("y", "x", "channel")
 _TURNED: Axes = ("channel", "y", "x")
@@ -38,6 +39,8 @@ def channels_last(
     where: str,
     said: ReadingPlan = OPEN,
     training: TrainingData = UNTRAINED,
+    *,
+    in_place: bool = False,
 ) -> Source:
     """Return the source with channels as the last axis of its samples.
 
@@ -48,6 +51,7 @@ def channels_last(
             get the axis order of the model's training data.
         training: The sample shapes of a model's training data. They determine the axis order of
             arrays whose axes have no names.
+        in_place: Move only the axes that the user has named; just record the others.
 
     Raises:
         DataError: The channel order is ambiguous, or there are no images to transpose.
@@ -56,7 +60,7 @@ def channels_last(
     first = {name: array for name, array in first.items() if name not in source.sizes}
     if channels is None and training.features:
         source = _with_trained_axes(source, first, said, training)
-    plans = _find_axes(source, first, channels, where, said)
+    plans = _find_axes(source, first, channels, where, said, in_place=in_place)
     if channels == "first" and not any("channel" in entry.axes[:-1] for entry in plans.values()):
         shapes = {name: array.shape[1:] for name, array in first.items()}
         raise DataError(
@@ -69,16 +73,65 @@ def channels_last(
         name: arrangement(of_samples(plan.axes), _trained_axes(name, plan, said))
         for name, plan in plans.items()
     }
-    moved = {name: place for name, place in places.items() if list(place) != sorted(place)}
+    moved = {
+        name: place
+        for name, place in places.items()
+        if list(place) != sorted(place) and len(place) == first[name].ndim - 1
+    }
+    keeps_order = in_place and not (channels or training.features)
+    kept = {n: _unmoved(plans[n]) for n in moved if keeps_order and plans[n].why != SAID}
+    moved = {name: place for name, place in moved.items() if name not in kept}
     plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=plans))
-    notes = [
+    metadata = dict(source.metadata)
+    for name, array in plan.arrays.items():
+        metadata[name] = _with_names(metadata.get(name, {}), array, moved.get(name, ()))
+    notes = _note_channels(plans, moved, kept, said)
+    notes += [
+        f"{name!r} is ({', '.join(array.axes)}){_BY_SIZE}; --axes names other axes"
+        for name, array in plans.items()
+        if array.why == SIZES and name not in {*moved, *kept} and not training.features
+        if first[name].shape[-1] not in _FEW and metadata[name].get("slice")
+    ]
+    if channels and not training.features and all(array.ndim < 3 for array in first.values()):
+        notes += ["--channels-last has no effect: no sample has two axes"] * (not source.sizes)
+    plan = plan.with_words(ReadingPlan(arrays=kept))
+    source = replace(source, plan=plan, metadata=metadata, notes=(*source.notes, *notes))
+    return _transposed(source, moved) if moved else source
+
+
+def _note_channels(
+    plans: Mapping[str, ArrayPlan], moved: Iterable[str], kept: Iterable[str], said: ReadingPlan
+) -> list[str]:
+    """Return a note for each array whose channels are not last, unless the user has said so."""
+    return [
         f"{name!r} is ({', '.join(plans[name].axes)}): channels become the last axis "
         "(--channels-last keeps them in place)"
         for name in moved
         if plans[name].why != SAID and not _trained_plan(name, 0, said).why
+    ] + [
+        f"{name!r} is ({', '.join(plans[name].axes)}){_BY_SIZE * (plans[name].why == SIZES)}: "
+        "built-in models get its channels last, readers and modules as stored; --channels-first "
+        "moves them for all, and --axes names other axes"
+        for name in kept
     ]
-    source = replace(source, plan=plan, notes=(*source.notes, *notes))
-    return _transposed(source, moved) if moved else source
+
+
+def _unmoved(plan: ArrayPlan) -> ArrayPlan:
+    """Return axis names under which no axis is moved."""
+    stays = ("other" if axis == "channel" else axis for axis in plan.axes[:-1])
+    return structs.replace(plan, axes=(*stays, plan.axes[-1]))
+
+
+def _with_names(known: FieldMetadata, plan: ArrayPlan, order: tuple[int, ...]) -> FieldMetadata:
+    """Add the names that a sample's axes have after the permutation `order`."""
+    known = known.copy()
+    axes = of_samples(plan.axes)
+    # A guess that moves nothing is not stored, so that later stages do not take it for a fact.
+    if "axis_names" not in known and (plan.why != SIZES or "channel" in axes[:-1]):
+        known["axis_names"] = tuple(axes[place] for place in order) or axes
+    if order and len(dimensions := known.get("dimensions", ())) == len(order):
+        known["dimensions"] = tuple(dimensions[place] for place in order)
+    return known
 
 
 def _with_trained_axes(
@@ -112,7 +165,13 @@ def _with_trained_axes(
 
 
 def _find_axes(
-    source: Source, first: Arrays, channels: Channels | None, where: str, said: ReadingPlan
+    source: Source,
+    first: Arrays,
+    channels: Channels | None,
+    where: str,
+    said: ReadingPlan,
+    *,
+    in_place: bool,
 ) -> dict[str, ArrayPlan]:
     """Return the axis names of each array. For a table, only columns of images are included."""
     known = source.plan or OPEN
@@ -121,8 +180,7 @@ def _find_axes(
     for name, array in first.items():
         plan = known.array(name)
         if plan.axes and channels == "last":
-            stays = (*("other" if axis == "channel" else axis for axis in plan.axes[:-1]),)
-            plan = structs.replace(plan, axes=(*stays, plan.axes[-1]), why=SAID)
+            plan = structs.replace(_unmoved(plan), why=SAID)
         elif not plan.axes:
             plan = read_axes(name, array.ndim, said, where) or _trained_plan(name, array.ndim, said)
             if plan.axes and sample_axis(plan.axes) != 0:
@@ -136,7 +194,12 @@ def _find_axes(
                 )
             if not plan.axes:
                 labeled = bool(source.labels)
-                plan = _guess_axes(name, array, channels, where, labeled=labeled)
+                try:
+                    plan = _guess_axes(name, array, channels, where, labeled=labeled)
+                except DataError:
+                    if not in_place:
+                        raise
+                    plan = ArrayPlan(("sample", *_OTHER[: array.ndim - 1]), why=SIZES)
         if array.ndim > 3 or not tabular:
             plans[name] = structs.replace(plan, role=source.fields[name].role)
     return plans
@@ -195,4 +258,5 @@ def _transposed(source: Source, places: Mapping[str, tuple[int, ...]]) -> Source
         order = orders.get(name)
         return array if order is None else np.ascontiguousarray(array.transpose(order))
 
-    return source.with_arrays(turn)
+    changes = {name: {"order": order} for name, order in places.items()}
+    return source.with_arrays(turn).with_slices(changes)

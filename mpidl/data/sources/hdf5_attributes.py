@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import ASIDE
 from mpidl.data.schema.packing import ATTRIBUTES as PACKING
-from mpidl.data.sources.axes import Described
+from mpidl.data.schema.plan import ArrayPlan
+from mpidl.data.sources.axes import Described, Dimension, name_axes
 from mpidl.data.storage.hdf5 import h5py, kind_of
 
 OF_FILE = ("crs", "projection")
@@ -59,10 +60,10 @@ def _read(item: Any, name: str, most: int) -> NDArray[Any] | str | None:
     return text[:LONGEST_TEXT].encode(errors="replace").decode()
 
 
-def describe_group(group: Any) -> Described:
+def describe_group(group: Any, members: Iterable[str]) -> Described:
     """Return the dimension names and axis attributes of each HDF5 dataset in a group."""
     described = {}
-    for name in group:
+    for name in members:
         with suppress(*DAMAGED):
             if isinstance(group.get(name, getlink=True), h5py.HardLink):
                 item = group[name]
@@ -90,6 +91,17 @@ def dimension_names(dataset: Any) -> Iterable[str]:
             with suppress(*DAMAGED):
                 name = str(dataset.dims[axis].label)
         yield name
+
+
+def describe_dimensions(dataset: Any) -> tuple[tuple[str, ...], ArrayPlan]:
+    """Return the names and meanings of an HDF5 dataset's axes, without listing its group."""
+    names = tuple(dimension_names(dataset))
+    dimensions = list(map(Dimension, names))
+    for axis, name in enumerate(names):
+        with suppress(*DAMAGED):
+            for scale in dataset.dims[axis].values()[:1]:
+                dimensions[axis] = Dimension(name, read_attributes(scale, OF_AXES))
+    return names, name_axes(dimensions) if any(names) else ArrayPlan()
 
 
 def reference_system(dataset: Any) -> dict[str, float | str]:

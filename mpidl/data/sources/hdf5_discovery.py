@@ -11,10 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
-
 from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
-from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
@@ -28,7 +25,15 @@ from mpidl.data.sources.hdf5_attributes import (
 )
 from mpidl.data.storage.arrays.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
-from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, stored_dtype, trusted_dataset
+from mpidl.data.storage.hdf5 import (
+    fill_value_of,
+    h5py,
+    is_record,
+    kind_of,
+    open_file,
+    stored_dtype,
+    trusted_dataset,
+)
 from mpidl.errors import DataError, nearest, os_words
 from mpidl.files import reading
 from mpidl.messages import MessageText, Option
@@ -40,8 +45,10 @@ MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add
 LARGEST_SAMPLE = 1 << 36  # bytes
 MOST_OBJECTS = 10_000  # datasets and groups of a file
 NO_NUMBERS = "it does not hold numbers"
+RECORDS = "complex numbers and members are read if --feature names their full path"
 PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
 _NAME_FIELDS = MessageText(Option("--feature"), " and ", Option("--label"), f"; {PER_SAMPLE}")
+_LOOK = "'mpidl look' lists the datasets and members, and suggests a command"
 SCALAR = "no first axis"
 
 
@@ -55,6 +62,7 @@ class Hdf5Variable:
         coordinate: Whether it only describes other variables, as coordinates and bounds do.
         meaning: The attributes that define what the values mean, such as units and coordinate
             reference system.
+        dimensions: The name of each axis, or "".
     """
 
     dtype: str
@@ -63,6 +71,11 @@ class Hdf5Variable:
     plan: ArrayPlan = field(default=ArrayPlan())
     coordinate: bool = False
     meaning: dict[str, float | str] = field(default_factory=dict)
+    dimensions: tuple[str, ...] = ()
+
+    def lacking(self, missing: Sequence[str]) -> Hdf5Variable:
+        """Return a copy that also treats these values as missing."""
+        return dataclasses.replace(self, packing=self.packing.lacking(missing))
 
     @property
     def is_map(self) -> bool:
@@ -114,32 +127,20 @@ class ExaminedFile:
         left_out: For each unusable HDF5 dataset, the reason.
         unwritten: The samples without storage, by HDF5 path.
         columns: The HDF5 datasets with one number per sample by path, fields or not.
+        arrays: The paths of all numeric HDF5 datasets.
     """
 
     path: Path
-    bytes: int
-    mtime_ns: int
     variables: dict[str, Hdf5Variable]
     paths: dict[str, str]
     left_out: dict[str, str]
     unwritten: dict[str, UnwrittenRows]
     columns: dict[str, Hdf5Variable]
+    arrays: tuple[str, ...]
 
     @property
     def samples(self) -> int:
         return next(iter(self.variables.values())).samples
-
-    def field(self, name: str) -> str:
-        """Return the field that matches a field name, HDF5 dataset name or HDF5 path."""
-        for key, path in self.paths.items():
-            if name.strip("/") in (path, key, path.rpartition("/")[2]):
-                return key
-        raise DataError(
-            f"has no dataset {name!r} that can be a field: it is missing or was excluded",
-            file=self.path,
-            column=name,
-            remedy=nearest(name, self.paths.values()),
-        )
 
     def called(self, names: Mapping[str, str]) -> ExaminedFile:
         """Return a copy with fields renamed; `names` maps HDF5 paths to new names."""
@@ -153,27 +154,13 @@ class ExaminedFile:
     def lacking(self, said: ReadingPlan) -> ExaminedFile:
         """Return a copy that also treats the values that the user lists in `said` as missing."""
         variables = {
-            name: dataclasses.replace(var, packing=var.packing.lacking(said.missing_in(name)))
-            for name, var in self.variables.items()
+            name: var.lacking(said.missing_in(name)) for name, var in self.variables.items()
         }
         return dataclasses.replace(self, variables=variables)
-
-    def only(self, names: Sequence[str]) -> ExaminedFile:
-        """Return a copy with only these fields."""
-        return dataclasses.replace(
-            self,
-            variables={name: self.variables[name] for name in names},
-            paths={name: self.paths[name] for name in names},
-        )
 
     def describe_unwritten(self, low: int, high: int) -> list[str]:
         """Return `UnwrittenRows.describe` of each field for the rows [low, high)."""
         return [self.unwritten[path].describe(low, high) for path in self.paths.values()]
-
-    def shard(self, low: int, high: int) -> Shard:
-        """Return the manifest entry for the rows [low, high)."""
-        shard = Shard(str(self.path), high - low, self.bytes)
-        return replace(shard, mtime_ns=self.mtime_ns, first=low, datasets=self.paths)
 
 
 def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
@@ -187,7 +174,6 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
     """
     path = absolute_path(path)
     with reading(path):
-        state = path.stat()
         usable, left_out = list_variables(path)
         usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
         chosen = choose_datasets(usable, left_out, wanted or usual, path)
@@ -200,13 +186,12 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
     rows = next(iter(chosen.values())).samples
     return ExaminedFile(
         path,
-        state.st_size,
-        state.st_mtime_ns,
         dict(zip(names, chosen.values(), strict=True)),
         dict(zip(names, chosen, strict=True)),
         left_out,
         unwritten,
         {name: variable for name, variable in usable.items() if variable.layout.shape == (rows,)},
+        tuple(usable),
     )
 
 
@@ -224,14 +209,16 @@ def absolute_path(path: Path) -> Path:
     return path
 
 
-def list_variables(path: Path, group: str = "") -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
+def list_variables(
+    path: Path, group: str = "", skipped: Collection[str] = ()
+) -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
     """Return the numeric datasets of a file or group by path, and why the others are unusable.
 
     Raises:
         DataError: The file cannot be read.
     """
     with reading(path), open_file(path) as file:
-        known = dict(_walk(file[group] if group else file, path))
+        known = dict(_walk(file[group] if group else file, path, skipped))
     return (
         {name: entry for name, entry in known.items() if isinstance(entry, Hdf5Variable)},
         {name: entry for name, entry in known.items() if isinstance(entry, str)},
@@ -249,8 +236,8 @@ def _check_lengths(
             f"{maps[whole[0]].plan.why}",
             file=path,
             column=whole[0],
-            remedy="if each file is one sample, add --sample-per file; or copy it with 'mpidl "
-            "shard', which takes samples along --dim",
+            remedy="if each file is one sample, add --sample-per file; or name the sample "
+            "dimension with --dim",
         )
     if not chosen:
         raise DataError(
@@ -274,7 +261,9 @@ def _writable_in_json(text: str) -> bool:
     return text.encode(errors="replace").decode() == text
 
 
-def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
+def _walk(
+    top: Any, file: Path, skipped: Collection[str]
+) -> Iterator[tuple[str, Hdf5Variable | str]]:
     """Yield each HDF5 dataset's path with its variable, or with the reason that it is unusable.
 
     Only hard links are followed, and each group is visited once.
@@ -286,16 +275,17 @@ def _walk(top: Any, file: Path) -> Iterator[tuple[str, Hdf5Variable | str]]:
         if address in seen:
             continue
         seen.add(address)
-        described = describe_group(group)
+        members = [name for name in group if f"{prefix}{name}" not in skipped]
+        described = describe_group(group, members[:MOST_OBJECTS])
         beside = auxiliary(described)
-        for given in group:
+        for given in members:
             name = given if isinstance(given, str) else ""  # h5py gives bytes that are no UTF-8
             path, count = prefix + (name or repr(given)), count + 1
             if count > MOST_OBJECTS:
                 raise DataError(
                     f"holds more than {MOST_OBJECTS:,} datasets and groups",
                     file=file,
-                    remedy=f"join them along their first axis; {PER_SAMPLE}",
+                    remedy=f"select them with a pattern, as in --feature 'data/*/x'; {PER_SAMPLE}",
                 )
             if not _writable_in_json(path) or not plain_name(name):
                 yield repr(path), "its name cannot be used"
@@ -324,7 +314,7 @@ def _describe(
     if not dataset.shape:
         return SCALAR
     if kind_of(dataset.id) != "numbers":
-        return NO_NUMBERS
+        return RECORDS if is_record(dataset) else NO_NUMBERS
     dtype = stored_dtype(dataset)
     if dataset.dtype.kind not in "biuf" or dataset.dtype.itemsize > 8:
         return f"numbers of the type {dtype}"
@@ -336,18 +326,25 @@ def _describe(
     plan = ArrayPlan()
     if any(dimensions):
         plan = name_axes([find_dimension(each, described) for each in dimensions])
+    variable = describe_dataset(dataset, dimensions, plan)
+    return dataclasses.replace(variable, coordinate=True) if name in beside else variable
+
+
+def describe_dataset(dataset: Any, dimensions: tuple[str, ...], plan: ArrayPlan) -> Hdf5Variable:
+    """Return the variable of a numeric h5py dataset, given the names and meanings of its axes."""
     # NetCDF float variables are assumed to use the default fill value: no real data are that large
-    unwritten = None if plan.axes and dataset.dtype.kind == "f" else dataset.fillvalue
+    unwritten = None if plan.axes and dataset.dtype.kind == "f" else fill_value_of(dataset)
     packing = Packing.of(dataset.dtype, packing_attributes(dataset), unwritten=unwritten)
     is_scale = dataset.ndim == 1 and bool(h5py.h5ds.is_scale(dataset.id))
     said = read_attributes(dataset, MEANING) | reference_system(dataset)
     return Hdf5Variable(
-        str(packing.meant.name) if dataset.dtype.kind in "iu" else dtype,
+        str(packing.meant.name) if dataset.dtype.kind in "iu" else stored_dtype(dataset),
         ChunkLayout.of(dataset),
         packing,
         plan,
-        is_scale or name in beside,
+        is_scale,
         said,
+        dimensions,
     )
 
 
@@ -371,7 +368,8 @@ def choose_datasets(
                 f"several datasets are named {name!r}: {list_names(fitting)}",
                 file=file,
                 column=name,
-                remedy="name one by its path; if each group is one sample, add --sample-per group",
+                remedy="name one by its path, or all with a pattern such as 'data/*/x'; if each "
+                "group is one sample, add --sample-per group",
             )
         if not fitting:
             why = f": {left_out[path]}" if path in left_out else ""
@@ -379,7 +377,7 @@ def choose_datasets(
                 f"has no dataset {name!r} that can be a field{why}",
                 file=file,
                 column=name,
-                remedy=nearest(name, usable),
+                remedy=nearest(name, usable) if usable else _LOOK,
             )
         chosen[fitting[0]] = usable[fitting[0]]
     return chosen
@@ -461,8 +459,8 @@ def doubt_rows(files: Sequence[ExaminedFile], plan: ReadingPlan) -> list[str]:
     no_column = all(len(var.layout.shape) > 1 for var in variables.values())
     if len(files) > 1 and (no_column or SCALAR in first.left_out.values()):
         return [
-            f"{taken} file is one sample, add --sample-per file (else --sample-per row); 'mpidl "
-            "shard --axes' names the axes"
+            f"{taken} file is one sample, add --sample-per file (else --sample-per row); "
+            "--axes names the axes"
         ]
     return []
 

@@ -118,7 +118,9 @@ class ImageReader:
             plan = (source.plan or OPEN).with_words(ReadingPlan(arrays={name: axes}))
             source = replace(source, plan=plan)
         notes = (*source.notes, *(f"{path}: {note}" for note, path in self._notes.items()))
-        return source.with_metadata({name: {"reference": self.reference}}, notes=notes)
+        return source.with_metadata(
+            {name: {"reference": self.reference}}, notes=notes, is_scattered=True
+        )
 
     def _note(self, note: str, path: Path) -> None:
         if note not in self._notes and self._described:

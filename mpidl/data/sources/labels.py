@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, Kind, ReadingPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import MISSING, Source
+from mpidl.data.storage.described.slices import are_one_hot, to_class_name
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
@@ -31,7 +32,9 @@ _PIECE = 1 << 16  # samples at a time
 _Change = Callable[[NDArray[Any], int], NDArray[Any]]  # takes labels and the first one's index
 
 
-def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool = False) -> Source:
+def plain_labels(
+    source: Source, said: ReadingPlan, where: str, *, trained: bool = False, in_place: bool = False
+) -> Source:
     """Return the source with (n, 1), one-hot and -1/1 labels converted to class indices.
 
     Args:
@@ -39,19 +42,31 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
         said: How to interpret the labels, as specified by the user or stored with a trained model.
         trained: Whether the samples are read for a trained model. If so, one-hot labels are not
             detected automatically.
+        in_place: Keep the shape of a label unless `said` declares classes.
     """
     changes: dict[str, _Change] = {}
     plans: dict[str, ArrayPlan] = {}
     known: dict[str, FieldMetadata] = {}
+    codings = {}
     notes = []
     for name, field in source.labels.items():
         kind, real = said.array(name).kind or said.labels, np.dtype(field.dtype).kind == "f"
         if kind != "number" and _has_signs(source, name):
             changes[name], known[name] = partial(_from_signs, name, where), {"class_names": SIGNS}
+            codings[name] = {"coding": "names"}
+        elif in_place and kind != "class":
+            if len(field.shape) == 1 and _is_one_hot(source, name, kind, trained=trained):
+                known[name] = {"axis_names": ("class",)}
+                notes.append(
+                    f'{name!r} is one-hot, which task.name = "classification" reads as classes; '
+                    f"{write_option('--read', name, 'class')} gives class indices to all readers"
+                )
         elif len(field.shape) in (1, 3) and field.shape[-1] == 1 and not real:
             changes[name] = lambda labels, start: labels[..., 0]
+            codings[name] = {"coding": "column"}
         elif _is_one_hot(source, name, kind, trained=trained):
             changes[name], plans[name] = partial(_from_one_hot, name, where), _CLASSES
+            codings[name] = {"coding": "one-hot"}
             if kind is None:
                 notes.append(
                     f"{name!r} is one-hot: each sample has one class ("
@@ -60,7 +75,8 @@ def plain_labels(source: Source, said: ReadingPlan, where: str, *, trained: bool
         elif kind == "class" and real and math.prod(field.shape) == 1:
             changes[name], plans[name] = partial(_from_floats, name, where), _CLASSES
     plans |= {name: _with_axes(source, name, plans.get(name, ArrayPlan())) for name in changes}
-    return _with_changes(source, changes, plans, notes).with_metadata(known)
+    source = replace(source.with_slices(codings), notes=(*source.notes, *notes))
+    return _with_changes(source, changes, plans).with_metadata(known)
 
 
 def _with_axes(source: Source, name: str, plan: ArrayPlan) -> ArrayPlan:
@@ -129,19 +145,16 @@ def _with_changes(
     source: Source,
     changes: Mapping[str, _Change],
     plans: Mapping[str, ArrayPlan] | None = None,
-    notes: Sequence[str] = (),
 ) -> Source:
     """Return a source that applies a function in `changes` to each field that has one.
 
     Args:
         plans: Records how these fields are read, to be stored with the dataset.
-        notes: Notes for the user.
     """
     if not changes:
         return source
     if plans:
         source = replace(source, plan=(source.plan or OPEN).with_words(ReadingPlan(arrays=plans)))
-    source = replace(source, notes=(*source.notes, *notes))
     return source.with_arrays(
         lambda name, array, start: changes[name](array, start) if name in changes else array
     )
@@ -155,7 +168,7 @@ def _is_one_hot(source: Source, name: str, kind: Kind | None, *, trained: bool) 
     if not wide or kind not in (None, "class") or (kind is None and trained):
         return False
     return kind == "class" or all(
-        bool(_one_hot_rows(block).all()) for block in _sampled(source, name)
+        bool(are_one_hot(block).all()) for block in _sampled(source, name)
     )
 
 
@@ -168,16 +181,15 @@ def _sampled(source: Source, name: str) -> Iterator[NDArray[Any]]:
         yield source.read_field(name, start, min(start + rows, source.samples))
 
 
-def _one_hot_rows(labels: NDArray[Any]) -> NDArray[np.bool_]:
-    """Return a mask of the vectors along the last axis that are one-hot."""
-    ones = labels == 1
-    return np.asarray((ones.sum(axis=-1) == 1) & ((labels == 0) | ones).all(axis=-1))
-
-
 def _has_signs(source: Source, name: str) -> bool:
     """Return whether the sampled integer labels are -1 and 1, as for SVMs."""
     field = source.fields[name]
-    if np.dtype(field.dtype).kind != "i" or math.prod(field.shape) != 1 or field.class_names:
+    if (
+        np.dtype(field.dtype).kind != "i"
+        or math.prod(field.shape) != 1
+        or field.class_names
+        or not source.samples
+    ):
         return False
     labels = np.concatenate([*_sampled(source, name)], axis=None)
     return bool((labels == -1).any() and (np.abs(labels) == 1).all())
@@ -195,7 +207,7 @@ def _from_signs(name: str, where: str, labels: NDArray[Any], start: int) -> NDAr
 
 def _from_one_hot(name: str, where: str, labels: NDArray[Any], start: int) -> NDArray[Any]:
     """Convert one-hot labels to class indices."""
-    fitting = _one_hot_rows(labels)
+    fitting = are_one_hot(labels)
     if not fitting.all():
         row = start + int(np.argmin(fitting.reshape(len(labels), -1).all(axis=1)))
         what = f"{name!r} is read as one-hot, but sample {row} does not have exactly one class"
@@ -252,7 +264,8 @@ def number_words(source: Source, where: str, *, unlabeled: bool = False) -> Sour
         return numbers[start:stop].astype(np.int64)
 
     metadata: FieldMetadata = {"role": "label", "class_names": classes}
-    return source.with_metadata({label: metadata}, read=read, column=column)
+    coded = source.with_slices({label: {"coding": "names"}})
+    return coded.with_metadata({label: metadata}, read=read, column=column)
 
 
 def doubtful_words(
@@ -287,7 +300,7 @@ def _all_words(source: Source, label: str, where: str, *, unlabeled: bool) -> ND
     for start in range(0, source.samples, _PIECE):
         stop = min(start + _PIECE, source.samples)
         for text in source.read_field(label, start, stop).tolist():
-            word = _class_name(text)
+            word = to_class_name(text)
             if not (word or unlabeled):
                 raise DataError(
                     f"sample {len(words)} has {text!r} as its label {label!r}, which is not a "
@@ -298,13 +311,3 @@ def _all_words(source: Source, label: str, where: str, *, unlabeled: bool) -> ND
                 )
             words.append(word)
     return np.array(words)
-
-
-def _class_name(text: object) -> str:
-    """Return a stripped, NFC-normalized class name, or "" if the value is not a string."""
-    if isinstance(text, bytes):
-        try:
-            text = text.decode()
-        except UnicodeDecodeError:
-            return ""
-    return normalize("NFC", text.strip()) if isinstance(text, str) else ""

@@ -226,6 +226,8 @@ def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Sour
             what = f"field {name!r} ({field.type_name}) cannot be padded to {shapes[name]}"
             raise DataError(what, column=name, option="--like", remedy="shard the data together")
     padded = source.with_arrays(_changing(shapes, lambda array, shape: array.padded(fill, shape)))
+    stored = {"pad": fill if np.isfinite(fill) else str(fill)}  # JSON has only finite numbers
+    padded = padded.with_slices(dict.fromkeys(fields, stored))
     return replace(padded, sizes={n: s for n, s in source.sizes.items() if n not in fields})
 
 

@@ -29,17 +29,32 @@ def subset(source: Source, numbers: Indices) -> Source:
     def read(start: int, stop: int) -> Arrays:
         return _gather(source, numbers[start:stop])
 
+    def column(name: str, start: int, stop: int) -> Any:
+        alone = replace(source, read=lambda low, high: {name: source.read_field(name, low, high)})
+        return _gather(alone, numbers[start:stop])[name]
+
     values = source.values
     return replace(
         source,
         samples=len(numbers),
         read=read,
         numbers=numbers if source.numbers is None else source.numbers[numbers],
-        column=None,
+        column=column,
         values=None if values is None else lambda name: values(name)[numbers],
         spans=None if source.spans is None else source.spans[numbers],
         cut=None if source.cut is None else source.cut.of(numbers),
         sizes={name: sizes[numbers] for name, sizes in source.sizes.items()},
+    )
+
+
+def keeping_first(source: Source) -> Source:
+    """Return a source that reads its first sample once, although each planning step asks for it."""
+    first = cache(partial(source.read, 0, 1))
+    return replace(
+        source,
+        read=lambda start, stop: (
+            dict(first()) if (start, stop) == (0, 1) else source.read(start, stop)
+        ),
     )
 
 
@@ -108,11 +123,11 @@ def _has_label(source: Source, start: int, stop: int) -> NDArray[np.bool_]:
     return mask
 
 
-def reordered(source: Source, rows: Indices) -> Source:
+def reordered(source: Source, rows: Indices, *, caches: bool = True) -> Source:
     """Return a source whose sample i is sample rows[i]. A small source is cached in memory."""
     first = source.read(0, min(1, source.samples))
     size = sum(array.nbytes for array in first.values())
-    if size * source.samples <= HELD_BYTES:
+    if caches and size * source.samples <= HELD_BYTES:
         cached = cache(partial(_load_reordered, source, rows, max(1, size)))
         return replace(
             source,
@@ -150,7 +165,7 @@ def _gather(source: Source, wanted: Indices) -> Arrays:
     # Read at most len(wanted) samples at a time, to bound the memory if they are far apart
     edges = np.arange(wanted[0], wanted[-1] + 1, len(wanted))
     cuts = np.searchsorted(wanted, edges[1:])
-    if source.separate:
+    if source.separate or source.is_scattered:
         cuts = np.flatnonzero(np.diff(wanted) > 1) + 1
     pieces: list[Arrays] = []
     for inside in np.split(wanted, cuts):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import combinations
 from typing import Any
@@ -19,8 +20,9 @@ from mpidl.compat import differences
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.layout.places import TRAJECTORY
 from mpidl.data.sources.questions import suggest_option
-from mpidl.data.sources.source import Source
+from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import DataError, nearest
 
 # Lowercase names of numeric time columns
@@ -153,8 +155,8 @@ def is_steady(values: NDArray[Any], inside: Any = slice(None)) -> bool:
 
 def _require(source: Source, name: str, where: str) -> NDArray[Any]:
     """Return the values of a time or series column; raise a `DataError` if it does not exist."""
-    if (values := read_column(source, name)) is not None:
-        return values
+    with suppress(KeyError):
+        return read_keys(source, name)
     remedy = nearest(name, [*(source.plan or OPEN).columns])
     if not remedy.startswith("did you mean"):
         remedy = "add the column, or choose another one, as in --read OTHER=time"
@@ -231,6 +233,7 @@ class Steps:
         rows: Source row of each step; None if the rows are already in order.
         stops: End of each gap-free run, ascending; the last entry is the number of steps.
         times: Absolute time of each step; None if there are no comparable times.
+        clock: The time of each step in any unit; None if there is no time column.
     """
 
     rows: Indices | None
@@ -238,6 +241,7 @@ class Steps:
     times: NDArray[np.float64] | None
     plan: SeriesPlan
     notes: tuple[str, ...] = ()
+    clock: NDArray[Any] | None = None
 
 
 def order_steps(source: Source, where: str) -> Steps:
@@ -247,6 +251,9 @@ def order_steps(source: Source, where: str) -> Steps:
         DataError: A time is missing, or occurs twice within a series.
     """
     said = source.plan.series if source.plan and source.plan.series else SeriesPlan()
+    if said.within:  # "row" joins the trajectories that several files continue
+        keys = said.by if "row" in said.by else (TRAJECTORY,)
+        return _in_file_order(source, said, _series_ids(source, keys, where))
     marks = _series_ids(source, said.by, where) if said.by else None
     clock = said.order or find_clock(source, marks)
     if not clock:
@@ -290,7 +297,7 @@ def order_steps(source: Source, where: str) -> Steps:
     plan = SeriesPlan(by, clock, step, said.why or f"{named} orders the steps")
     is_dated = len(clock) > 1 or _kind(source, clock[0]) == "date"  # comparable between series
     dated = times.astype(np.float64) if is_dated else None
-    return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes))
+    return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes), times)
 
 
 def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> Steps:
@@ -300,6 +307,12 @@ def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> S
         "(--read NAME=time selects one, and --time-format NAME=FORMAT specifies its format)"
     )
     notes = (note,) if (source.plan or OPEN).columns else ()
+    places = source.places
+    if marks is None and not notes and places and places.has_rows and places.blocks.paths[1:]:
+        notes = (
+            "there is no time coordinate, so the files continue one series in the given order; if "
+            "each is a trajectory of its own, add --read file=series",
+        )
     marks = np.zeros(source.samples, np.int64) if marks is None else marks
     rows, stops = np.argsort(marks, kind="stable"), np.cumsum(np.bincount(marks, minlength=1))
     return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said, notes)

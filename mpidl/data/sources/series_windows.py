@@ -14,9 +14,11 @@ from msgspec import UNSET
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
 from mpidl.data.schema.manifest import VERSION, Manifest
 from mpidl.data.schema.missing import stand_ins
-from mpidl.data.schema.plan import Role
-from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows, runs_of
+from mpidl.data.schema.plan import AxisNames, ReadingPlan, Role
+from mpidl.data.schema.ranges import Indices, expand_ranges, list_indices
+from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
+from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
+from mpidl.data.sources.layout.trajectories import as_time_steps
 from mpidl.data.sources.selection import reordered, subset, without_fields
 from mpidl.data.sources.series_order import Steps, order_steps
 from mpidl.data.sources.source import Roles, Source
@@ -70,14 +72,17 @@ class WindowedSeries:
 
     def once(self) -> tuple[Source, StoredWindows]:
         """Return the needed time steps without duplicates, and the windows' positions in them."""
-        whole = self._windows(np.sort(self.firsts))
-        ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
-        numbers = np.concatenate([np.arange(low, high) for low, high in ranges])
-        steps = subset(self.steps, numbers)
-        windows = self._windows(places)
-        return without_fields(steps, windows.copies or ()), windows
+        numbers, windows = self.cover()
+        return without_fields(subset(self.steps, numbers), windows.copies or ()), windows
 
-    def _windows(self, firsts: Indices) -> StoredWindows:
+    def cover(self) -> tuple[Indices, StoredWindows]:
+        """Return the positions of the needed time steps, and the windows over these steps."""
+        whole = self.describe(np.sort(self.firsts))
+        ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
+        return list_indices(ranges), whole.starting_at(places)
+
+    def describe(self, firsts: Indices) -> StoredWindows:
+        """Return the manifest entry of windows that begin at the stored rows `firsts`."""
         features = tuple(name for name, role in self.roles.items() if role == "feature")
         labels = tuple(name for name, role in self.roles.items() if role == "label")
         fields = self.steps.fields
@@ -89,8 +94,8 @@ class WindowedSeries:
             and fields[origin].dtype.startswith("float")
             and fields[origin].dtype == fields[name].dtype
         }
-        runs = runs_of(firsts)
-        return StoredWindows(self.frames, self.ahead, runs, features, labels, copies or UNSET)
+        windows = StoredWindows(self.frames, self.ahead, (), features, labels, copies or UNSET)
+        return windows.starting_at(firsts)
 
 
 class WrittenSource(NamedTuple):
@@ -139,11 +144,17 @@ def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> M
             fields[name],
             shape=(windows.frames, *fields[name].shape),
             reference={**(fields[name].reference or {}), **settings},
+            axis_names=_with_time(fields[name]),
         )
-    version = VERSION if windows.copies else steps.version
     return msgspec.structs.replace(
-        steps, version=version, fields=fields, samples=windows.samples, windows=windows
+        steps, version=VERSION, fields=fields, samples=windows.samples, windows=windows
     )
+
+
+def _with_time(step: Field) -> AxisNames:
+    """Return the axis names of a window over a field."""
+    other: AxisNames = ("other",)
+    return ("time", *(step.axis_names or other * len(step.shape)))
 
 
 def _past_field(name: str, label: Field, *, missing: bool) -> Field:
@@ -174,11 +185,14 @@ class Windows(NamedTuple):
         frames: Number of steps per sample.
         ahead: Forecast horizon: labels come from this many steps after the window's last step.
         stride: Steps between consecutive samples. 0 means 1, or `frames` for unlabeled data.
+        within: Whether a time axis within the samples counts, if they have one.
     """
 
     frames: int
     ahead: int = 0
     stride: int = 0
+    within: bool = True
+    is_trained_on_labels: bool = False
 
     @staticmethod
     def from_options(frames: int | None, ahead: int, stride: int) -> Windows | None:
@@ -192,18 +206,21 @@ class Windows(NamedTuple):
         return None if frames is None else Windows(frames, ahead, stride)
 
     def check(self) -> None:
-        for name, number, least in zip(self._fields, self, (1, 0, 0), strict=True):
+        for name, number, least in zip(self._fields, self, (1, 0, 0), strict=False):
             if number < least:
                 what = f"must be at least {least}, but is {number}"
                 raise ConfigError(what, option=f"--{name}", remedy=f"give at least {least}")
 
     @staticmethod
-    def known(references: Iterable[Reference]) -> Windows | None:
+    def known(references: Iterable[Reference], plan: ReadingPlan | None = None) -> Windows | None:
         """Return the settings recorded in a trained model's field references, or None."""
         settings = next((reference for reference in references if "frames" in reference), None)
         if settings is None:
             return None
-        return Windows(int(settings["frames"]), int(settings.get("ahead", 0)))
+        within = bool(plan and plan.series and plan.series.within)
+        return Windows(
+            int(settings["frames"]), int(settings.get("ahead", 0)), 0, within, "ahead" in settings
+        )
 
 
 def require_forecast(both: Collection[str], windows: Windows | None, where: str) -> None:
@@ -221,6 +238,7 @@ def cut_series(
     *,
     labels: Sequence[str] | None = None,
     targets: bool = True,
+    selected: tuple[int, int | None] = (0, None),
 ) -> Source:
     """Return a source of sliding windows, none of which spans two series or a gap.
 
@@ -228,16 +246,22 @@ def cut_series(
     window's last step, and other fields from the last step.
 
     Args:
-        source: One sample per time step, in file order.
+        source: One sample per time step, in file order; or one per trajectory.
         labels: The label columns of a table. With `ahead` >= 1, past values of continuous labels
             are added to the features. None adds nothing.
         targets: Whether labels are needed. If not, windows run to the end of each series and are
             returned in file order.
+        selected: The range of the ordered steps to use.
 
     Raises:
         DataError: All series are too short, or their times are missing or duplicated.
     """
     windows.check()
+    if windows.within:
+        source = as_time_steps(source, where)
+    if source.sizes:
+        what = f"--frames cannot cut the ragged field {next(iter(source.sizes))!r} into windows"
+        raise ConfigError(what, option="--frames", remedy="add --pad, or drop the field")
     if labels is not None and windows.ahead:
         source = _with_past(source, labels)
     roles = {name: field.role for name, field in source.fields.items()}
@@ -245,14 +269,29 @@ def cut_series(
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
     steps = order_steps(source, where)
-    firsts = find_first_steps(steps.stops, span, stride, where)
+    used = range(source.samples)[slice(*selected)]
+    firsts, notes = _find_first_steps(source, steps, used, (span, stride), where)
+    if source.places is not None:
+        numbers = np.arange(source.samples) if steps.rows is None else steps.rows
+        has_label = labeled or windows.is_trained_on_labels
+        ahead = windows.ahead if has_label else None
+        ordered = WindowPlaces(
+            numbers, steps.stops, used, windows.frames, ahead, steps.clock, steps.plan.step or 0
+        )
+        calendar = source.places.calendar if steps.times is None else "standard"
+        places = replace(source.places, windows=ordered, calendar=calendar)
+        source = replace(source, places=replace(places, ids=(*places.ids, *_key_columns(steps))))
+    source = replace(source, notes=(*source.notes, *notes))
     last = firsts + windows.frames - 1
     rows = last if steps.rows is None else steps.rows[last]
     if not targets:
         order = np.argsort(rows, kind="stable")
         firsts, rows = firsts[order], rows[order]
     kept = {name: role for name, role in roles.items() if labeled or role != "label"}
-    line = source if steps.rows is None else reordered(source, steps.rows)
+    line = source
+    if steps.rows is not None:  # whole files in another order are cheap to read
+        is_mixed = np.count_nonzero(np.diff(steps.rows) != 1) >= _count_files(source)
+        line = reordered(source, steps.rows, caches=bool(is_mixed))
     cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
     return _described(source, cut, rows, steps)
 
@@ -266,6 +305,9 @@ def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps)
         for name, role in cut.roles.items()
         if role == "feature"
     }
+    for name, entry in known.items():
+        entry["axis_names"] = _with_time(source.fields[name])
+        entry["dimensions"] = ("", *source.metadata.get(name, {}).get("dimensions", ()))
     values = source.values
     plan = None if source.plan is None else msgspec.structs.replace(source.plan, series=steps.plan)
     return source.with_metadata(
@@ -282,20 +324,55 @@ def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps)
     )
 
 
-def find_first_steps(stops: Indices, span: int, stride: int, where: str) -> Indices:
-    """Return the start of each window of `span` steps that crosses no gap or series boundary."""
-    starts = np.concatenate([[0], stops[:-1]])
-    longest = int((stops - starts).max())
-    if longest < span:
-        which = "the longest series without gaps" if len(stops) > 1 else "it"
+def _count_files(source: Source) -> int:
+    return len(source.places.blocks.paths) if source.places else 1
+
+
+def _key_columns(steps: Steps) -> list[str]:
+    return [name for name in steps.plan.by if name not in PLACE_NAMES]
+
+
+def _find_first_steps(
+    source: Source, steps: Steps, used: range, window: tuple[int, int], where: str
+) -> tuple[Indices, list[str]]:
+    """Return the start of each window that crosses no gap, and a note on shorter series.
+
+    Args:
+        window: The steps that a sample spans, and the stride.
+    """
+    span, stride = window
+    whole = np.diff(steps.stops, prepend=0)
+    stops = np.clip(steps.stops, used.start, max(used.start, used.stop))
+    lengths = np.diff(stops, prepend=used.start)
+    starts = stops - lengths
+
+    def locate(run: int) -> str:
+        if source.places is None or not lengths[run]:
+            return where
+        return (
+            source.places.blocks.name(
+                starts[run] if steps.rows is None else steps.rows[starts[run]]
+            )
+            or where
+        )
+
+    if lengths.max() < span:
+        which = f"the longest series without gaps ({locate(int(lengths.argmax()))})"
         raise DataError(
-            f"{which} has {longest:,} steps, and a sample needs {span:,} consecutive steps",
+            f"{which if len(stops) > 1 else 'it'} has {lengths.max():,} steps, and a sample needs "
+            f"{span:,} consecutive steps",
             file=where,
             option="--frames",
             remedy="choose smaller --frames or --ahead, or give a longer series",
         )
-    runs = zip(starts, stops, strict=True)
-    return np.concatenate([np.arange(start, stop - span + 1, stride) for start, stop in runs])
+    short = np.flatnonzero((lengths > 0) & (whole < span)).tolist()
+    notes = [
+        f"skipped {len(short):,} series shorter than the {span:,} steps of a sample; the first is "
+        f"{locate(run)}, with {lengths[run]:,}"
+        for run in short[:1]
+    ]
+    counts = np.maximum((lengths - span) // stride + 1, 0)
+    return np.repeat(starts, counts) + stride * expand_ranges(np.zeros_like(counts), counts), notes
 
 
 def _with_past(source: Source, labels: Sequence[str]) -> Source:
@@ -360,11 +437,12 @@ def with_past_fields(source: Source, labels: Iterable[str | None]) -> Source:
     for copy, name in copies.items():
         field = source.fields[name]
         reference = {**(field.reference or {}), PAST: name}
-        metadata[copy] = FieldMetadata(
+        known = source.metadata.get(name, FieldMetadata())
+        metadata[copy] = known | FieldMetadata(
+            class_names=None,
             role="feature",
             units=field.units,
             fill=field.fill,
             reference=reference,
-            fits_float32=source.metadata.get(name, {}).get("fits_float32", False),
         )
     return source.with_metadata(metadata, read=read, column=None)

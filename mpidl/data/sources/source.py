@@ -8,6 +8,7 @@ import zipfile
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, wraps
 from itertools import accumulate
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
@@ -23,6 +25,7 @@ from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference, des
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, ReadingPlan, Role, TrainingData
 from mpidl.data.schema.ragged import Integers
 from mpidl.data.schema.ranges import overlaps
+from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.options import Section
 from mpidl.registry import NoOptions
@@ -148,6 +151,10 @@ class Roles:
         training: Shapes and label kind of the training data, if a model is to read the samples.
         unlabeled: Read a missing label as NaN, or as the class -1, instead of rejecting it.
         defers_gaps: `missing` is set only because the caller rejects missing values itself.
+        in_place: Keep values and axes as they are stored, unless an option converts them.
+        unpack: Apply `scale_factor` and `add_offset`; only files in place can do without.
+        pads: Arrays may differ in shape between files, because the caller pads them.
+        rows: The range of samples that the caller will use, to which notes are limited.
     """
 
     features: tuple[str, ...] = ()
@@ -160,6 +167,10 @@ class Roles:
     training: TrainingData = UNTRAINED
     unlabeled: bool = False
     defers_gaps: bool = False
+    in_place: bool = False
+    unpack: bool = True
+    pads: bool = False
+    rows: tuple[int, int | None] = (0, None)
 
     @property
     def label(self) -> str | None:
@@ -208,6 +219,9 @@ class Source:
         sizes: The `Ragged.sizes` of all samples for each ragged field.
         separate: Whether samples are read one at a time, so that long ranges have no advantage.
         grids: The coordinates along each named axis of a sample, if the format has them.
+        places: Where the files have the samples.
+        is_scattered: Whether a subset should read only its own samples, since each is costly.
+        aliases: The field that each path or pattern of the options selects.
     """
 
     samples: int
@@ -229,6 +243,9 @@ class Source:
     sizes: Mapping[str, Integers] = field(default_factory=dict)
     separate: bool = False
     grids: Mapping[str, NDArray[Any]] = field(default_factory=dict)
+    places: SourcePlaces | None = None
+    is_scattered: bool = False
+    aliases: Mapping[str, str] = field(default_factory=dict)
 
     @cached_property
     def fields(self) -> dict[str, Field]:
@@ -279,6 +296,14 @@ class Source:
         for name, metadata in more.items():
             known[name] = {**self.metadata.get(name, FieldMetadata()), **metadata}
         return replace(self, metadata=known, **changes)
+
+    def with_slices(self, changes: Mapping[str, Mapping[str, Any]]) -> Source:
+        """Record conversions in the `FieldSlice` of some fields, so that they apply in place."""
+        metadata = dict(self.metadata)
+        for name, attributes in changes.items():
+            if stored := metadata.get(name, {}).get("slice"):
+                metadata[name] = {**metadata[name], "slice": structs.replace(stored, **attributes)}
+        return replace(self, metadata=metadata)
 
     def read_field(self, name: str, start: int, stop: int) -> NDArray[Any]:
         """Return one field of the samples [start, stop)."""
@@ -395,6 +420,23 @@ def read_values(part: Source, name: str) -> NDArray[Any]:
     if part.fields[name].shape:
         raise KeyError(name)
     return part.read_field(name, 0, part.samples)
+
+
+def read_keys(source: Source, name: str) -> NDArray[Any]:
+    """Like `read_values`, for a name from the options: also any array, or one of `PLACE_NAMES`."""
+    places = source.places
+    try:
+        return read_values(source, name)
+    except KeyError:
+        if places is None:
+            raise
+    numbers = np.arange(source.samples) if source.numbers is None else source.numbers
+    with suppress(KeyError):
+        if places.column is not None:
+            return places.column(name)[places.rows_of(numbers)]
+    if name not in PLACE_NAMES:
+        raise KeyError(name)
+    return places.codes(name, numbers)
 
 
 def source_from_files(

@@ -15,9 +15,11 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.data.schema.description import GridCoordinate
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
+from mpidl.data.schema.sequences import PackedArray
 from mpidl.data.sources.axes import (
     SAID,
     auxiliary,
@@ -67,6 +69,13 @@ def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]
     return values
 
 
+def calendar_of(attributes: Mapping[str, Any]) -> str:
+    """Return the CF calendar of a coordinate; "" if it does not hold dates."""
+    is_dated = _SINCE.match(str(attributes.get("units", "")).strip())
+    return str(attributes.get("calendar") or "standard").lower() if is_dated else ""
+
+
+COORDINATE_ATTRIBUTES = ("units", "calendar", "standard_name", "long_name", "axis", "positive")
 # Variable attributes that must match between files
 _AGREE = ("units", "standard_name", "cell_methods", "grid_mapping", "calendar", "positive")
 _GLOBAL = ("crs", "projection")
@@ -152,6 +161,8 @@ def choose_variables(
     dim = dim or _sample_dimension(dataset, plans, path)
     fitting = [n for n in usual if dataset[n].dims and dim in (None, *dataset[n].dims)]
     inputs = (*roles.features, *roles.known) if fitting and dim is not None else ()
+    if fitting and dataset.sizes.get(dim) == 1:  # a label of the file's only time step
+        inputs = (*inputs, *roles.labels)
     static = tuple(name for name in usual if name in inputs and name not in fitting)
     names = tuple(wanted or [name for name in usual if name in (*fitting, *static)])
     plans = {name: _with_sample_axis(plans[name], dataset[name].dims, dim) for name in names}
@@ -311,6 +322,18 @@ def grids_of(dataset: Any, chosen: ChosenVariables) -> dict[str, NDArray[Any]]:
         axis for axis in axes if axis in dataset.coords and dataset[axis].dtype.kind in "iuf"
     )
     return {axis: _grid(dataset[axis]) for axis in sorted(numeric)}
+
+
+def describe_coordinates(dataset: Any, chosen: ChosenVariables) -> dict[str, GridCoordinate]:
+    """Return the result of `grids_of` with the attributes that predictions copy."""
+    return {
+        name: GridCoordinate(
+            PackedArray.of(values),
+            {key: str(v) for key, v in dataset[name].attrs.items() if key in COORDINATE_ATTRIBUTES},
+        )
+        for name, values in grids_of(dataset, chosen).items()
+        if values.ndim == 1 and values.size
+    }
 
 
 def _grid(coordinate: Any) -> Any:

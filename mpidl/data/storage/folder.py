@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from mpidl.data.schema.manifest import NAME
+from mpidl.data.storage.described.origins_file import ORIGINS
 from mpidl.errors import DataError
 from mpidl.files import partial_path, publish
 from mpidl.storage import SIGNATURE
@@ -97,6 +98,6 @@ def _foreign(folder: Path) -> Iterator[Path]:
         if not path.is_symlink() and (path / NAME).is_file():
             yield from _foreign(path)
         elif path.name != SIGNATURE and not (
-            is_dataset and (path.name == NAME or _SHARD.fullmatch(path.name))
+            is_dataset and (path.name in (NAME, ORIGINS) or _SHARD.fullmatch(path.name))
         ):
             yield path

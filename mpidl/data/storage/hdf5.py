@@ -26,7 +26,7 @@ from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.extras import pip_install
-from mpidl.files import COPY, read_error
+from mpidl.files import COPY, read_error, reading
 from mpidl.sharedfs import PAGE
 from mpidl.storage import MAGIC, is_sealed, open_encrypted, refuse_plain
 from mpidl.usercode.python_state import list_names
@@ -252,6 +252,16 @@ def _open_error(error: Exception, path: Path | str, mode: str, remedy: str) -> D
     return read_error(error, path, remedy)
 
 
+def is_hdf5(path: Path) -> bool:
+    """Return whether a path is a plain or encrypted HDF5 file, whatever its suffix."""
+    if not path.is_file():
+        return False
+    if not is_sealed(path):
+        return _inspect(path, os.O_RDONLY)[1]
+    with reading(path), open_encrypted(path) as file:
+        return bool(file.read(len(SIGNATURE)) == SIGNATURE)
+
+
 def _inspect(path: Path, flags: int) -> tuple[int, bool]:
     """Return the errno of opening and reading a file (0 on success), and whether it is HDF5.
 
@@ -307,7 +317,7 @@ def trusted_dataset(
     Raises:
         DataError: The HDF5 dataset does not exist or fails a check.
     """
-    dataset = _follow(file, name, path)
+    dataset = follow_hard_links(file, name, path)
     if not isinstance(dataset, h5py.Dataset):
         remedy = "name a dataset, or put it at the top of the file"
         raise _refused(path, name, f"{name!r} is not a dataset", remedy)
@@ -372,7 +382,35 @@ def kind_of(item: Any) -> str:
         return "texts"
     if code == h5py.h5t.ENUM and max(kind.get_size(), kind.get_super().get_size()) <= 8:
         return "numbers"
+    if code == h5py.h5t.BITFIELD and kind.get_size() in (1, 2, 4, 8):
+        return "numbers"
     return "numbers" if code in (h5py.h5t.INTEGER, h5py.h5t.FLOAT) else "other"
+
+
+def has_plain_records(kind: Any) -> bool:
+    """Return whether all members are numbers or strings: h5py may crash on other types."""
+    plain = (h5py.h5t.INTEGER, h5py.h5t.FLOAT, h5py.h5t.STRING)
+    for index in range(kind.get_nmembers()):
+        member = kind.get_member_type(index)
+        if member.get_class() == h5py.h5t.ARRAY:
+            member = member.get_super()
+        small = member.get_class() == h5py.h5t.ENUM and member.get_size() <= 8
+        if member.get_class() not in plain and not small:
+            return False
+    return True
+
+
+def is_record(dataset: Any) -> bool:
+    """Return whether an h5py dataset holds complex numbers or a safe compound dtype."""
+    kind = dataset.id.get_type()
+    return bool(kind.get_class() == h5py.h5t.COMPOUND and has_plain_records(kind))
+
+
+def fill_value_of(dataset: Any) -> Any:
+    """Return what the unwritten cells of an h5py dataset hold; 0 if HDF5 leaves it undefined."""
+    state = dataset.id.get_create_plist().fill_value_defined()
+    is_bits = dataset.id.get_type().get_class() == h5py.h5t.BITFIELD
+    return 0 if is_bits or state == h5py.h5d.FILL_VALUE_UNDEFINED else dataset.fillvalue
 
 
 def _is_complex(datatype: Any) -> bool:
@@ -390,7 +428,14 @@ def is_compressed(dataset: Any) -> bool:
     return bool(set(filters(dataset)) - {h5py.h5z.FILTER_SHUFFLE, h5py.h5z.FILTER_FLETCHER32})
 
 
-def _follow(file: Any, name: str, path: Path | str) -> Any:
+def is_hard_link(group: Any, name: str) -> bool:
+    """Return whether an h5py group has a direct member of this name that is no soft link."""
+    links = group.id.links
+    key = name.encode()
+    return bool(links.exists(key) and links.get_info(key).type == h5py.h5l.TYPE_HARD)
+
+
+def follow_hard_links(file: Any, name: str, path: Path | str) -> Any:
     """Return the object at `name`, following only hard links; other links can leave the file."""
     place = file
     for step in name.strip("/").split("/"):
@@ -402,7 +447,10 @@ def _follow(file: Any, name: str, path: Path | str) -> Any:
             raise _refused(
                 path, name, f"{name!r} is a link to elsewhere, which is not allowed", _COPY_IN
             )
-        place = place[step]
+        try:
+            place = place[step]
+        except KeyError as error:  # HDF5 2.0 rejects a damaged object header here
+            raise _refused(path, name, f"{name!r} is damaged: {error}", COPY) from None
     return place
 
 
@@ -420,14 +468,24 @@ def read_ranges(dataset: Any, ranges: Ranges, out: NDArray[Any], part: Part = WH
         part: The slice of each row to read.
     """
     file_space, (origin, rest) = dataset.id.get_space(), part.slab(dataset.shape[1:])
+    memory_type = _find_memory_type(dataset, out)
     row = 0
     for start, stop in ranges:
         if stop == start:
             continue
         size = (stop - start, *rest)
         file_space.select_hyperslab((start, *origin), size)
-        dataset.id.read(h5py.h5s.create_simple(size), file_space, out[row : row + stop - start])
+        target = out[row : row + stop - start]
+        dataset.id.read(h5py.h5s.create_simple(size), file_space, target, memory_type)
         row += stop - start
+
+
+def _find_memory_type(dataset: Any, out: NDArray[Any]) -> Any:
+    """Return a bit field type for a bit field, which h5py cannot swap; otherwise None."""
+    if out.dtype.kind != "u" or dataset.id.get_type().get_class() != h5py.h5t.BITFIELD:
+        return None
+    order = "BE" if out.dtype.str[0] == ">" else "LE"
+    return getattr(h5py.h5t, f"STD_B{8 * out.itemsize}{order}")
 
 
 def read_ranges_collectively(
@@ -444,4 +502,4 @@ def read_ranges_collectively(
     transfer = h5py.h5p.create(h5py.h5p.DATASET_XFER)
     transfer.set_dxpl_mpio(h5py.h5fd.MPIO_COLLECTIVE)
     memory_space = h5py.h5s.create_simple(out.shape) if out.size else file_space
-    dataset.id.read(memory_space, file_space, out, dxpl=transfer)
+    dataset.id.read(memory_space, file_space, out, _find_memory_type(dataset, out), dxpl=transfer)

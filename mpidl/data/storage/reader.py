@@ -6,18 +6,19 @@ import copy
 import hashlib
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property, partial
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.comm.nodes.handshake import confirm_inputs
+from mpidl.data.schema.description import SampleTable
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import (
     NAME,
@@ -27,7 +28,7 @@ from mpidl.data.schema.manifest import (
     read_stored_manifest,
 )
 from mpidl.data.schema.ragged import Ragged, join_samples
-from mpidl.data.schema.ranges import Indices, Ranges
+from mpidl.data.schema.ranges import Indices, Ranges, list_indices
 from mpidl.data.schema.views import SampleView
 from mpidl.data.storage.arrays.shard_index import index_file_name
 from mpidl.data.storage.arrays.tasks import run_tasks
@@ -39,6 +40,9 @@ from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
 from mpidl.errors import DataError
 from mpidl.storage import current_operation
+
+if TYPE_CHECKING:
+    from mpidl.data.storage.described.slices import SliceReader
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
 RECENT_READS = 16
@@ -152,6 +156,7 @@ class Reader:
         names = list(self.manifest.fields) if fields is None else list(fields)
         self.fields: dict[str, Field] = {name: self.manifest.fields[name] for name in names}
         self.starts = [0, *accumulate(shard.samples for shard in self.manifest.shards)]
+        self._file_numbers = {shard.file: n for n, shard in enumerate(self.manifest.shards)}
         self._view = SampleView(self.manifest)
         self._cutter = self._view.cutter
         self.driver = self._choose(driver)
@@ -199,7 +204,7 @@ class Reader:
         Use it for samples that all ranks will read. The ranks split the work, so that each shard is
         verified only once. Does nothing unless checksums of whole shards are deferred.
         """
-        if self._deferred is None or (context := self.context) is None:
+        if self._deferred is None or self.manifest.table or (context := self.context) is None:
             return
         pieces = [(sample, sample + 1) for sample in samples if sample < len(self)]
         rows = pieces if self._cutter is None else self._cutter.cover(pieces)[0]
@@ -221,6 +226,8 @@ class Reader:
     @property
     def _stored(self) -> dict[str, Field]:
         """Return the selected fields as the files store them: for a time series, one time step."""
+        if self.manifest.table:
+            return {}  # a slice is checked when it is read
         return {name: self._view.stored[name] for name in self._view.stored_names(self.fields)}
 
     def _choose(self, driver: str) -> str:
@@ -290,7 +297,7 @@ class Reader:
         """
         for name in names:
             field = self.fields[name]
-            self.fields[name] = msgspec.structs.replace(field, shape=part.shape(field.shape))
+            self.fields[name] = replace(field, shape=part.shape(field.shape))
             self._parts[name] = part
 
     def __len__(self) -> int:
@@ -309,7 +316,9 @@ class Reader:
 
     def locate(self, sample: int) -> tuple[str, int]:
         """Return the file and row of a sample. For a sliding window, the row is its first step."""
-        first = sample if self._cutter is None else int(self._cutter.firsts[sample])
+        first = (
+            sample if self._cutter is None else int(self._cutter.firsts([(sample, sample + 1)])[0])
+        )
         index, row = self.manifest.locate(first)
         return str(self.path(index)), row
 
@@ -344,6 +353,9 @@ class Reader:
     ) -> dict[str, list[Ragged]]:
         """Read sample ranges of the variable-size fields; each field gets one result per file."""
         parts: dict[str, list[Ragged]] = {n: [] for n, field in self.fields.items() if field.ragged}
+        if parts and self.manifest.table:
+            numbers = self.manifest.table.numbers.take(list_indices(pieces))
+            return {name: [self.open_slices(name, threads).read_ragged(numbers)] for name in parts}
         for index, ranges in self._by_shard(pieces).items() if parts else ():
             with self._using(index, self._stored) as file:
                 for name, samples in parts.items():
@@ -383,10 +395,15 @@ class Reader:
         threads: int,
     ) -> None:
         """Read ranges of stored rows (samples or time steps) from the files into `arrays`."""
+        parts = self._parts if self._cutter is None else {}
+        if self.manifest.table:
+            for name, array in arrays.items():
+                part = parts.get(name, WHOLE)
+                self.take_rows(name, list_indices(pieces), array, place, part, threads=threads)
+            return
         by_shard = self._by_shard(pieces)
         self._verify_new(by_shard, threads)
         names = self._stored
-        parts = self._parts if self._cutter is None else {}
 
         def read_shard(index: int, ranges: Ranges, rows: slice) -> None:
             with self._using(index, names) as file:
@@ -408,6 +425,44 @@ class Reader:
             tasks.append(partial(read_shard, index, ranges, slice(row, row + count)))
             row += count
         run_tasks(tasks, threads if self.is_cpu_bound else 1)
+
+    @cached_property
+    def table(self) -> SampleTable | None:
+        """Return the description that `open_slices` and `take_rows` need."""
+        from mpidl.data.storage.described.slices import table_of_shards
+
+        return self.manifest.table or table_of_shards(self.manifest)
+
+    def _use_file(self, file: str) -> AbstractContextManager[ShardFile]:
+        return self._using(self._file_numbers[file], ())
+
+    def open_slices(self, name: str, threads: int = 1) -> SliceReader:
+        """Return the reader of a stored field by source numbers."""
+        from mpidl.data.storage.described.slices import SliceReader
+
+        assert self.table is not None
+        stored = self.table.slices[name]
+        field = replace(self._view.stored[name], dtype=self.manifest.fields[name].dtype)
+        blocks = self.table.blocks[stored.blocks]
+        return SliceReader(name, field, stored, blocks, self._use_file, threads)
+
+    def take_rows(
+        self,
+        name: str,
+        rows: Indices,
+        out: NDArray[Any],
+        place: Indices | None = None,
+        part: Part = WHOLE,
+        *,
+        threads: int,
+    ) -> None:
+        """Read stored rows of a dense field, which may repeat and have any order."""
+        assert self.table is not None
+        if column := self.table.columns.get(name):
+            out[slice(None) if place is None else place] = column.take(rows)
+        else:
+            numbers = self.table.numbers.take(rows)
+            self.open_slices(name, threads).read_into(numbers, out, place, part)
 
     @contextmanager
     def _using(self, index: int, names: Collection[str]) -> Iterator[ShardFile]:

@@ -14,18 +14,23 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.description import FieldSlice
 from mpidl.data.schema.field import WHOLE, Field, Part
 from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
 from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.arrays.shard_index import list_arrays, read_index
+from mpidl.data.storage.arrays.slabs import SlabArray
 from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
 from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.hdf5 import (
+    is_record,
+    kind_of,
     open_file,
     open_stream,
     read_ranges,
@@ -49,6 +54,9 @@ if TYPE_CHECKING:
     from mpidl.comm.context import Context
 
 MAX_LOCATION_BYTES = 256 << 20  # per dataset; enough for 8 million chunks
+MAX_OBJECTS = 4096
+ENTRY_BYTES = 150
+MAX_OPEN_DATASETS = 64  # per file, of those whose values HDF5 reads
 
 
 class ShardMemory:
@@ -57,21 +65,45 @@ class ShardMemory:
     Attributes:
         stamps: The size and time of each file when it was first opened or hashed.
         verified: The verified byte ranges of each file; see `VerifiedBytes`.
-        arrays: The located HDF5 datasets, by file and HDF5 path.
+        arrays: The located HDF5 datasets, by file, HDF5 path and `is_sample`.
         lock: Protects changes to `arrays`.
     """
 
     def __init__(self) -> None:
         self.stamps: dict[str, Stamp] = {}
         self.verified: dict[str, list[int]] = {}
-        self.arrays: OrderedDict[tuple[str, str], StoredArray] = OrderedDict()
+        self.arrays: OrderedDict[tuple[str, str, bool], StoredArray] = OrderedDict()
         self.lock = Lock()
         self._bytes = 0
+        # Beyond `MAX_OBJECTS`, a contiguous array is one integer: its address and its form.
+        self._contiguous: dict[str, dict[str, int]] = {}
+        self._forms: list[tuple[tuple[int, ...], str]] = []
+        self._form_numbers: dict[tuple[tuple[int, ...], str], int] = {}
 
-    def add(self, file: str, array: StoredArray) -> None:
+    def find_contiguous(self, file: str, path: str) -> ArrayHeader | None:
+        if (entry := self._contiguous.get(file, {}).get(path)) is None:
+            return None
+        address, form = divmod(entry, MAX_OBJECTS)
+        return ArrayHeader(*self._forms[form], "contiguous", address)
+
+    def add(self, key: tuple[str, str, bool], header: ArrayHeader, array: StoredArray) -> None:
         """Remember an array, and forget the oldest beyond `MAX_LOCATION_BYTES`."""
         with self.lock:
-            self.arrays[file, array.name] = array
+            is_crowded = len(self.arrays) >= MAX_OBJECTS > len(self._forms)
+            if (
+                is_crowded
+                and header.access == "contiguous"
+                and self._bytes < MAX_LOCATION_BYTES / 2
+            ):
+                form = header.shape, header.dtype
+                number = self._form_numbers.setdefault(form, len(self._forms))
+                if number == len(self._forms):
+                    self._forms.append(form)
+                entries = self._contiguous.setdefault(key[0], {})
+                entries[key[1]] = header.address * MAX_OBJECTS + number
+                self._bytes += ENTRY_BYTES
+                return
+            self.arrays[key] = array
             self._bytes += array.memory_bytes
             while self._bytes > MAX_LOCATION_BYTES and self.arrays:
                 self._bytes -= self.arrays.popitem(last=False)[1].memory_bytes
@@ -116,6 +148,8 @@ class ShardFile:
         self._hdf5: Any = None
         self._datasets: dict[str, LibraryRows] = {}  # those whose values HDF5 reads
         self._mpio: Any = None
+        self._slabs: dict[tuple[str, tuple[str, ...]], SlabArray] = {}
+        self._keeps_hdf5 = False
         self._index_file: FileBytes | None = None
         self._verifier: VerifiedBytes | None = None
         self._decoded_reads = 0
@@ -178,7 +212,7 @@ class ShardFile:
 
     @property
     def _needs_hdf5(self) -> bool:
-        return bool(self._datasets) or len(self.shard.groups or ()) > 1
+        return self._keeps_hdf5 or bool(self._datasets) or len(self.shard.groups or ()) > 1
 
     @property
     def costly_reads(self) -> int:
@@ -193,7 +227,8 @@ class ShardFile:
             for name in names:
                 field = self.fields[name]
                 for path in list_arrays(self.shard, name, field):
-                    array = self._arrays[path] = self._locate(path)
+                    array = self._locate(path, is_sample=bool(self.shard.groups))
+                    self._arrays[path] = array
                     if array.header.access == "library" and all(array.header.shape):
                         self._datasets[path] = LibraryRows(self._open_dataset(path))
                 if not self.shard.groups:
@@ -202,22 +237,61 @@ class ShardFile:
             if not self._needs_hdf5:
                 self._close_hdf5()
 
-    def _locate(self, path: str) -> StoredArray:
+    def _locate(self, path: str, *, is_sample: bool) -> StoredArray:
         """Return the location of an HDF5 dataset. The caller holds the lock."""
-        array = self._arrays.get(path) or self._memory.arrays.get((self.shard.file, path))
-        if array is None:
-            header = self._headers.get(path)
-            header = header or describe_array(self._open_dataset(path), self._bytes.read)
-            array = StoredArray(path, header, self._bytes, is_sample=bool(self.shard.groups))
-            self._memory.add(self.shard.file, array)
+        file = self.shard.file
+        array = self._arrays.get(path) if is_sample == bool(self.shard.groups) else None
+        array = array or self._memory.arrays.get((file, path, is_sample))
+        if array is not None:
+            return array
+        if header := self._memory.find_contiguous(file, path):
+            return StoredArray(path, header, self._bytes, is_sample=is_sample)
+        header = self._headers.get(path)
+        header = header or describe_array(self._open_dataset(path), self._bytes.read)
+        array = StoredArray(path, header, self._bytes, is_sample=is_sample)
+        self._memory.add((file, path, is_sample), header, array)
         return array
 
-    def _open_dataset(self, path: str) -> Any:
+    @contextmanager
+    def open_array(
+        self, path: str, stored: FieldSlice, threads: int, *, has_many: bool
+    ) -> Iterator[SlabArray]:
+        """Provide any HDF5 dataset of the file, and explain the errors of reading it.
+
+        Args:
+            has_many: Keep HDF5 open, because further groups will be located.
+        """
+        with self._reading():
+            with self._lock:
+                self._keeps_hdf5 |= has_many
+                array = self._locate(path, is_sample=False) if stored.is_numeric else None
+                if array is None or array.header.access == "library" or not array.shape:
+                    slabs = self._open_with_library(path, stored.members)
+                else:
+                    self._decoded_reads += array.chunks is not None
+                    slabs = SlabArray.of_stored(array, self._bytes, threads)
+                if not self._needs_hdf5:
+                    self._close_hdf5()
+            yield slabs
+
+    def _open_with_library(self, path: str, members: tuple[str, ...]) -> SlabArray:
+        self._keeps_hdf5 = True
+        if (path, members) not in self._slabs:
+            dataset = self._open_dataset(path, records=True)
+            if kind_of(dataset.id) == "other" and not is_record(dataset):
+                raise ValueError("it does not hold numbers")
+            if len(self._slabs) == MAX_OPEN_DATASETS:
+                del self._slabs[next(iter(self._slabs))]
+            sizes = ChunkSizeCheck(dataset)
+            self._slabs[path, members] = SlabArray.of_library(dataset, sizes, members)
+        return self._slabs[path, members]
+
+    def _open_dataset(self, path: str, *, records: bool = False) -> Any:
         if self._hdf5 is None and self._verifier is not None:
             self._hdf5 = open_stream(OffsetStream(self._verifier.read, self._verifier.size))
         elif self._hdf5 is None:
             self._hdf5 = open_file(self.path, chunk_cache=False)
-        return trusted_dataset(self._hdf5, path, self.path)
+        return trusted_dataset(self._hdf5, path, self.path, records=records)
 
     def read(
         self,
@@ -307,7 +381,7 @@ class ShardFile:
         field = self.fields[name]
         samples = chain.from_iterable(range(*span) for span in ranges)
         with self._lock:
-            arrays = [self._locate(self.shard.dataset(name, sample)) for sample in samples]
+            arrays = [self._locate(self.shard.dataset(name, n), is_sample=True) for n in samples]
         for array in arrays:
             if not (field.admits(array.shape[1:]) and dtype_matches(array, field.dtype)):
                 raise mismatch_error(self.path, name, array.dtype, array.shape[1:], field.type_name)
@@ -392,6 +466,7 @@ class ShardFile:
     def close(self) -> None:
         """Close the file; collective after `open_mpio`."""
         self._datasets.clear()
+        self._slabs.clear()
         self._close_hdf5()
         for file in (self._file, self._index_file, self._mpio):
             if file is not None:

@@ -17,7 +17,7 @@ from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
-from mpidl.data.storage.hdf5 import h5py, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import h5py, has_plain_records, open_file, trusted_dataset
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import StoredTable
 from mpidl.errors import DataError, nearest
@@ -168,19 +168,6 @@ def _records(dataset: Any, path: str) -> dict[str, StoredColumn]:
         elif size == (1,):
             columns[name] = StoredColumn(path, name, 0)
     return columns
-
-
-def has_plain_records(kind: Any) -> bool:
-    """Return whether all members are numbers or strings: h5py may crash on other types."""
-    plain = (h5py.h5t.INTEGER, h5py.h5t.FLOAT, h5py.h5t.STRING)
-    for index in range(kind.get_nmembers()):
-        member = kind.get_member_type(index)
-        if member.get_class() == h5py.h5t.ARRAY:
-            member = member.get_super()
-        small = member.get_class() == h5py.h5t.ENUM and member.get_size() <= 8
-        if member.get_class() not in plain and not small:
-            return False
-    return True
 
 
 def _block_names(dataset: Any, block: str) -> list[str]:

@@ -14,10 +14,12 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
+from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged, join_samples
+from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.questions import combine_errors, suggest_option
 from mpidl.data.sources.source import Roles, Source, gather_ranks
 from mpidl.data.tables.arrays import matches
@@ -331,8 +333,32 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
         notes=(*table.file.notes, *layout.notes),
         column=column,
         values=_exact_values(table, layout, rows, columns),
+        places=_describe_places(table, layout, rows, columns),
         plan=structs.replace(roles.plan, columns=layout.columns, arrays={}, axes=(), labels=None),
     )
+
+
+def read_strings(file: TableFile, name: str) -> NDArray[Any]:
+    """Return the cells of a column as they are written. Not collective."""
+    return np.array(spell(read_whole(file, [name])[name]).to_pylist(), object)
+
+
+def _describe_places(
+    table: Table, layout: TableLayout, rows: int, columns: Columns
+) -> SourcePlaces:
+    """Return the ids, and the rows of each file. `with_places` adds the names of the files."""
+
+    @lru_cache(4)
+    def column(name: str) -> NDArray[Any]:
+        if name not in table.file.names or name in layout.arrays:
+            raise KeyError(name)
+        if name == layout.fields.number and not layout.columns[name].form:
+            return columns([name], 0, rows)[name]
+        return read_strings(table.file, name)
+
+    lengths = table.file.lengths if sum(table.file.lengths) == rows else [rows]
+    ids = tuple(name for name, plan in layout.columns.items() if plan.kind == "id")
+    return SourcePlaces(SampleBlocks.of([""] * len(lengths), lengths), column=column, ids=ids)
 
 
 def _exact_values(

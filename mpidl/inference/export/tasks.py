@@ -16,7 +16,7 @@ from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
 from mpidl.task.regression import Regression
-from mpidl.task.rollout import Rollout
+from mpidl.task.rollout import Rollout, frame_order
 from mpidl.task.spec import channel_shape
 
 RAW = "raw"  # the output of the model itself
@@ -95,8 +95,10 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
             name = graph.cast(raw.name, np.int64)
             return graph.as_samples(Value(name, raw.shape), task.input_shape)
         raw = _impute(graph, raw, field, dtypes[field.name])
+        if field.axes:
+            raw = Value(graph.transpose(raw.name, 0, *(axis + 1 for axis in field.order)), ())
         single = len(task.spec.features) == 1 and not task.spec.apart
-        shape = task.input_shape if single else channel_shape(field.shape, task.spec.layout)
+        shape = task.input_shape if single else channel_shape(field.model_shape, task.spec.layout)
         part = graph.as_samples(raw, shape)
         if field.is_integer:
             parts.append(Value(graph.cast(part.name, np.int64), shape))
@@ -127,6 +129,11 @@ def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bo
             remedy="export its weights to a .safetensors file, or use mpidl predict or serve",
         )
     (field,) = task.spec.features
+    if frame_order(field.axes or (), len(field.shape)) != tuple(range(len(field.shape))):
+        raise ConfigError(
+            f"for ONNX, a rollout needs time first and channels last in {field.name!r}",
+            remedy="index or shard the data with --frames and --axes, which moves them",
+        )
     (stacked_field,) = task.input_fields
     count = task.options.history
     shape = (count, *field.shape[1:])
@@ -167,6 +174,11 @@ def _denormalize(graph: OnnxGraph, y: Value, scales: Sequence[Any]) -> Value:
 def _values(graph: OnnxGraph, task: Regression, outputs: Value) -> Predictions:
     scales = task.scales if task.shape else [part[0] for part in task.scales]
     value = _denormalize(graph, graph.as_samples(outputs, task.shape), scales)
+    field, *others = task.spec.target.fields
+    if field.axes and not others:
+        moved = graph.as_samples(value, tuple(field.shape[axis] for axis in field.order))
+        order = (np.argsort(field.order) + 1).tolist()
+        value = Value(graph.transpose(moved.name, 0, *order), field.shape)
     return {"value": (value, np.float32)}
 
 

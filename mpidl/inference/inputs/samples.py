@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.data.admission import open_signed
-from mpidl.data.formats import open_source
+from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest, new_manifest
@@ -31,6 +31,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option
 from mpidl.modeling.evaluate import CheckedReader
+from mpidl.nn.losses.base import squeeze
 from mpidl.storage import content_sha256
 from mpidl.task import FieldSpec, InputSpec, Task
 
@@ -59,7 +60,7 @@ class RawSamples:
         self._spec = spec = task.spec
         fields = (*spec.features, *spec.target.fields)
         source = order_columns(source, {field.name: field.columns for field in fields})
-        self._source = source
+        self.source = source
         self._where = where
         self._fields = first = source.fields
         self.units = {name: field.units for name, field in first.items() if field.units}
@@ -136,18 +137,18 @@ class RawSamples:
 
     def _known_role(self, name: str) -> Role | None:
         """Return whether a field was declared a "feature", "label" or "other"; None if not."""
-        return self._source.metadata.get(name, {}).get("role")
+        return self.source.metadata.get(name, {}).get("role")
 
     def _choose_targets(self) -> dict[str, str]:
         """Map each target to a field in the files: the --label field, or by name, or by role."""
         fields, wanted = self._fields, [field.name for field in self._spec.target.fields]
-        named = [name for name in self._source.metadata if self._known_role(name) == "label"]
+        named = [name for name in self.source.metadata if self._known_role(name) == "label"]
         named = [name for name in named if name in fields]
         if not named or set(wanted) <= set(named):
             named = wanted
         if not set(named) <= set(fields):
             taken = set(self._names.values())
-            named = [name for name in self._source.labels if name not in taken]
+            named = [name for name in self.source.labels if name not in taken]
         if len(named) != len(wanted):
             raise DataError(
                 f"metrics need the target {self._target_names()!r}, found "
@@ -164,7 +165,7 @@ class RawSamples:
 
     def _renumber(self) -> NDArray[np.int64] | None:
         """Return a lookup table from the source's class indices to the model's, if they differ."""
-        ours, theirs = self._spec.target.class_names, self._source.class_names
+        ours, theirs = self._spec.target.class_names, self.source.class_names
         if theirs and self._spec.target.classes is None:
             raise DataError(
                 f"the target must hold numbers, but holds strings such as {theirs[0]!r}",
@@ -207,10 +208,10 @@ class RawSamples:
         return fields
 
     def __len__(self) -> int:
-        return self._source.samples
+        return self.source.samples
 
     def read(self, low: int, high: int) -> Arrays:
-        raw = self._source.read(low, high)
+        raw = self.source.read(low, high)
         arrays = {name: np.asarray(raw[source_name]) for name, source_name in self._names.items()}
         for field in self._spec.target.fields:
             if field.name in arrays:
@@ -226,7 +227,7 @@ class RawSamples:
         return arrays
 
     def ids(self, low: int, arrays: Arrays) -> Columns:
-        source = self._source
+        source = self.source
         rows = np.arange(low, low + len(next(iter(arrays.values()))))
         numbers = rows if source.numbers is None else source.numbers[rows]
         columns = make_ids(numbers, arrays, self._key)
@@ -278,7 +279,7 @@ class RawSamples:
     ) -> None:
         if bad.any():
             place = np.unravel_index(int(bad.argmax()), bad.shape)
-            number = self._source.number(low + int(place[0]))
+            number = self.source.number(low + int(place[0]))
             raise DataError(
                 f"sample {number} has {name!r} = {array[place]}, but values {rule}",
                 file=self._where,
@@ -291,8 +292,8 @@ class RawSamples:
 
 
 def _target_shape(shape: tuple[int, ...], wanted: FieldSpec) -> tuple[int, ...]:
-    """Return `shape`, or the model's target shape if they differ only as () and (1,) do."""
-    return wanted.shape if {shape, wanted.shape} <= {(), (1,)} else shape
+    """Return `shape`, or the model's target shape if they differ only in axes of length 1."""
+    return wanted.shape if squeeze(shape) == squeeze(wanted.shape) else shape
 
 
 Shapes = dict[str, tuple[int, ...]]
@@ -488,9 +489,9 @@ def open_as_trained(
         and any(PAST in known for known in given["known"].values())
     ):
         given["label"] = [field.name for field in spec.target.fields]
-    source = open_source(paths, **given)
+    source = open_as_planned(paths, given, options, has_labels=scored)
     with together(given.get("context"), f"opening {where}"):
-        windows = Windows.known(given["known"].values())
+        windows = Windows.known(given["known"].values(), spec.plan)
         return cut_series(source, windows, where, targets=scored) if windows else source
 
 

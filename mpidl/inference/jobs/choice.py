@@ -6,17 +6,22 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
-from mpidl.data.formats import open_source
+from mpidl.data.prepare.recall import open_for_step
 from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.sources.source import name_files
+from mpidl.data.sources.layout.origins import describe_origins
+from mpidl.data.sources.source import Source, name_files
+from mpidl.data.storage.described.origins_file import ORIGINS, load_origins
+from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.samples import (
+    RawSamples,
     SampleSource,
     follow_samples,
     identify_samples,
@@ -43,7 +48,8 @@ class PredictionSettings:
         metrics: Whether to compute metrics against the targets.
         source: Options of `open_source`, for raw files.
         seal_for: Recipients of the results; by default the encrypted inputs' recipients.
-        ids: Where a table has its index, id and class name columns: "first", "last" or "none".
+        ids: Where a table has its index, id and class name columns: "first", "last" or "none";
+            "source" also adds the source of each sample.
         join: Write a copy of the input table with the predictions as additional columns.
         arguments: Keyword arguments of a custom dataset.
         errors: The file that lists the bad records; None makes a bad record end the job.
@@ -106,6 +112,8 @@ class WorkChooser:
         else:
             work = self._open_records(paths, resources)
         if not choice.is_custom and is_dataset(paths):
+            work.read_origins = lambda: load_origins(paths[0], load_manifest(paths[0]))
+            work.hides_origins = (paths[0] / ORIGINS).exists()
             work.has_checksums = self._context.on_root(
                 lambda: not load_manifest(paths[0]).in_place, PREPARING, bool
             )
@@ -127,7 +135,12 @@ class WorkChooser:
         resources.enter_context(closing(samples))
         with context.fail_together(PREPARING):
             digest = digest or identify_samples(paths, options)
-            return ArrayWork(predictor, samples, digest, self._outputs, self._loss, choice.name)
+            work = ArrayWork(predictor, samples, digest, self._outputs, self._loss, choice.name)
+        if isinstance(samples, RawSamples):
+            _add_origins(work, samples.source)
+        elif options.keys() - {"tokenizer"} and context.is_root:
+            logger.notice(f"the options for raw files have no effect on the dataset {choice.name}")
+        return work
 
     def _open_batches(self, choice: DataChoice, resources: ExitStack) -> ChunkWork:
         from mpidl.inference.custom.data import evaluate_custom, open_batches, plan_evaluation
@@ -166,7 +179,8 @@ class WorkChooser:
         from mpidl.inference.jobs.steps import StepEvaluationWork, StepWork
 
         predictor, context, settings = self._predictor, self._context, self._settings
-        source = open_source(paths, **settings.source, context=context)
+        options = {**settings.source, "context": context}
+        source = open_for_step(paths, predictor.spec.plan, options, scored=settings.outputs is None)
         with context.fail_together(PREPARING):
             where, digest = name_files(paths), identify_samples(paths, settings.source)
             batches = RawBatches(predictor.config, source, where)
@@ -176,7 +190,9 @@ class WorkChooser:
             if settings.metrics:
                 what = "requires a stored or custom dataset for this model"
                 raise ConfigError(what, option="--metrics", remedy="use 'mpidl evaluate'")
-            return StepWork(predictor, batches, digest, where, settings.outputs, batches.ids)
+            work = StepWork(predictor, batches, digest, where, settings.outputs, batches.ids)
+        _add_origins(work, source)
+        return work
 
     def _open_records(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
         from mpidl.inference.custom.data import plan_evaluation
@@ -220,6 +236,12 @@ class WorkChooser:
             return RecordPrediction(predictor, files, mapping, wanted, scored=scored, is_row=is_row)
 
 
+def _add_origins(work: ChunkWork, source: Source) -> None:
+    work.read_origins = partial(describe_origins, source)
+    if places := source.places:
+        work.hides_origins = places.blocks.files.length > 1 or places.windows is not None
+
+
 def _holds_arrays(paths: Sequence[Path], options: Mapping[str, Any]) -> bool:
     """Return whether files are in one of the importers' formats that has no records."""
     from mpidl.data.records.record import record_kind
@@ -230,4 +252,5 @@ def _holds_arrays(paths: Sequence[Path], options: Mapping[str, Any]) -> bool:
         (is_other and not options.keys() & {"text", "template"})
         or first.suffix == ".zarr"
         or "format" in options
+        or is_hdf5(paths[-1])
     )

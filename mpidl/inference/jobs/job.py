@@ -29,6 +29,8 @@ from mpidl.inference.results.memory import MemoryStore
 from mpidl.inference.results.output import (
     HDF5,
     METRICS,
+    NETCDF,
+    NPZ,
     SUFFIXES,
     TABLE,
     check_columns,
@@ -38,11 +40,13 @@ from mpidl.inference.results.output import (
     write_result,
 )
 from mpidl.inference.results.sealed_store import SealedStore
+from mpidl.inference.results.sources import SourceColumns
 from mpidl.inference.results.store import PredictionFile, read_begun_job, remove_partial
 from mpidl.log import logger
 from mpidl.pretrained.preview import TokenCounts
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
+from mpidl.task.rollout import Rollout
 
 # Receives the layout and the number of samples that an interrupted run has finished
 Begin = Callable[[PredictionLayout, int], Progress]
@@ -164,10 +168,12 @@ class PredictionJob:
         context, settings, file = self.context, self.settings, hdf5_beside(out)
         with context.fail_together(f"checking {out}"):
             check_columns(out, work.layout)
+            sources = self._read_sources(work, out) if context.is_root else None
         resources.enter_context(lock_partial(partial_path(file), context))
         if not restart and (begun := read_begun_job(file, work.layout.samples, context)):
             work.follow(begun)
         layout = replace(work.layout, seal_for=choose_protection(settings.seal_for, context))
+        layout = replace(layout, sources=sources)
         kind = SealedStore if layout.seal_for else PredictionFile
         store = kind(file, layout, context, restart=restart)
         try:
@@ -176,6 +182,30 @@ class PredictionJob:
             store.close()
             raise
         return store
+
+    def _read_sources(self, work: ChunkWork, out: Path) -> SourceColumns | None:
+        """Return the source columns if the output gets them, and otherwise suggest them."""
+        settings = self.settings
+        is_wanted = settings.ids == "source" or out.suffix in (HDF5, NETCDF, NPZ)
+        if settings.outputs is None or settings.join or (settings.ids and not is_wanted):
+            return None
+        if not is_wanted:
+            if work.hides_origins and not self._has_previewed:
+                logger.notice("--ids source adds the file, row, ids and time of each sample")
+            return None
+        origins = work.read_origins() if work.read_origins else None
+        if origins is None:
+            reason = "the samples are not from arrays or tables, or their dataset predates 0.7.0"
+            if out.suffix == NETCDF:
+                what = f"NetCDF needs the source of each sample, but {reason}"
+                raise ConfigError(what, option="--out", remedy="write a .h5 file, or shard again")
+            if settings.ids == "source":
+                logger.notice(f"--ids source has no effect: {reason}")
+            return None
+        sources = SourceColumns(origins, is_netcdf=out.suffix == NETCDF)
+        if isinstance(task := self.predictor.task, Rollout):
+            return replace(sources, history=task.options.history, time_axes=task.time_axes)
+        return sources
 
     def _conclude(
         self,
@@ -272,7 +302,7 @@ class PredictionJob:
             return None
         classes = predictor.spec.target.classes
         classes = len(layout.notes.class_names) if predictor.is_custom else classes
-        if out.suffix == HDF5:
+        if out.suffix in (HDF5, NETCDF):
             store.finish(overwrite=settings.overwrite)
             return count_labels(out, classes) if classes else None
         with store.completed() as file:
@@ -309,4 +339,4 @@ class PredictionJob:
 
 def hdf5_beside(out: Path) -> Path:
     """Return the path of the HDF5 file that the ranks fill and that is converted to `out`."""
-    return out if out.suffix == HDF5 else out.with_name(out.name + HDF5)
+    return out if out.suffix in (HDF5, NETCDF) else out.with_name(out.name + HDF5)

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 import mpidl
+from mpidl.data.schema.description import SampleOrigins
 from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.journal import BadRecord, ChunkNote
@@ -75,6 +76,8 @@ class ChunkWork(ABC):
         prefetches: Whether `read` may run in another thread, concurrently with `compute`.
         has_checksums: Whether `layout.about` identifies every byte of the input, as the manifest of
             a stored dataset does. The chunks then need no digest of their own.
+        read_origins: Returns where the samples come from, if that is known.
+        hides_origins: Whether the sample number is not simply the row of one file.
     """
 
     predictor: Predictor
@@ -84,6 +87,8 @@ class ChunkWork(ABC):
     at_once = 1
     joins_chunks = True
     prefetches = has_checksums = False
+    read_origins: Callable[[], SampleOrigins | None] | None = None
+    hides_origins = False
 
     @abstractmethod
     def read(self, rows: range) -> Any:

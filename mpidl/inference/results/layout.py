@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.inference.inputs.ids import KEY
+from mpidl.inference.results.sources import SourceColumns
 from mpidl.storage import SealFor
 
 LENGTHS, OFFSETS = "_lengths", "_offsets"  # suffixes of the name of a variable-size output
@@ -46,6 +47,7 @@ class PredictionLayout:
         ragged_bytes: The estimated size of one sample's variable-size outputs.
         keys: The columns with the ids of the samples, if they have ids.
         bounds: For chunks of different lengths, the first sample of each, and finally `samples`.
+        sources: The origins of the samples, if the file gets them; only on rank 0.
     """
 
     samples: int
@@ -60,11 +62,17 @@ class PredictionLayout:
     ragged_bytes: int = 0
     keys: tuple[str, ...] = (KEY,)
     bounds: NDArray[np.int64] | None = None
+    sources: SourceColumns | None = None
 
     @property
     def names(self) -> list[str]:
         """Return the names of the HDF5 datasets that hold predictions in the finished file."""
         return [*self.columns, *self.ragged, *(name + OFFSETS for name in self.ragged)]
+
+    @property
+    def source_names(self) -> list[str]:
+        """Return the names of the HDF5 datasets that `sources` writes."""
+        return self.sources.list_names(self.names) if self.sources else []
 
     @property
     def chunks(self) -> int:

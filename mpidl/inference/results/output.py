@@ -20,13 +20,14 @@ from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout, s
 from mpidl.storage import SealFor, choose_protection, write_stream
 
 HDF5, NPZ, TABLE, METRICS = ".h5", ".npz", ".csv", ".json"
-SUFFIXES = (HDF5, NPZ, TABLE, ".jsonl", ".parquet")
+NETCDF = ".nc"  # the HDF5 file, with dimensions for all arrays
+SUFFIXES = (HDF5, NPZ, TABLE, ".jsonl", ".parquet", NETCDF)
 ABOUT = "prediction"  # HDF5 attribute with JSON metadata on the model, data and outputs
 MOST_BYTES = 256 << 20  # size limit of NPZ output
 SUM_BYTES = 1 << 30  # limit on the metric sums of all chunks
 ROWS = 1 << 20  # rows per read
 # Positions of the sample index, key and class name columns in a table
-IDS = ("last", "first", "none")
+IDS = ("last", "first", "none", "source")
 _BEFORE = "0.1.0"  # version string of the releases that put the index and key columns first
 BLOCK_BYTES, BLOCK_ROWS = 1 << 21, 1 << 14  # limits on the rows that are converted at a time
 
@@ -119,7 +120,8 @@ def export_predictions(
         class_names: Class names, which a table lists in addition to the class indices.
         seal_for: The recipients, see `choose_protection`.
         ids: Where a table has its index, id and class name columns: "first", "last" or "none". The
-            default is "last", or "first" if an old release started the prediction.
+            default is "last", or "first" if an old release started the prediction. "source" is
+            like "last"; the layout has the source columns.
         layout: Names the datasets that hold strings and ids.
 
     Raises:
@@ -128,11 +130,15 @@ def export_predictions(
     from mpidl.inference.results.tables import ENCODERS  # imports pyarrow
 
     texts, keys = (layout.texts, layout.keys) if layout else ((), (KEY,))
+    sources = layout.sources if layout else None
+    added = layout.source_names if layout else []
+    names = [*names, *added]
 
     def arrange(columns: Columns) -> Columns:
+        columns = sources.with_dates(columns, as_text=path.suffix != NPZ) if sources else columns
         has_names = path.suffix != NPZ and class_names
         return _arrange(
-            columns, _class_columns(columns, class_names) if has_names else {}, ids, keys
+            columns, _class_columns(columns, class_names) if has_names else {}, ids, (*keys, *added)
         )
 
     pieces: Iterable[bytes | memoryview]
@@ -225,7 +231,7 @@ def _arrange(columns: Columns, named: Columns, ids: str, keys: Sequence[str]) ->
     classes = {name.replace("label", "class"): array for name, array in named.items()}
     if ids == "none":
         return predicted
-    if ids == "last":
+    if ids != "first":
         return predicted | classes | leading
     for name, array in predicted.items():  # each class name follows its index
         leading[name] = array

@@ -167,6 +167,7 @@ class PredictionFile:
             ):
                 what = "the chunk boundaries of an interrupted prediction are damaged"
                 raise OtherPrediction(what, file=self.path, remedy="start again with --restart")
+            self._has_new_options |= not set(self.layout.source_names).issubset(file)
             return {name: self._offset(file, name) for name in self._shapes()}
 
     def _offset(self, file: Any, name: str) -> int:
@@ -219,6 +220,16 @@ class PredictionFile:
     def _note(self, file: Any) -> None:
         """Write the metadata of the incomplete file."""
         self._describe(file)
+        if not self.layout.ragged:  # otherwise the complete file is a copy
+            self._add_sources(file, {})
+
+    def _add_sources(self, file: Any, is_kept: Masks) -> None:
+        layout = self.layout
+        if layout.sources is not None:
+            mask = np.ones(layout.samples, np.bool_)
+            for chunk, kept in is_kept.items():
+                mask[slice(*layout.rows(chunk))] = kept
+            layout.sources.write(file, layout.names, mask if is_kept else None)
 
     def _describe(self, file: Any) -> None:
         """Write the file's HDF5 attributes, the units of its columns, and the class names."""
@@ -480,6 +491,7 @@ class PredictionFile:
                     self._copy(file, out, is_kept)
                     for index, name in enumerate(layout.ragged):
                         self._copy_ragged(file, out, index, name, is_kept)
+                    self._add_sources(out, is_kept)
             yield copy if is_copied else self.path
         finally:
             with suppress(OSError):

@@ -51,6 +51,7 @@ from mpidl.serving.protocol.messages import (
 from mpidl.serving.protocol.tensors import TensorSpec, check_finite, describe_tensor
 from mpidl.serving.workers.records import Fields, RecordModel, pack_values
 from mpidl.task import FieldSpec
+from mpidl.task.spec import SPACE
 
 
 def settle() -> None:
@@ -196,6 +197,10 @@ def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ..
 
     Integer inputs get a huge standard deviation, so that they are never outliers.
     """
+    if field.axes:  # requests have the stored axes, of which only the last has statistics
+        is_last = field.axes[-1] not in SPACE
+        count = field.shape[-1] if is_last else 1
+        field = msgspec.structs.replace(field, mean=field.mean[:count], std=field.std[:count])
     return field.mean, (2.0**64,) if field.is_integer else field.std
 
 

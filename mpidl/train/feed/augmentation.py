@@ -48,12 +48,13 @@ def augment(
             raise ConfigError(f"{subject} cannot be augmented", setting="augment", remedy=remedy)
     spec = inputs.spec
     label = spec.target.fields
+    target_shape = spec.target.shape if len(label) != 1 else label[0].model_shape
     scale, shift = (1.0, 0.0) if inputs.scalar is None else inputs.scalar
     samples = augmentations.Samples(
         shape=spec.shape,
         layout=spec.layout,
         targets="values" if spec.target.classes is None else "classes",
-        target_shape=spec.target.shape if len(label) != 1 else label[0].shape,
+        target_shape=() if spec.task == "classification" else target_shape,
         scale=scale,
         shift=shift,
         classes=spec.target.classes or 0,

@@ -45,6 +45,13 @@ class Feed:
     ranks: Context | None = None
     staged: list[Any] = field(default_factory=list, init=False)
 
+    def __post_init__(self) -> None:
+        if self.inputs.task.draws:
+            from mpidl.task.rollout import Rollout
+
+            if isinstance(self.inputs.task, Rollout):
+                self.loader.frames = self.inputs.task.choose_frames()
+
     @property
     def local_micro_batches(self) -> int:
         """Micro-batches per step on this rank."""

@@ -273,7 +273,7 @@ def _normalization(
     """Return the float64 mean and standard deviation of all channels of the fields."""
     means, stds = [np.empty(0)], [np.empty(0)]
     for field in fields:
-        width = channel_shape(field.shape, layout)[-1]
+        width = channel_shape(field.model_shape, layout)[-1]
         means.append(np.resize(field.mean, width))
         stds.append(np.resize(field.std, width))
     return np.concatenate(means), np.concatenate(stds)

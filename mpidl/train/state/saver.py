@@ -561,7 +561,7 @@ class Saver:
         return self.arrays.describe(
             config,
             position.step,
-            version=max(version_for(config, self.spec.plan), SHARED_FILES_VERSION * bool(external)),
+            version=max(version_for(config, self.spec), SHARED_FILES_VERSION * bool(external)),
             external=external,
             epoch=position.step // steps,
             epoch_step=position.step % steps,

@@ -150,7 +150,6 @@ def test_metrics_are_those_of_the_whole_arrays(frames: int) -> None:
         ((9, 8, 8, 2), "float32", {"dimensions": 1}, ConfigError, "to 3 .* 2"),
         ((9, 8), "float32", {"history": 4, "steps": 6}, ConfigError, "task.history"),
         ((9,), "float32", {}, DataError, "real numbers"),
-        ((9, 8), "uint8", {}, DataError, "real numbers"),
     ],
 )
 def test_what_does_not_fit_is_refused(
@@ -159,3 +158,12 @@ def test_what_does_not_fit_is_refused(
     source = TaskData({"u": field(shape, dtype)}, {}, "image", "data")
     with pytest.raises(error, match=message):
         Rollout.describe_targets(Rollout.Options(**options), source)
+
+
+def test_bytes_are_numbers_unless_they_are_classes() -> None:
+    def describe(frames: Field) -> TargetSpec:
+        return Rollout.describe_targets(Rollout.Options(), TaskData({"u": frames}, {}, "image", ""))
+
+    assert describe(field((9, 8), "uint8")) == TargetSpec()
+    with pytest.raises(DataError, match="real numbers"):
+        describe(Field(dtype="uint8", shape=(9, 8), role="feature", classes=3))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Any, Protocol
 
@@ -10,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import WHOLE, Part
-from mpidl.data.schema.ranges import Indices, Ranges, expand_ranges, merge_ranges
+from mpidl.data.schema.ranges import Indices, Ranges, list_indices, merge_ranges
 from mpidl.data.storage.arrays.array_header import ArrayHeader
 from mpidl.data.storage.arrays.chunk_codec import ChunkBatch, ChunkError, clip_box, decode_chunks
 from mpidl.data.storage.arrays.chunk_table import ChunkTable, locate_chunks
@@ -19,7 +20,9 @@ from mpidl.data.storage.arrays.tasks import MAX_TASK_BYTES, MIN_TASK_BYTES, run_
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import fitting_rows, runs
 from mpidl.data.storage.row_readers import RowReader
+from mpidl.sharedfs import PAGE
 
+_Slab = tuple[tuple[int, ...], tuple[int, ...]]  # origin and shape within a row
 OBJECT_BYTES = 1024  # approximate memory of a `StoredArray` without its chunk table
 
 
@@ -98,20 +101,48 @@ class StoredArray:
         if self.chunks is None:
             chunk_rows = (header.chunks if header.is_chunked else header.shape)[0] * part.total
             if part != WHOLE:  # treat each slice as a short row, and read every `total`-th of them
-                flat = _list_rows(flat)[:, None] * part.total + np.array([0, 1]) + part.number
+                flat = list_indices(flat)[:, None] * part.total + np.array([0, 1]) + part.number
             table = out.reshape(len(out), math.prod(out.shape[1:])).view(np.uint8)
             file.read_rows(
                 flat, self._offsets, table, place, chunk_rows=chunk_rows, threads=threads
             )
         elif count := fitting_rows(flat, header.shape[0], out, place):
             places = np.arange(count) if place is None else place
-            self._read_chunks(file, self._plan(_list_rows(flat), places, part), out, threads)
+            batch = self._plan(list_indices(flat), places, part.slab(header.shape[1:]))
+            self._read_chunks(file, batch, out, threads)
         if self.dtype.isnative:
             return
         if place is None:
             out.byteswap(inplace=True)
         else:
             out[place] = out[place].byteswap(inplace=True)
+
+    def read_box(self, file: ByteSource, box: Sequence[range], threads: int = 1) -> NDArray[Any]:
+        """Return a non-empty hyperslab, given as one range per axis, in native byte order."""
+        shape = self.shape
+        out = np.empty(tuple(map(len, box)), self.dtype.newbyteorder("="))
+        last = max((n for n, size in enumerate(shape) if len(box[n]) < size), default=0)
+        width = out.itemsize * math.prod(shape[last + 1 :])
+        if self.chunks is not None:
+            slab = tuple(span.start for span in box[1:]), out.shape[1:]
+            batch = self._plan(np.array(box[0]), np.arange(len(out)), slab)
+            self._read_chunks(file, batch, out, threads)
+        elif math.prod(out.shape[:last]) > 1 and (shape[last] - len(box[last])) * width < PAGE:
+            # Gaps within a page cost less to read than to skip.
+            wider = [*box[:last], *map(range, shape[last:])]
+            return self.read_box(file, wider, threads).take(box[last], axis=last)
+        else:  # treat each position of the axes up to `last` as a short row
+            corners = np.ix_(*box[:last], box[last][:1])
+            starts = np.ravel_multi_index(corners, shape[: last + 1]).reshape(-1, 1)
+            rows = (self.header.chunks if self.header.is_chunked else shape)[0]
+            file.read_rows(
+                starts + np.array([0, len(box[last])]),
+                self._offsets,
+                out.reshape(-1).view(np.uint8).reshape(-1, width),
+                chunk_rows=rows * math.prod(shape[1 : last + 1]),
+                threads=threads,
+            )
+        return out if self.dtype.isnative else out.byteswap(inplace=True)
 
     def verify(self, file: VerifiedBytes, ranges: Ranges, threads: int) -> None:
         """Verify rows of a contiguous array that were read in another way."""
@@ -127,7 +158,7 @@ class StoredArray:
         )
         run_tasks(tasks, threads)
 
-    def _plan(self, rows: Indices, places: Indices, part: Part) -> ChunkBatch:
+    def _plan(self, rows: Indices, places: Indices, slab: _Slab) -> ChunkBatch:
         """List each chunk that holds a part of `rows` once. Unwritten chunks have position 0."""
         header = self.header
         table = self.chunks
@@ -136,7 +167,7 @@ class StoredArray:
         layers, rows = np.divmod(rows[order], header.chunks[0])
         layers, firsts = np.unique(layers, return_index=True)
         lasts = np.append(firsts[1:], len(rows))
-        tiles, corners = _list_tiles(header.shape[1:], header.chunks[1:], part)
+        tiles, corners = _list_tiles(header.shape[1:], header.chunks[1:], slab)
         layer, tile = np.divmod(np.arange(len(layers) * len(tiles)), len(tiles))
         numbers = layers[layer] * math.prod(header.grid[1:]) + tiles[tile]
         at = table.numbers.searchsorted(numbers)
@@ -194,16 +225,12 @@ class StoredArray:
 
 @lru_cache(maxsize=16)
 def _list_tiles(
-    sample: tuple[int, ...], chunks: tuple[int, ...], part: Part
+    sample: tuple[int, ...], chunks: tuple[int, ...], slab: _Slab
 ) -> tuple[Indices, Indices]:
     """Return the numbers and corners of the chunks that overlap a slice of a sample."""
     grid = [-(-size // length) for size, length in zip(sample, chunks, strict=True)]
     chunk = np.array(chunks, np.int64)
-    origin, shape = np.array(part.slab(sample), np.int64)
+    origin, shape = np.array(slab, np.int64)
     corners = np.indices(grid).reshape(len(grid), math.prod(grid)).T * chunk - origin
     tiles = np.flatnonzero(((corners < shape) & (corners > -chunk)).all(axis=1))
     return tiles, np.ascontiguousarray(corners[tiles])
-
-
-def _list_rows(ranges: Indices) -> Indices:
-    return expand_ranges(ranges[:, 0], ranges[:, 1] - ranges[:, 0])

@@ -192,7 +192,7 @@ def test_a_map_without_time_is_one_sample(tmp_path: Path) -> None:
     assert open_source(paths[:1], dim="lat").samples == 3, "said is said"
     with raises(DataError, file=paths[0], column="height") as caught:
         examine(paths[0], [])
-    assert "mpidl shard" in caught.value.remedy
+    assert "--sample-per file" in caught.value.remedy and "--dim" in caught.value.remedy
     (tmp_path / "c.h5").write_bytes(paths[0].read_bytes())
     np.testing.assert_array_equal(open_source([tmp_path / "c.h5"]).read(0, 1)["height"], maps[:1])
 

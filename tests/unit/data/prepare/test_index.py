@@ -247,12 +247,10 @@ HOSTILE: dict[str, tuple[Callable[[Any], None], str]] = {
         lambda file: file.create_dataset("z", (37,), h5py.ref_dtype),
         "numbers",
     ),
-    "records": (lambda file: file.create_dataset("z", (37,), "f4,i4"), "numbers"),
-    "complex numbers": (
-        lambda file: file.create_dataset("z", (37,), "c8"),
+    "records of references": (
+        lambda file: file.create_dataset("z", (37,), [("a", "f4"), ("b", h5py.ref_dtype)]),
         "numbers",
     ),
-    "one number": (lambda file: file.create_dataset("z", data=1.0), "first axis"),
     "samples beyond any memory": (
         lambda file: file.create_dataset("z", (37, 1 << 40), "f4", chunks=(1, 64), compression=1),
         "sample .*more than",
@@ -393,8 +391,9 @@ def test_a_file_of_xarray(tmp_path: Path, index: Index) -> None:
     np.testing.assert_array_equal(arrays["cloud"], np.where(X > 3, 0, -2))
     notes = found.notes  # type: ignore[attr-defined]
     assert any(text.startswith("cloud") and "packed" in text for text in notes)
-    with raises(DataError, match=r"lengths.*lat \(6\)", file=path):
-        index(path, features=["t2m", "lat"], overwrite=True)
+    index(path, features=["t2m", "lat"], overwrite=True)  # without time, all samples share it
+    with Reader(tmp_path / "set") as reader:
+        np.testing.assert_array_equal(reader.read([(3, 5)])["lat"], [data.lat.values] * 2)
     found = index(path, labels=["storm"], overwrite=True)  # without a name: all but coordinates
     assert set(found.manifest.fields) == {"t2m", "cloud", "storm"}
 

@@ -112,6 +112,14 @@ def test_values_finer_than_float32_stay_float64(command):
     np.testing.assert_array_equal(read_all(f"{command} a.nc")["t"], expected, strict=True)
 
 
+@pytest.mark.parametrize("command", ["index", "shard"])
+def test_descending_times_are_sorted_unless_they_are_dropped(command):
+    u = write("a.nc", range(9, 0, -1)).u.values
+    np.testing.assert_array_equal(read_all(f"{command} a.nc {FORECAST}")["u"][0], u[:-3:-1])
+    unsorted = read_all(f"{command} a.nc {FORECAST} --read time=drop")
+    np.testing.assert_array_equal(unsorted["u"][0], u[:2])
+
+
 def test_whole_files_are_unpacked():
     with h5py.File("a.h5", "w") as file:
         file["x"] = np.array([[2, -2]], ">i2")
@@ -123,8 +131,7 @@ def test_whole_files_are_unpacked():
 @pytest.mark.parametrize(
     ("days", "options", "message"),
     [
-        (range(9, 0, -1), FORECAST, "must ascend"),
-        ([0, 1, 2, 2, 3, 4], FORECAST, "times"),
+        ([0, 1, 2, 2, 3, 4], FORECAST, "same 'time'"),
         (range(4), FORECAST, "consecutive steps"),
         (range(9), "--feature t --label t --frames 2", "both"),
         (range(9), "--ahead 1", "require --frames"),

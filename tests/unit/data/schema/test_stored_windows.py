@@ -16,7 +16,7 @@ from mpidl.data.schema.manifest import (
     load_manifest,
     parse_manifest,
 )
-from mpidl.data.schema.windows import StoredWindows, WindowCutter, runs_of
+from mpidl.data.schema.windows import StoredWindows, WindowCutter
 from mpidl.data.sources import series_windows as cut
 from mpidl.data.sources.selection import subset
 from mpidl.data.sources.series_windows import Windows, cut_series
@@ -138,8 +138,8 @@ def test_runs_and_covers(seed: int) -> None:
     """Any first steps come back from their runs, and each sample is found in what is read."""
     rng = np.random.default_rng(seed)
     firsts = np.unique(rng.integers(0, 80, rng.integers(1, 40)))
-    windows = StoredWindows(4, 1, runs_of(firsts), ("x",))
-    np.testing.assert_array_equal(windows.first_steps(), firsts)
+    windows = StoredWindows(4, 1, (), ("x",)).starting_at(firsts)
+    np.testing.assert_array_equal(windows.starts.values, firsts)
     assert windows.samples == len(firsts) and windows.steps == firsts[-1] + 5
     stops = np.sort(rng.integers(0, len(firsts) + 1, 4)).tolist()
     pieces = [(stops[0], stops[1]), (stops[2], stops[3])]

@@ -1,0 +1,90 @@
+"""The options with which `mpidl shard` and `mpidl index` select, cut and split samples."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from mpidl.cli.arguments import Missing, ReadingOptions
+from mpidl.cli.command import Flag, OptionGroup
+from mpidl.options import NotNegative
+
+if TYPE_CHECKING:
+    from mpidl.data.prepare.planning import SampleChoice
+
+
+def row_range(text: str) -> tuple[int, int | None]:
+    """Parse START:STOP, where either bound may be omitted."""
+    start, colon, stop = text.partition(":")
+    try:
+        if not colon:
+            raise ValueError
+        return int(start or 0), int(stop) if stop else None
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not START:STOP") from error
+
+
+class SampleFlags(OptionGroup, frozen=True):
+    """Which samples a dataset has.
+
+    Attributes:
+        split: Split the samples into separate datasets with these fractions, as in 0.9,0.1; or by
+            the column of this name.
+        split_names: Folder names of the splits under --out (default: train,test; for three
+            fractions train,validation,test).
+        stratify: With --split: preserve the class proportions in each split.
+        group: With --split: keep samples with the same value in this column (patient, site) in one
+            split. Also takes file, group (of HDF5), row and trajectory.
+        seed: Seed of the random split and order.
+        frames: Treat the data as time series, and make each sample a window of N steps.
+        ahead: With --frames: forecast horizon; the label is taken N steps after the end of the
+            window.
+        stride: With --frames: steps between windows (default: 1, or the window length if there are
+            no labels).
+        rows: Use only this range of samples, counted over all files, as in 0:9000 or 9000:. With
+            --frames, it counts time steps.
+        skip_unlabeled: Skip the samples that have no label, instead of rejecting them.
+        like: Read the files like this existing dataset, so that both can be trained on together:
+            same columns and column order, categories, classes, windows and --missing mean.
+        pad: Pad ragged fields with this value to their longest sample, for built-in tasks.
+    """
+
+    split: Annotated[str | None, Flag(metavar="F,F")] = None
+    split_names: str = "train,test"
+    stratify: bool = False
+    group: Annotated[str | None, Flag(metavar="NAME")] = None
+    seed: NotNegative = 0
+    frames: Annotated[int | None, Flag(metavar="N")] = None
+    ahead: Annotated[int, Flag(metavar="N")] = 0
+    stride: Annotated[int, Flag(metavar="N")] = 0
+    rows: Annotated[tuple[int, int | None], Flag(read=row_range, metavar="START:STOP")] = (0, None)
+    missing: Missing = "refuse"
+    skip_unlabeled: bool = False
+    like: Annotated[Path | None, Flag(metavar="DATA")] = None
+    pad: Annotated[float | None, Flag(metavar="VALUE")] = None
+
+    def choose(self, reading: ReadingOptions, *, shuffle: bool = False) -> SampleChoice:
+        """Return the options of the planner."""
+        from mpidl.data.prepare.planning import SampleChoice
+        from mpidl.data.prepare.split_choice import SplitChoice
+        from mpidl.data.schema.plan import OPEN
+
+        given = reading.for_source()
+        return SampleChoice(
+            features=given.pop("features", ()),
+            labels=given.pop("label", ()),
+            plan=given.pop("plan", OPEN),
+            reading=given,
+            rows=self.rows,
+            missing=self.missing == "mean",
+            frames=self.frames,
+            ahead=self.ahead,
+            stride=self.stride,
+            pad=self.pad,
+            skip_unlabeled=self.skip_unlabeled,
+            like=self.like,
+            split=SplitChoice(
+                self.split, self.split_names, self.stratify, self.group, self.seed, shuffle
+            ),
+        )

@@ -1,0 +1,272 @@
+"""Describes the HDF5 datasets that a name selects as one field, from their metadata."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from mpidl.comm.context import Context, together
+from mpidl.data.formats.hdf5_paths import COLUMN, ArrayMatch, ArrayMatches, Hdf5Files
+from mpidl.data.formats.sample_list import SampleList
+from mpidl.data.schema.description import FieldSlice
+from mpidl.data.schema.field import UNPACKED, FieldMetadata
+from mpidl.data.schema.packing import Packing, StoredPacking
+from mpidl.data.schema.plan import ArrayPlan, Axes
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.axes import SAID, read_axes, sample_axis
+from mpidl.data.sources.hdf5_attributes import (
+    describe_dimensions,
+    packing_attributes,
+    read_attributes,
+)
+from mpidl.data.sources.hdf5_discovery import (
+    LARGEST_SAMPLE,
+    MEANING,
+    Hdf5Variable,
+    describe_dataset,
+)
+from mpidl.data.sources.source import Roles, gather_ranks, rank_range
+from mpidl.data.storage.arrays.unwritten import find_unwritten
+from mpidl.data.storage.hdf5 import h5py, is_record, kind_of, stored_dtype, trusted_dataset
+from mpidl.errors import DataError, nearest
+from mpidl.files import reading
+
+
+@dataclass
+class SurveyedField:
+    """A field whose arrays have been found and compared.
+
+    Attributes:
+        given: Its name in the options.
+        rows: Number of samples in each of `matches`.
+        shapes: Shape of a sample in each of `matches`.
+        dtype: The dtype after unpacking.
+        unwritten: Results of `UnwrittenRows.describe`.
+    """
+
+    given: str
+    matches: list[ArrayMatch]
+    rows: Indices
+    shapes: Indices
+    dtype: str
+    stored: FieldSlice
+    plan: ArrayPlan
+    metadata: FieldMetadata
+    unwritten: list[str]
+
+
+@dataclass
+class FieldSurvey:
+    """Examines the arrays of fields. The ranks of `context` divide the groups among them.
+
+    Attributes:
+        is_whole: Whether each array is one sample; None if its axes decide.
+    """
+
+    files: Hdf5Files
+    table: SampleList | None
+    roles: Roles
+    is_whole: bool | None
+    context: Context | None
+
+    def survey(self, name: str, given: str) -> SurveyedField:
+        """Return the field `name`, which the option `given` selects. Collective."""
+        activity = f"looking for {given!r}"
+        if self.context is None:
+            arrays = self.files.find(given, self.table)
+        else:
+            arrays = self.context.on_root(
+                lambda: self.files.find(given, self.table), activity, ArrayMatches
+            )
+        with together(self.context, activity):
+            first = arrays.matches[0]
+            dataset, member = self._open(arrays, 0, given)
+            with reading(self.files.paths[first.file]):
+                path = arrays.suffix.removesuffix(member).strip("/")
+                stored = self._describe_values(dataset, path, member, given)
+                plan, axis, dimensions = self._find_axes(name, given, dataset, first)
+            stored = msgspec.structs.replace(stored, sample_axis=axis)
+            local = self._read_shapes(arrays, given, axis)
+        parts = gather_ranks(self.context, local, tuple[list[tuple[int, ...]], list[str]])
+        shapes = np.array([shape for part in parts for shape in part[0]], np.int64)
+        rows = np.ones(len(shapes), np.int64)
+        if axis is not None:
+            rows = shapes[:, axis] if first.row is None else rows
+            shapes = np.delete(shapes, axis, axis=1)
+        added = _added_axes(dataset, stored)
+        shapes = np.hstack([shapes, np.tile(np.array(added, np.int64), (len(shapes), 1))])
+        if added and plan.axes:
+            last: Axes = ("other",) if "channel" in plan.axes else ("channel",)
+            other: Axes = ("other",)
+            plan = ArrayPlan((*plan.axes, *other * (len(added) - 1), *last), why=plan.why)
+        known: FieldMetadata = {"dimensions": (*dimensions, *[""] * len(added))}
+        if len(stored.members) > 1:
+            known["reference"] = {"members": ", ".join(stored.members)}
+        unwritten = [text for part in parts for text in part[1]]
+        dtype = "O" if stored.dtype == "text" else stored.dtype
+        field = SurveyedField(
+            given, arrays.matches, rows, shapes, dtype, stored, plan, known, unwritten
+        )
+        with together(self.context, activity):
+            if stored.is_numeric and dataset.ndim:
+                self._add_attributes(name, field, arrays)
+            elif self.roles.in_place and dtype != "O":
+                missing = self.roles.plan.missing_in(name)
+                known["fill"] = Packing.of(dtype, {}, unwritten=0, missing=missing).fill
+        return field
+
+    def _open(self, arrays: ArrayMatches, index: int, given: str) -> tuple[Any, str]:
+        """Return the h5py dataset of a match, and the name of the member if there is one."""
+        match = arrays.matches[index]
+        path = f"{match.group}/{arrays.suffix}".strip("/")
+        file = self.files.paths[match.file]
+        place = self.files.split(match.file, path)
+        if place is not None and len(place[1]) <= len(arrays.suffix):
+            with reading(file):
+                dataset = trusted_dataset(self.files.file(match.file), place[0], file, records=True)
+            return dataset, place[1]
+        if self.table is not None and COLUMN.search(given):
+            what = f"names {path!r}, which is no dataset of {file}"
+            raise self.table.error(index, what, "correct the row, or remove it")
+        remedy = f"complete the group, or narrow the pattern {given!r}"
+        raise DataError(f"has no dataset {path!r}", file=file, column=given, remedy=remedy)
+
+    def _error(self, dataset: Any, what: str, remedy: str) -> DataError:
+        name = dataset.name.lstrip("/")
+        return DataError(f"{name!r} {what}", file=dataset.file.filename, column=name, remedy=remedy)
+
+    def _describe_values(self, dataset: Any, path: str, member: str, given: str) -> FieldSlice:
+        """Return how to get numbers or strings from the elements of an h5py dataset."""
+        if dataset.shape is None or (kind_of(dataset.id) == "other" and not is_record(dataset)):
+            raise self._error(dataset, "does not hold numbers", "read it in a Python dataset")
+        dtype = dataset.dtype
+        names = dtype.names or ()
+        if member and member not in names:
+            remedy = nearest(member, names) if names else "name the dataset itself"
+            raise self._error(dataset, f"has no member {member!r}", remedy)
+        members = (member,) if member else tuple(n for n in names if self._is_kept(given, n, dtype))
+        if len(members) > 1:
+            element = np.result_type(np.float32, *(dtype[name] for name in members))
+        else:
+            element = dtype[members[0]].base if members else dtype
+        if element.kind == "S" or h5py.check_string_dtype(element):
+            return FieldSlice(path, "text", members=members)
+        number = np.empty(0, element).real
+        if number.dtype.kind not in "biuf" or number.itemsize > 8:
+            raise self._error(dataset, "does not hold numbers", "name one of its members")
+        return FieldSlice(
+            path, stored_dtype(number), members=members, is_complex=element.kind == "c"
+        )
+
+    def _is_kept(self, given: str, member: str, dtype: np.dtype[Any]) -> bool:
+        """Return whether a member is a number that no option gives another use."""
+        said = self.roles.plan
+        path = f"{given.strip('/')}/{member}"
+        labels = (*self.roles.labels, *(said.files.labels if said.files else ()))
+        is_label = path in (label.strip("/") for label in labels)
+        is_omitted = {said.array(path).kind, said.array(member).kind} & {"drop", "id"}
+        return dtype[member].kind in "biuf" and not (is_label or is_omitted)
+
+    def _find_axes(
+        self, name: str, given: str, dataset: Any, first: ArrayMatch
+    ) -> tuple[ArrayPlan, int | None, tuple[str, ...]]:
+        """Return the axis names, the sample axis, and the dimension names of a sample."""
+        said = self.roles.plan
+        file = self.files.paths[first.file]
+        dimensions, named = describe_dimensions(dataset)
+        is_listed = self.table is not None and bool(COLUMN.search(given))
+        is_whole = first.row is None and (is_listed if self.is_whole is None else self.is_whole)
+        key = given if said.array(given).axes else name
+        plan = read_axes(key, dataset.ndim, said, file) or named
+        if is_whole and not plan.axes and len(said.axes) == dataset.ndim + 1:
+            plan = ArrayPlan(said.axes[1:], why=SAID)
+        axis = sample_axis(plan.axes) if plan.axes else 0
+        if is_whole or axis is None or not dataset.ndim:
+            axes: Axes = ("sample", *plan.axes) if plan.axes else ()
+            return ArrayPlan(axes, why=plan.why), None, dimensions
+        return plan, axis, dimensions[:axis] + dimensions[axis + 1 :]
+
+    def _read_shapes(
+        self, arrays: ArrayMatches, given: str, axis: int | None
+    ) -> tuple[list[tuple[int, ...]], list[str]]:
+        """Return the shapes of this rank's share of the arrays, and their unwritten rows."""
+        first, member = self._open(arrays, 0, given)
+        has_groups = bool(arrays.matches[0].group)
+        expected = _describe_kind(first, member, has_groups)
+        seen: dict[tuple[int, str], tuple[int, ...]] = {}
+        shapes = []
+        unwritten = []
+        for index in rank_range(len(arrays.matches), self.context):
+            number, group, _, row = arrays.matches[index]
+            file = self.files.paths[number]
+            if (number, group) not in seen:
+                dataset = self._open(arrays, index, given)[0]
+                with reading(file):
+                    if (actual := _describe_kind(dataset, member, has_groups)) != expected:
+                        what = f"has {actual}, but {first.name.lstrip('/')!r} has {expected}"
+                        raise self._error(dataset, what, "select only arrays of one kind")
+                    size = math.prod(n for at, n in enumerate(dataset.shape) if at != axis)
+                    if size * dataset.dtype.itemsize > LARGEST_SAMPLE:
+                        what = f"has samples of more than {LARGEST_SAMPLE >> 30} GiB"
+                        raise self._error(dataset, what, "name its sample axis with --axes")
+                    unwritten.append(find_unwritten(dataset, file, axis).describe())
+                seen[number, group] = dataset.shape
+            shapes.append(seen[number, group])
+            length = 0 if axis is None else shapes[-1][axis]
+            if self.table is not None and row is not None and row >= length:
+                what = f"names row {row:,}, but its array in {file} has {length:,} rows"
+                raise self.table.error(index, what, "correct the row, or remove it")
+        return shapes, list(filter(None, unwritten))
+
+    def _add_attributes(self, name: str, field: SurveyedField, arrays: ArrayMatches) -> None:
+        """Apply the units, fill values, scale and offset that each file declares."""
+        variables: dict[int, Hdf5Variable] = {}
+        for index, match in enumerate(arrays.matches):
+            if match.file not in variables:
+                dataset = self._open(arrays, index, field.given)[0]
+                with reading(self.files.paths[match.file]):
+                    variable = describe_dataset(dataset, *describe_dimensions(dataset))
+                variables[match.file] = variable.lacking(self.roles.plan.missing_in(name))
+        first = variables[arrays.matches[0].file]
+        packings = [variables.get(n, first).packing for n in range(len(self.files.paths))]
+        is_scaled = self.roles.unpack and any(packing.is_scaled for packing in packings)
+        field.metadata.update(first.describe(packed=not is_scaled))
+        field.metadata["fits_float32"] = False
+        field.dtype = first.dtype
+        field.stored = msgspec.structs.replace(field.stored, dtype=first.dtype)
+        if is_scaled:
+            stored = tuple(map(StoredPacking.of, packings))
+            field.stored = msgspec.structs.replace(field.stored, packing=stored)
+            field.dtype = "float32" if all(p.fits_float32 for p in packings) else "float64"
+            field.metadata["fill"] = None
+        elif any(packing != first.packing for packing in packings):
+            what = f"{field.given!r} must have the same scale and missing values in all files"
+            raise DataError(what, column=name, remedy="read each kind of file separately")
+
+
+def _added_axes(dataset: Any, stored: FieldSlice) -> tuple[int, ...]:
+    """Return the axes that members or complex parts add to a sample."""
+    if len(stored.members) > 1:
+        return (len(stored.members),)
+    inner = dataset.dtype[stored.members[0]].shape if stored.members else ()
+    return (*inner, 2) if stored.is_complex else inner
+
+
+def _describe_kind(dataset: Any, member: str, has_groups: bool) -> str:
+    """Return what must be equal in all arrays of a field. Files may differ in their scale."""
+    if dataset.shape is None or (kind_of(dataset.id) == "other" and not is_record(dataset)):
+        return "no numbers"
+    dtype = dataset.dtype
+    if member and member not in (dtype.names or ()):
+        return f"no member {member!r}"
+    dtype = dtype[member] if member else dtype
+    attributes: dict[str, Any] = {}
+    if len(dataset.attrs):
+        attributes = read_attributes(dataset, [key for key in MEANING if key not in UNPACKED])
+        attributes |= packing_attributes(dataset) if has_groups else {}
+    name = "strings" if dtype.kind in "SO" else str(dtype if dtype.kind == "V" else dtype.name)
+    return f"{dataset.ndim} axes of {name} {attributes or ''}".strip()

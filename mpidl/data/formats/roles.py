@@ -1,0 +1,232 @@
+"""Applies the roles and types that the options give to the arrays of a source."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from msgspec import structs
+from numpy.typing import NDArray
+
+from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, Role, SeriesPlan
+from mpidl.data.sources.array_files import plain_field
+from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.labels import (
+    number_words,
+    plain_labels,
+    without_missing,
+)
+from mpidl.data.sources.layout.places import PLACE_NAMES
+from mpidl.data.sources.selection import without_fields
+from mpidl.data.sources.series_order import CLOCKS
+from mpidl.data.sources.source import Roles, Source, read_keys, read_values
+from mpidl.errors import DataError
+from mpidl.messages import MessageText, Option
+
+
+def check_roles(roles: Roles, where: str) -> None:
+    """Reject a name in both roles, except in a time series, where its past is the feature."""
+    if roles.plan.series is None and (both := set(roles.labels) & set(roles.features)):
+        raise DataError(
+            f"{sorted(both)[0]!r} is both a feature and a label",
+            file=where,
+            column=sorted(both)[0],
+            remedy=MessageText(
+                "give it only one role: name it with ",
+                Option("--feature"),
+                " or with ",
+                Option("--label"),
+            ),
+        )
+
+
+def with_field_names(roles: Roles, source: Source) -> Roles:
+    """Replace the paths and patterns in the options by the names of their fields."""
+    names = source.aliases
+    if not names:
+        return roles
+    arrays = {names[given]: plan for given, plan in roles.plan.arrays.items() if given in names}
+    others = {given: plan for given, plan in roles.plan.arrays.items() if given not in names}
+    return replace(
+        roles,
+        features=tuple(names[name] for name in roles.features if name not in roles.labels),
+        labels=tuple(names[name] for name in roles.labels),
+        plan=structs.replace(roles.plan, arrays=others).with_words(ReadingPlan(arrays=arrays)),
+    )
+
+
+def with_user_plan(source: Source, said: ReadingPlan) -> Source:
+    """Record the series, ids and omitted members in the plan of arrays, also for later files."""
+    series = said.series
+    if series is not None and series.why:  # inferred from the training data
+        series = SeriesPlan(tuple(name for name in series.by if name in PLACE_NAMES))
+    if series is not None:
+        source = _without_dropped_times(source, said)
+    kinds = ("id", "drop") if source.aliases or series else ("id",)
+    arrays = {name: ArrayPlan(kind=a.kind) for name, a in said.arrays.items() if a.kind in kinds}
+    series = series and SeriesPlan(series.by, series.order)
+    plan = ReadingPlan(arrays=arrays, series=series, names=said.names if source.aliases else {})
+    return replace(source, plan=(source.plan or OPEN).with_words(plan))
+
+
+def _without_dropped_times(source: Source, said: ReadingPlan) -> Source:
+    """Keep the rows in file order if the user has dropped the time coordinate."""
+    plan = source.plan or OPEN
+    series = plan.series or SeriesPlan()
+    dropped = {name for name in (*series.order, *CLOCKS) if said.array(name).kind == "drop"}
+    if not dropped or source.values is None:
+        return source
+
+    def values(name: str) -> NDArray[Any]:
+        if name in dropped:
+            raise KeyError(name)
+        return read_values(source, name)
+
+    series = SeriesPlan(series.by) if dropped & {*series.order} else series
+    return replace(source, values=values, plan=structs.replace(plan, series=series))
+
+
+def with_named_roles(source: Source, roles: Roles, where: str) -> Source:
+    """Return the source with the user's choice of features and labels, minus dropped fields."""
+    source = without_fields(
+        source, {n for n, array in roles.plan.arrays.items() if array.kind == "drop"}
+    )
+    source = _with_named(source, roles.labels, roles.features, where)
+    assigned: dict[str, Role] = dict.fromkeys(user_roles(roles.plan, "feature"), "feature")
+    assigned |= dict.fromkeys(user_roles(roles.plan, "other"), "other")
+    ids = (name for name, array in roles.plan.arrays.items() if array.kind == "id")
+    assigned |= {name: "other" for name in ids if name not in (*roles.features, *roles.labels)}
+    return source.with_metadata({name: {"role": role} for name, role in assigned.items()})
+
+
+def apply_roles(source: Source, roles: Roles, where: str) -> Source:
+    """Apply the user's choice of features and labels, and convert string labels to classes."""
+    source = with_named_roles(source, roles, where)
+    if not roles.in_place:  # there, each field has them as its fill values
+        source = without_missing(source, roles.plan)
+    source = _with_missing_values(source, roles.plan)
+    amounts = roles.training.label_kind == "number"
+    said_labels = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan
+    source = plain_labels(
+        source, said_labels, where, trained=bool(roles.known), in_place=roles.in_place
+    )
+    try:
+        return number_words(source, where, unlabeled=roles.unlabeled)
+    except DataError:
+        if roles.labels or not roles.known:  # a trained model needs no labels
+            raise
+        return source
+
+
+def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
+    """Record `--missing-value` in the source, so that it also applies to files read later."""
+    arrays = {name: ArrayPlan(missing=array.missing) for name, array in said.arrays.items()}
+    arrays = {name: array for name, array in arrays.items() if array.missing}
+    if not arrays and not said.missing:
+        return source
+    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays, missing=said.missing))
+    return replace(source, plan=plan)
+
+
+def _with_named(
+    source: Source, labels: Sequence[str], features: Sequence[str], where: str
+) -> Source:
+    """Give the fields that the user has named as features or labels those roles."""
+    has_label = source.label is not None  # the importer has handled the first label
+    named: dict[str, Role] = dict.fromkeys(features, "feature")
+    named |= dict.fromkeys(labels[1:] if has_label else labels, "label")
+    if not named:
+        return source
+    named = {_require_field(name, source.fields, role, where): role for name, role in named.items()}
+    if features:
+        known = {name for name, entry in source.metadata.items() if "role" in entry}
+        named |= {
+            name: "other"
+            for name, entry in source.fields.items()
+            if entry.role == "feature" and name not in {*named, *known}
+        }
+    return source.with_metadata({name: {"role": role} for name, role in named.items()})
+
+
+def _require_field(name: str, fields: Collection[str], role: Role, where: str) -> str:
+    """Return the field for a name or HDF5 path; raise a `DataError` if there is none."""
+    if field := find_field(name, fields):
+        return field
+    raise DataError(
+        f"has no field {name!r}, only {', '.join(sorted(fields))}",
+        file=where,
+        column=name,
+        option=f"--{role}",
+        remedy=f"name one of these with --{role}",
+    )
+
+
+def find_field(name: str, fields: Collection[str]) -> str | None:
+    """Return the field for a name or HDF5 path, or None."""
+    path = name.strip("/")
+    usual = (name, path.replace("/", "."), path.rpartition("/")[2], plain_field(name))
+    return next((known for known in usual if known in fields), None)
+
+
+def check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
+    """Check that the user's options in `said` apply to arrays of the source.
+
+    Raises a `DataError` if no array has as many axes as --axes names. If an option names an unknown
+    array, the returned source has a note about it.
+    """
+    plan = source.plan or OPEN
+    counts = {len(array.axes) for array in plan.arrays.values()}
+    counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
+    if source.aliases and any(array.why == SAID for array in plan.arrays.values()):
+        counts |= {count - added for count in counts for added in (1, 2)}  # samples and members
+    if said.axes and len(said.axes) not in counts:
+        actual = (
+            f"arrays have {', '.join(map(str, sorted(counts)))}"
+            if counts
+            else "there are no arrays"
+        )
+        raise DataError(
+            f"--axes names {len(said.axes)} axes, but {actual}",
+            file=where,
+            option="--axes",
+            remedy="name every axis in file order, including the sample or time axis",
+        )
+    if plan.columns:
+        return source
+    fields = ", ".join(sorted(source.fields))
+    notes = [
+        f"no field is called {name!r}: its options have no effect; the fields are {fields}"
+        for name, array in said.arrays.items()
+        if array.kind != "drop" and not find_field(name, source.fields)
+        if array.kind != "id" or not _has_column(source, name)
+    ]
+    for name in said.arrays.keys() & source.fields.keys():
+        kind = said.array(name).kind
+        is_of_labels = kind in ("class", "word") and source.fields[name].role != "label"
+        if is_of_labels or kind in ("date", "text"):
+            notes.append(
+                f"--read {name}={kind} has no effect on an array that is not a label"
+                if is_of_labels
+                else f"--read {name}={kind} has no effect on an array"
+            )
+    if not source.aliases:
+        notes += ["--rename has no effect: it applies to tables"] * bool(said.names)
+        has_form = any(column.form for column in said.columns.values())
+        notes += ["formats of dates and numbers have no effect: they apply to tables"] * has_form
+    return replace(source, notes=(*source.notes, *sorted(notes)))
+
+
+def _has_column(source: Source, name: str) -> bool:
+    with suppress(KeyError):
+        return len(read_keys(source, name)) > 0
+    return False
+
+
+def user_roles(plan: ReadingPlan, role: Role) -> list[str]:
+    """Return the names of the arrays that the user has marked as `role`, such as "label".
+
+    Roles that are stored with a trained model do not count.
+    """
+    return [name for name, array in plan.arrays.items() if array.role == role and not array.why]

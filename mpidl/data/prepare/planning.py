@@ -1,0 +1,199 @@
+"""The planner of `mpidl shard` and `mpidl index`: opens files, cuts windows and splits samples."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpidl.comm.context import Context, together
+from mpidl.data.formats import open_source
+from mpidl.data.prepare.matching import fit_to, load_earlier, options_like
+from mpidl.data.prepare.recall import open_as_planned, with_file_plan
+from mpidl.data.prepare.split_choice import SplitChoice
+from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
+from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.layout.trajectories import find_time_axes
+from mpidl.data.sources.samples import pad_ragged
+from mpidl.data.sources.selection import labeled_only, narrowed, subset
+from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
+from mpidl.data.sources.source import Source, name_files
+from mpidl.errors import ConfigError, DataError
+
+ALL_ROWS = (0, None)
+OpenCode = Callable[[dict[str, Any]], Source]  # takes the arguments of `open_source`
+
+
+@dataclass(frozen=True)
+class SampleChoice:
+    """The options that define the samples of a dataset; see `mpidl shard`.
+
+    Attributes:
+        features: Names, paths or patterns of the features; inferred if empty.
+        labels: Names, paths or patterns of the labels; recognized by name if empty.
+        plan: The types, axes and missing values that the user has declared.
+        reading: Further arguments of `open_source`.
+        rows: The (start, stop) range of samples or time steps over all files.
+        missing: Allow missing feature values, to be imputed by the mean.
+    """
+
+    features: Sequence[str] = ()
+    labels: Sequence[str] = ()
+    plan: ReadingPlan = OPEN
+    reading: Mapping[str, Any] = field(default_factory=dict)
+    rows: tuple[int, int | None] = ALL_ROWS
+    missing: bool = False
+    frames: int | None = None
+    ahead: int = 0
+    stride: int = 0
+    pad: float | None = None
+    skip_unlabeled: bool = False
+    like: Path | None = None
+    split: SplitChoice = field(default_factory=SplitChoice)
+
+
+def plan_samples(
+    paths: Sequence[Path],
+    choice: SampleChoice,
+    context: Context | None,
+    open_code: OpenCode | None = None,
+) -> dict[str, Source]:
+    """Return the samples of each split by its folder name, which is "" without splits. Collective.
+
+    Args:
+        open_code: Opens a Python dataset instead of `paths`.
+
+    Raises:
+        MpidlError: The files or the options are invalid.
+    """
+    with together(context, "reading the options"):
+        planner = _Planner(paths, choice, open_code)
+        choice.split.check()
+    source = planner.open(context)
+    with together(context, "cutting the series"):
+        parts = {"": source}
+        if source.parts and "part" not in choice.reading:
+            if choice.split.text is not None:
+                raise ConfigError(
+                    f"the file is already split into {', '.join(source.parts)}",
+                    option="--split",
+                    remedy="omit --split, or select one part to split: --part train",
+                )
+            parts = {name: planner.open(None, part=name) for name in source.parts}
+        parts = {name: planner.select(part) for name, part in parts.items()}
+    if choice.skip_unlabeled:
+        parts = {name: labeled_only(part, planner.where, context) for name, part in parts.items()}
+    return choice.split.apply(parts[""], source, context) if "" in parts else parts
+
+
+class _Planner:
+    def __init__(
+        self, paths: Sequence[Path], choice: SampleChoice, open_code: OpenCode | None
+    ) -> None:
+        self.where = name_files(paths)
+        self._paths = paths
+        self._choice = choice
+        self._open_code = open_code
+        self._earlier: Manifest | None = load_earlier(choice.like) if choice.like else None
+        options: dict[str, Any] = {
+            "label": tuple(choice.labels),
+            "features": tuple(choice.features),
+            "missing": choice.missing,
+            "unlabeled": choice.skip_unlabeled,
+            "pads": choice.pad is not None,
+            "plan": choice.plan,
+        }
+        self._said = {key: value for key, value in options.items() if value} | dict(choice.reading)
+        given = dict(self._said)
+        if self._earlier is not None:
+            given = options_like(self._earlier, given)
+        self._known = Windows.known(given.get("known", {}).values(), given["plan"])
+        self._windows: Windows | None
+        if choice.frames is None and self._known:
+            ahead = choice.ahead or self._known.ahead
+            self._windows = self._known._replace(ahead=ahead, stride=choice.stride)
+        else:
+            self._windows = Windows.from_options(choice.frames, choice.ahead, choice.stride)
+        require_forecast({*choice.labels} & {*choice.features}, self._windows, self.where)
+        if self._windows is None:
+            given["rows"] = choice.rows
+        else:
+            self._windows.check()
+            given["plan"] = ReadingPlan(series=SeriesPlan()).with_words(given["plan"])
+        self._given = given
+
+    def open(self, context: Context | None, **more: str) -> Source:
+        """Open the files, and pad their samples or fit them to an earlier dataset. Collective."""
+        earlier = self._earlier
+        pad = self._choice.pad
+        given = self._given | more | {"context": context}
+        if self._open_code is not None:
+            source = self._open_code(given)
+        elif earlier is not None:
+            source = open_as_planned(self._paths, given, self._said, has_labels=True)
+        else:
+            source = narrowed(open_source(self._paths, **given))
+        with together(context, "padding the samples"):
+            source = replace(source, notes=(*source.notes, *self._note_unused(source)))
+            if pad is not None:
+                fields = earlier.fields if earlier else {}
+                source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
+            if earlier is not None:
+                source = fit_to(source, earlier, self.where)
+            return with_file_plan(source, self._said, given["plan"].files, pad, self._windows)
+
+    def select(self, source: Source) -> Source:
+        """Select the rows, and cut them into windows if they are a time series."""
+        choice = self._choice
+        if self._windows is None:
+            return source if choice.rows == ALL_ROWS else _select_rows(source, choice.rows)
+        labels: Sequence[str] | None = choice.labels
+        if self._known:  # the columns of the earlier dataset already include the label's past
+            labels = None
+        elif source.plan is not None and len(choice.labels) == 1:  # as the file has its name
+            labels = source.plan.label_columns or choice.labels
+        windows = self._windows
+        if choice.plan.series and choice.plan.series.order:  # a column orders the rows
+            windows = windows._replace(within=False)
+        return cut_series(source, windows, self.where, labels=labels, selected=choice.rows)
+
+    def _note_unused(self, source: Source) -> list[str]:
+        """Return a note for each option without an effect, and on a guessed time axis."""
+        choice = self._choice
+        plan = source.plan or OPEN
+        notes = []
+        if choice.pad is not None and not (source.sizes or self._earlier):
+            notes.append("--pad has no effect: all samples have the same shape")
+        if choice.ahead and not source.labels:
+            notes.append("--ahead has no effect without --label")
+        if self._windows is None:
+            if choice.plan.series and not plan.columns:
+                notes.append("--read NAME=series and NAME=time have no effect without --frames")
+            return notes
+        is_ordered = (plan.series and plan.series.order) or self._known or find_time_axes(source)
+        for name, array in () if is_ordered else plan.arrays.items():
+            is_time = array.axes and array.axes[sample_axis(array.axes) or 0] == "time"
+            if not is_time and name in source.fields and len(source.fields[name].shape) > 1:
+                note = (
+                    f"--frames takes each sample of {name!r} {source.fields[name].shape} for one "
+                    "time step. --axes decides: as in time,y,x, or sample,time,y,x if each sample "
+                    "is a trajectory"
+                )
+                return [*notes, note]
+        return notes
+
+
+def _select_rows(source: Source, rows: tuple[int, int | None]) -> Source:
+    selected = range(source.samples)[slice(*rows)]
+    if not selected:
+        raise DataError(
+            f"the files hold {source.samples:,} samples, but --rows selects none of them: {rows}",
+            where="",
+            option="--rows",
+            remedy="choose other --rows",
+        )
+    return subset(source, np.arange(selected.start, selected.stop))

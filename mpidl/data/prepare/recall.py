@@ -1,0 +1,180 @@
+"""Stores the options that selected a dataset's arrays, and applies them to new files."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, get_args
+
+import numpy as np
+from msgspec import structs
+
+from mpidl.comm.context import together
+from mpidl.data.formats import open_source
+from mpidl.data.schema.plan import OPEN, ArrayPlan, FileOption, FilePlan, ReadingPlan
+from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.samples import pad_ragged, with_variable_axes
+from mpidl.data.sources.selection import narrowed
+from mpidl.data.sources.series_windows import Windows, cut_series
+from mpidl.data.sources.source import Source, name_files
+from mpidl.data.storage.hdf5 import is_hdf5
+from mpidl.errors import DataError
+
+Options = Mapping[str, Any]  # arguments of `open_source`
+
+
+def with_file_plan(
+    source: Source,
+    said: Options,
+    earlier: FilePlan | None,
+    pad: float | None,
+    windows: Windows | None,
+) -> Source:
+    """Return the source with a plan that has the user's options `said`, if it reads arrays."""
+    plan = source.plan or OPEN
+    if source.places is None or source.keys or (plan.columns and "table" not in said):
+        return source
+    named = said["plan"]
+    axes = {"": named.axes} | {name: array.axes for name, array in named.arrays.items()}
+    files = earlier or FilePlan(
+        features=() if plan.columns else said.get("features", ()),
+        labels=() if plan.columns else said.get("label", ()),
+        options={key: said[key] for key in get_args(FileOption) if key in said},
+        axes={name: names for name, names in axes.items() if names},
+        pad="" if pad is None else str(pad),
+        windows=windows and (windows.frames, windows.ahead),
+    )
+    if files == FilePlan():
+        return source
+    shapes = {
+        name: tuple(0 if axis in field.axes else size for axis, size in enumerate(field.shape))
+        for name, field in source.fields.items()
+        if field.role != "other"
+    }
+    targets = tuple(name for name in shapes if source.fields[name].role == "label")
+    files = structs.replace(files, shapes=shapes, targets=targets)
+    return replace(source, plan=structs.replace(plan, files=files))
+
+
+def open_as_planned(
+    paths: Sequence[Path], given: Options, said: Options, *, has_labels: bool
+) -> Source:
+    """Open new files for a dataset or a trained model. Collective if `given` has a context.
+
+    The stored options apply if they give the planned fields. New files may also have a simpler
+    layout, such as one array of samples, which needs none of them.
+
+    Args:
+        given: The result of `training_options`.
+        said: The user's part of `given`, which takes precedence.
+    """
+    files = given["plan"].files
+    if files is None:
+        return open_source(paths, **given)
+    recalled = _recall(files, given, said, has_labels=has_labels)
+    return _open_fitting(paths, files, given, [recalled], has_labels=has_labels)
+
+
+def open_for_step(
+    paths: Sequence[Path], plan: ReadingPlan | None, said: Options, *, scored: bool
+) -> Source:
+    """Open new files for a module with its own step, which gets the labels if there are any."""
+    if plan is None or (files := plan.files) is None:
+        return open_source(paths, **said)
+    arrays = {name: ArrayPlan(kind=a.kind, missing=a.missing) for name, a in plan.arrays.items()}
+    given = {
+        **said,
+        "plan": structs.replace(plan, arrays=arrays).with_words(said.get("plan", OPEN)),
+    }
+    attempts = [_recall(files, given, said, has_labels=has) for has in (True, False)]
+    source = _open_fitting(paths, files, said, attempts, has_labels=scored)
+    with together(said.get("context"), "cutting the series"):
+        if files.windows is None or not _count_fit(source, files, has_labels=False):
+            return source
+        within = bool(plan.series and plan.series.within)
+        windows = Windows(*files.windows, 0, within, bool(files.targets))
+        return cut_series(narrowed(source), windows, name_files(paths), targets=scored)
+
+
+def _recall(files: FilePlan, given: Options, said: Options, *, has_labels: bool) -> dict[str, Any]:
+    """Return `given` with the stored options, where the user has not replaced them."""
+    plan = given["plan"]
+    named = said.get("plan", OPEN)
+    arrays = dict(plan.arrays)
+    for name, axes in files.axes.items():
+        if name and not named.array(name).axes:
+            arrays[name] = structs.replace(plan.array(name), axes=axes, why="")
+    plan = structs.replace(plan, arrays=arrays, axes=named.axes or files.axes.get("", ()))
+    stored: dict[str, Any] = {"features": files.features, "pads": bool(files.pad)}
+    stored.update(files.options.items())
+    if has_labels and files.labels:
+        stored["label"] = files.labels
+    elif files.features and not given.get("known"):
+        stored["label"] = tuple(name for name in files.labels if name in files.features)
+    return {**given, **stored, **said, "plan": plan}
+
+
+def _open_fitting(
+    paths: Sequence[Path],
+    files: FilePlan,
+    plain: Options,
+    recalled: Sequence[Options],
+    *,
+    has_labels: bool,
+) -> Source:
+    """Return the result of the options that reproduce the planned fields best."""
+    # Without these options, arrays of the right shape could still be the wrong samples.
+    has_patterns = any({"*", "{"} & {*name} for name in files.features)
+    has_axes = any(sample_axis(axes) != 0 or "time" in axes for axes in files.axes.values())
+    is_essential = has_patterns or has_axes or files.options.get("sample_per") == "group"
+    is_essential = is_essential or "table" in files.options or "training" not in plain
+    context = plain.get("context")
+    is_same_kind = any(map(is_hdf5, paths[:2]))  # only then do the stored options explain an error
+    errors = []
+    results = []
+    for options in [*recalled, plain] if is_essential else [plain, *recalled]:
+        try:
+            source = open_source(paths, **options)
+            with together(context, "comparing the fields"):
+                source = _padded(source, files)
+                fit = _count_fit(source, files, has_labels=has_labels)
+        except DataError as error:
+            if context is not None and context.size > 1 and not error.agreed:
+                raise
+            errors.append((options is plain, error))
+            continue
+        if fit == 2:
+            return source
+        if fit or options is not plain or not (has_patterns and is_same_kind):
+            results.append((fit, options is plain, source))
+    if results:
+        return max(results, key=lambda result: result[:2])[2]
+    raise min(reversed(errors), key=lambda entry: entry[0] == is_same_kind)[1]
+
+
+def _padded(source: Source, files: FilePlan) -> Source:
+    """Pad new samples to the planned shapes, or make the planned axes variable."""
+    fields = source.fields
+    variable = {}
+    for name, shape in files.shapes.items():
+        if name in fields and len(shape) == len(fields[name].shape):
+            sizes = enumerate(zip(fields[name].shape, shape, strict=True))
+            axes = {axis for axis, (size, most) in sizes if not most or (files.pad and size < most)}
+            variable[name] = tuple(sorted({*axes, *fields[name].axes}))
+    source = with_variable_axes(source, variable)
+    return pad_ragged(source, float(files.pad), files.shapes) if files.pad else source
+
+
+def _count_fit(source: Source, files: FilePlan, *, has_labels: bool) -> int:
+    """Return 2 if the planned fields have their shapes, 1 if only their numbers of axes, else 0."""
+    fit = 2
+    for name, shape in files.shapes.items():
+        if name in files.targets and not has_labels:
+            continue
+        field = source.fields.get(name)
+        if field is None or len(field.shape) != len(shape) or np.dtype(field.dtype).kind in "SUO":
+            return 0
+        if any(size not in (0, actual) for size, actual in zip(shape, field.shape, strict=True)):
+            fit = 1
+    return fit

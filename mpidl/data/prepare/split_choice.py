@@ -1,0 +1,190 @@
+"""Chooses how to split a source: by fractions, classes, groups, time, or a column of names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from mpidl.comm.context import Context, together
+from mpidl.data.prepare import split
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.array_files import PARTS
+from mpidl.data.sources.layout.places import PLACE_NAMES, TRAJECTORY
+from mpidl.data.sources.selection import subset
+from mpidl.data.sources.source import Source, gather_ranks, rank_range, read_keys
+from mpidl.data.storage.described.slices import to_class_name
+from mpidl.errors import ConfigError, DataError
+
+DEFAULT_NAMES = "train,test"
+COLUMN = "split"  # of a table beside HDF5 files, which applies without --split
+MAX_SPLITS = 20
+_FOLDER = re.compile(r"\w[\w -]{0,99}")
+_FOLDERS = {word: name for name, words in PARTS.items() for word in words}
+
+
+@dataclass(frozen=True)
+class SplitChoice:
+    """The options of a split.
+
+    Attributes:
+        text: The value of --split: fractions, or the name of a column.
+        shuffle: Whether the caller also uses the seed, to shuffle the samples.
+    """
+
+    text: str | None = None
+    names: str = DEFAULT_NAMES
+    stratify: bool = False
+    group: str | None = None
+    seed: int = 0
+    shuffle: bool = False
+
+    @property
+    def _has_fractions(self) -> bool:
+        return self.text is not None and not re.fullmatch(r"/?[^\W\d][^,]*", self.text)
+
+    def check(self) -> None:
+        """Raise a `ConfigError` if the options conflict."""
+        for option in () if self._has_fractions else ("stratify", "group"):
+            if getattr(self, option):
+                raise ConfigError(
+                    f"--{option} works with --split only" + ", and fractions" * bool(self.text),
+                    where="",
+                    option=f"--{option}",
+                    remedy="add --split 0.9,0.1, or omit the option",
+                )
+        if self.stratify and self.group is not None:
+            remedy = "omit --stratify or --group"
+            raise ConfigError("cannot be combined with --group", option="--stratify", remedy=remedy)
+        if self._has_fractions:
+            split.parse_split(self.text or "", self.names)
+
+    def apply(self, source: Source, rows: Source, context: Context | None) -> dict[str, Source]:
+        """Return the samples of each split. Collective: the ranks read the classes in parallel.
+
+        Args:
+            rows: The source before its rows were selected or cut into windows.
+        """
+        notes: list[str] = []
+        strata = _read_strata(source, context) if self.stratify else None
+        with together(context, "splitting the samples"):
+            if self._has_fractions:
+                parts = self._divide(source, rows, strata, notes)
+            else:
+                if self.names != DEFAULT_NAMES:
+                    notes.append("--split-names has no effect without fractions in --split")
+                if self.seed and not self.shuffle:
+                    notes.append("--seed has no effect without fractions in --split")
+                parts = self._read_column(source, notes)
+            if self.group not in (None, *PLACE_NAMES) and (places := source.places):
+                source = replace(source, places=replace(places, ids=(*places.ids, self.group)))
+            source = replace(source, notes=(*source.notes, *notes)) if notes else source
+            return {name: subset(source, numbers) for name, numbers in parts.items()} or {
+                "": source
+            }
+
+    def _divide(
+        self, source: Source, rows: Source, strata: list[Indices] | None, notes: list[str]
+    ) -> dict[str, Indices]:
+        fractions = split.parse_split(self.text or "", self.names)
+        places = source.places
+        series = source.plan.series if source.plan else None
+        group = self.group
+        if (
+            group is None
+            and source.spans is not None
+            and series
+            and (series.within or series.by == ("group",))
+        ):
+            key = "row" if "row" in series.by else TRAJECTORY
+            if split.read_groups(source, key).max() + 1 >= len(fractions):
+                group = key
+                notes.append("each trajectory stays in one split")
+        if group is not None:
+            parts = split.divide_groups(split.read_groups(source, group), fractions, self.seed)
+            if places is None or places.windows is None:
+                return parts
+            steps = np.arange(len(places.windows.numbers))
+            if group in PLACE_NAMES and places.blocks.steps:
+                return _without_leaks(source, parts, places.codes(group, steps), notes)
+            keys = np.unique(read_keys(rows, group), return_inverse=True)[1]
+            return _without_leaks(source, parts, keys[places.rows_of(steps)], notes)
+        if source.spans is not None:
+            return split.divide_series(source.spans, fractions)
+        if places and places.blocks.groups and places.blocks.rows.extent[1] > 1:
+            notes.append("the splits share groups; --group group keeps each group in one split")
+        return split.divide(strata or [np.arange(source.samples)], fractions, self.seed)
+
+    def _read_column(self, source: Source, notes: list[str]) -> dict[str, Indices]:
+        """Return the samples of each split that a column names; {} if there is no such column."""
+        name = self.text or COLUMN
+        places = source.places
+        cells = None
+        if places and places.column and (self.text or places.has_table):
+            with suppress(KeyError):
+                cells = places.column(name)
+        if cells is None or places is None:
+            if self.text is None:
+                return {}
+            what = f"--split is {name!r}, but must be fractions, or a column with names of splits"
+            raise ConfigError(what, option="--split", remedy="write --split 0.9,0.1")
+        distinct, codes = np.unique(cells, return_inverse=True)
+        words = [to_class_name(w if isinstance(w, bytes) else str(w)) for w in distinct.tolist()]
+        folders, merged = np.unique(
+            [_FOLDERS.get(w.lower(), w) for w in words], return_inverse=True
+        )
+        odd = [word for word in words if word and not _FOLDER.fullmatch(word)]
+        if odd or not any(words) or len(folders) > MAX_SPLITS:
+            raise DataError(
+                f"{name!r} must hold up to {MAX_SPLITS} names of splits, but has "
+                + (repr(odd[0]) if odd else f"{sum(map(bool, words)):,}"),
+                column=name,
+                option="--split",
+                remedy="use names such as train and test, or give fractions: --split 0.9,0.1",
+            )
+        keys = merged[codes][places.rows_of(np.arange(places.blocks.starts[-1]))]
+        local = keys if source.numbers is None else keys[source.numbers]
+        parts = {str(folders[key]): np.flatnonzero(local == key) for key in np.unique(local)}
+        if len(omitted := parts.pop("", ())):
+            notes.append(f"skipped {len(omitted):,} samples to which {name!r} assigns no split")
+        if self.text is None:
+            notes.append(f"the column {name!r} assigns the splits; --split overrides it")
+        return _without_leaks(source, parts, keys, notes)
+
+
+def _read_strata(source: Source, context: Context | None) -> list[Indices]:
+    with together(context, "reading the classes"):
+        if source.spans is not None:
+            what = "a time series is split chronologically and cannot be stratified"
+            raise ConfigError(what, option="--stratify", remedy="omit --stratify")
+        local = rank_range(source.samples, context)
+        classes = split.read_classes(source, local.start, local.stop)
+    return split.by_class(np.concatenate(gather_ranks(context, classes, np.ndarray)))
+
+
+def _without_leaks(
+    source: Source, parts: Mapping[str, Indices], groups: Indices, notes: list[str]
+) -> dict[str, Indices]:
+    """Drop the windows that hold a step of another split. `groups` follows the source numbers."""
+    windows = source.places.windows if source.places else None
+    if windows is None or source.numbers is None:
+        return dict(parts)
+    owners = np.full(groups.max() + 1, -1)  # a group in which no window ends has no split
+    for number, samples in enumerate(parts.values()):
+        owners[groups[source.numbers[samples]]] = number
+    steps = owners[groups[windows.numbers]]
+    stops = windows.positions(source.numbers) + 1
+    kept = {}
+    for number, (name, samples) in enumerate(parts.items()):
+        foreign = np.append(0, np.cumsum((steps != number) & (steps >= 0)))
+        ends = stops[samples]
+        kept[name] = samples[foreign[ends + (windows.ahead or 0)] == foreign[ends - windows.frames]]
+        if not len(kept[name]):
+            what = f"the split {name!r} is empty: all its windows reach into another split"
+            raise DataError(what, option="--split", remedy="choose larger groups or fewer --frames")
+    if dropped := sum(map(len, parts.values())) - sum(map(len, kept.values())):
+        notes.append(f"skipped {dropped:,} windows that reach into another split")
+    return kept

@@ -1,0 +1,1 @@
+"""Where files have their samples, with their ids, times and coordinates."""

@@ -1,0 +1,161 @@
+"""Collects the file, group, row, ids, time and coordinates of a source's samples."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.description import GridCoordinate, SampleBlocks, SampleOrigins
+from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
+from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates, read_step_times
+from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
+from mpidl.data.sources.series_order import read_column
+from mpidl.data.sources.source import Source, read_values
+from mpidl.errors import MpidlError
+from mpidl.log import logger
+
+MAX_ID_LENGTH = 256  # characters; a longer string is text
+KEY = "key"  # the id that `Source.keys` holds
+
+
+def with_places(source: Source, paths: Sequence[Path], said: ReadingPlan) -> Source:
+    """Complete the places that an importer gives. Without any, rows count over all files."""
+    joined = SampleBlocks.of(paths if len(paths) == 1 else [""], [source.samples])
+    places = source.places or SourcePlaces(joined)
+    if not any(places.blocks.paths):
+        rows = places.blocks.rows.values
+        blocks = SampleBlocks.of(paths, rows) if len(rows) == len(paths) else joined
+        places = replace(places, blocks=blocks)
+    if places.column is not None or source.bounds:
+        return replace(source, places=places)
+    ids = [
+        name
+        for name, field in source.fields.items()
+        if field.role == "other" and (not field.shape or field.encoded == "text")
+        if is_id_name(name)
+    ]
+    ids += [name for name, array in said.arrays.items() if array.kind == "id"]
+    column = lru_cache(4)(partial(_read_as_written, source))
+    ids = [*places.ids, *ids, *[KEY] * bool(source.keys)]
+    return replace(source, places=replace(places, column=column, ids=tuple(ids)))
+
+
+def _read_as_written(source: Source, name: str) -> NDArray[Any]:
+    if name == KEY and source.keys:
+        return np.array(source.keys, object)
+    return read_values(replace(source, values=None) if name in source.fields else source, name)
+
+
+def describe_origins(source: Source) -> SampleOrigins | None:
+    """Return the origins of the samples, or None if they do not come from files."""
+    places = source.places
+    if places is None or not source.samples:
+        return None
+    numbers = source.numbers
+    times = None
+    calendar = places.calendar
+    if (coordinate := _read_sample_times(source, places)) is not None:
+        times, calendar = coordinate
+    if (windows := places.windows) is not None and numbers is not None:
+        lasts = windows.positions(numbers)
+        numbers = windows.numbers[lasts - windows.frames + 1]
+        ordered = windows.times if times is None else times[windows.numbers]
+        times = None if ordered is None else _window_times(windows, ordered, lasts)
+    elif times is not None and numbers is not None:
+        times = times[numbers]
+    elif times is None and calendar and source.plan and source.plan.series:
+        times = read_column(source, next(iter(source.plan.series.order), ""))
+    dimensions, coordinates = _describe_grid(source, places)
+    return SampleOrigins(
+        places.blocks,
+        IntSequence.of(range(source.samples) if numbers is None else numbers),
+        places.has_rows,
+        _read_ids(places, source.numbers),
+        None if times is None else _pack_times(times.ravel()),
+        calendar,
+        dimensions,
+        coordinates,
+    )
+
+
+def _read_ids(places: SourcePlaces, numbers: Indices | None) -> dict[str, PackedColumn]:
+    ids = {}
+    for name in dict.fromkeys(places.ids) if places.column else ():
+        assert places.column is not None
+        try:
+            values = places.column(name)
+        except KeyError:
+            continue  # new files need not have the ids of the training data
+        except MpidlError as error:
+            logger.notice(f"predictions will lack the id {name!r}: {error.what}")
+            continue
+        values = values if numbers is None else values[places.rows_of(numbers)]
+        if values.dtype.kind in "biuf" or all(map(_is_short_string, values.tolist())):
+            ids[name] = pack_column(values)
+    return ids
+
+
+def _is_short_string(value: object) -> bool:
+    return isinstance(value, str | bytes) and len(value) <= MAX_ID_LENGTH
+
+
+def _read_sample_times(source: Source, places: SourcePlaces) -> tuple[NDArray[Any], str] | None:
+    """Return the time coordinate of an HDF5 file by source number, and its calendar."""
+    for name, known in source.metadata.items():
+        axes = (source.plan or OPEN).array(name).axes
+        along = sample_axis(axes)
+        is_timed = places.blocks.steps or (along is not None and axes[along] == "time")
+        if is_timed and (stored := known.get("slice")):
+            with suppress(MpidlError):  # such as a missing cftime, which training does not need
+                if times := read_step_times(known["blocks"], stored):
+                    return times
+    return None
+
+
+def _window_times(windows: WindowPlaces, times: NDArray[Any], lasts: Indices) -> NDArray[Any]:
+    """Return the time of each label, or of each step if there are no labels."""
+    if windows.ahead is None:
+        return np.asarray(times[lasts[:, None] + np.arange(1 - windows.frames, 1)])
+    ends = windows.stops[windows.stops.searchsorted(lasts, "right")] - 1
+    known = np.minimum(lasts + windows.ahead, ends)
+    beyond = lasts + windows.ahead - known  # a forecast past the end of its series
+    interval = np.median(np.diff(times)) if beyond.any() and len(times) > 1 else 0
+    return np.asarray(
+        times[known] + beyond * (interval or windows.interval) if beyond.any() else times[known]
+    )
+
+
+def _pack_times(times: NDArray[Any]) -> PackedColumn:
+    is_whole = ((times == np.rint(times)) & (np.abs(times) < LIMIT)).all()
+    return pack_column(times.astype(np.int64) if is_whole else times)
+
+
+def _describe_grid(
+    source: Source, places: SourcePlaces
+) -> tuple[dict[str, tuple[tuple[str, int], ...]], dict[str, GridCoordinate]]:
+    """Return the named axes of the labels and features, and the coordinates along them."""
+    dimensions = {}
+    coordinates = dict(places.coordinates)
+    visited = {"", *coordinates}
+    for name, field in sorted(source.fields.items(), key=lambda item: item[1].role != "label"):
+        known = source.metadata.get(name, {})
+        names = known.get("dimensions", ())
+        if not visited.issuperset(names) and (stored := known.get("slice")):
+            visited.update(names)
+            with suppress(MpidlError):
+                coordinates = read_coordinates(known["blocks"], stored) | coordinates
+        if not any(names):
+            names = tuple(axis if axis in ("y", "x") else "" for axis in field.axis_names or ())
+        if any(names) and len(names) == len(field.shape) and not field.ragged:
+            dimensions[name] = tuple(zip(names, field.shape, strict=True))
+    return dimensions, coordinates

@@ -1,0 +1,95 @@
+"""What a `Source` knows about the place of its samples in the files."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.description import GridCoordinate, SampleBlocks
+from mpidl.data.schema.ranges import Indices
+
+TRAJECTORY = "trajectory"
+PLACE_NAMES = ("file", "group", "row", TRAJECTORY)  # usable like columns, as in --group
+_ID = re.compile(r"(?i)(.*[_.])?(u?u?ids?|keys?|names?)")
+
+
+@dataclass(frozen=True)
+class WindowPlaces:
+    """The ordered time steps from which windows are cut.
+
+    Attributes:
+        numbers: The source number of each step.
+        stops: The end of each run of steps without a gap.
+        selected: The steps that --rows selects.
+        ahead: The forecast horizon; None if the windows have no labels.
+        interval: The usual time between steps.
+    """
+
+    numbers: Indices
+    stops: Indices
+    selected: range
+    frames: int
+    ahead: int | None
+    times: NDArray[Any] | None = None
+    interval: float = 0.0
+
+    def positions(self, numbers: Indices) -> Indices:
+        """Return the position among the ordered steps of some source numbers."""
+        inverse = np.empty_like(self.numbers)
+        inverse[self.numbers] = np.arange(len(inverse))
+        return inverse[numbers]
+
+
+@dataclass(frozen=True)
+class SourcePlaces:
+    """The files, ids and coordinates of a source. Selecting samples does not change it.
+
+    Attributes:
+        has_rows: False if each sample is a whole file or group.
+        column: Returns a column as it is written, with one value for each row of the files. It
+            raises `KeyError` for an unknown name.
+        ids: The columns that identify samples.
+        calendar: The CF calendar, if the time coordinate holds dates.
+        coordinates: The coordinate variables, if they are not HDF5 dimension scales.
+        has_table: Whether a table lists the samples of HDF5 files.
+    """
+
+    blocks: SampleBlocks
+    has_rows: bool = True
+    column: Callable[[str], NDArray[Any]] | None = None
+    ids: tuple[str, ...] = ()
+    calendar: str = ""
+    coordinates: Mapping[str, GridCoordinate] = field(default_factory=dict)
+    windows: WindowPlaces | None = None
+    has_table: bool = False
+
+    def codes(self, name: str, numbers: Indices) -> Indices:
+        """Return an integer for the file, group, row or trajectory of some source numbers."""
+        blocks = self.blocks
+        places = blocks.locate(numbers)
+        if name == "file":
+            return blocks.files.values[places.blocks]
+        if name == "row":
+            return places.rows
+        if name == TRAJECTORY and blocks.steps:
+            return self.rows_of(numbers)
+        return places.blocks
+
+    def rows_of(self, numbers: Indices) -> Indices:
+        """Return the index in a `column` of some source numbers."""
+        blocks = self.blocks
+        if blocks.steps is None:
+            return numbers
+        block = blocks.locate(numbers).blocks
+        earlier = np.cumsum(blocks.rows.values) - blocks.rows.values
+        return earlier[block] + (numbers - blocks.starts[block]) // blocks.steps.values[block]
+
+
+def is_id_name(name: str) -> bool:
+    """Return whether a column or array has a name such as "id" or "trace_name"."""
+    return _ID.fullmatch(name) is not None

@@ -1,0 +1,1 @@
+"""Reads the samples and the origins that a manifest describes."""

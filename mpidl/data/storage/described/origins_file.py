@@ -1,0 +1,55 @@
+"""Writes and reads the origins of a dataset's samples, which only predictions need."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from mpidl.data.schema.description import SampleOrigins
+from mpidl.data.schema.manifest import VERSION, Manifest
+from mpidl.errors import DataError
+from mpidl.files import reading
+from mpidl.storage import unseal_bytes, write_sealed
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
+
+ORIGINS = "origins.bin"
+
+
+def save_origins(folder: Path, origins: SampleOrigins, seal: SealingKey | None) -> str:
+    """Write the origins into a dataset's folder, and return their SHA-256."""
+    encoded = msgspec.msgpack.encode(origins)
+    write_sealed(folder / ORIGINS, encoded, seal)
+    return hashlib.sha256(encoded).hexdigest()
+
+
+def with_origins(manifest: Manifest, digest: str) -> Manifest:
+    """Return the manifest with the result of `save_origins`."""
+    return msgspec.structs.replace(manifest, version=VERSION, origins=digest)
+
+
+def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
+    """Return the origins of a dataset's samples; None if it has none, or was copied without them.
+
+    Raises:
+        DataError: The file does not belong to the manifest.
+    """
+    path = folder / ORIGINS
+    if not (manifest.origins and path.exists()):
+        return None
+    with reading(path):
+        encoded = unseal_bytes(path.read_bytes(), path)
+    remedy = "copy the file again, or delete it to predict without the source columns"
+    if hashlib.sha256(encoded).hexdigest() != manifest.origins:
+        raise DataError("does not match the SHA-256 in the manifest", file=path, remedy=remedy)
+    try:
+        origins = msgspec.msgpack.decode(encoded, type=SampleOrigins)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DataError(f"is invalid: {error}", file=path, remedy=remedy) from error
+    if origins.numbers.length != manifest.samples:
+        raise DataError("does not have the dataset's number of samples", file=path, remedy=remedy)
+    return origins
