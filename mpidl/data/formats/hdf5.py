@@ -104,6 +104,7 @@ class Hdf5Importer(Importer):
             per = options.sample_per
             is_sliced = needs_slices(paths, (*roles.features, *roles.labels))
             is_sliced = is_sliced or any(map(is_sample_list, paths))
+            is_sliced = is_sliced or (per is None and _has_file_of_strings(paths, roles))
             if not is_sliced and per not in ("file", "group"):
                 per = _separate_samples(paths[0], roles, rows=per == "row")
             if not is_sliced and per is None:
@@ -519,6 +520,15 @@ def _find_string_labels(path: Path, labels: Sequence[str]) -> dict[str, str]:
             if len(known) == 1 and strings and kind_of(file[strings[0]].id) == "texts":
                 paths[label] = strings[0]
     return paths
+
+
+def _has_file_of_strings(paths: Sequence[Path], roles: Roles) -> bool:
+    """Return whether the first or last file has string labels and no numbers."""
+    ends = (paths[0], paths[-1]) if roles.features and len(paths) > 1 else ()
+    return any(
+        path.is_file() and _find_string_labels(path, roles.labels) and not list_variables(path)[0]
+        for path in ends
+    )
 
 
 def _field_name(path: str, others: Collection[str]) -> str:

@@ -60,11 +60,12 @@ def place_samples(source: Source, said: ReadingPlan, *, is_split: bool) -> Place
     slices = {}
     columns = {}
     blocks: dict[SampleBlocks, int] = {}
+    has_slices = any(rows.metadata.get(name, {}).get("slice") for name in fields)
     for name, field in sorted(fields.items(), key=lambda item: -item[1].sample_bytes):
         known = rows.metadata.get(name, {})
         if stored := known.get("slice"):
             slices[name] = replace(stored, blocks=blocks.setdefault(known["blocks"], len(blocks)))
-        elif slices and not field.shape:
+        elif has_slices and not field.shape:
             columns[name] = pack_column(rows.read_field(name, 0, rows.samples))
         else:
             raise DataError(
