@@ -51,6 +51,7 @@ CASES = {
     "ring": {"sync": {"algorithm": "ring"}},
     "noise_scale": {"sync": {"noise_scale": True}},
     "zero1": {"sync": {"strategy": "zero", "stage": 1}, "optim": ADAM | {"name": "lamb"}},
+    "zero_configured": model("Configured") | {"sync": STAGE_3},
     "zero3": {"sync": STAGE_3},
     **{name: {"sync": {"strategy": name}} for name in ("local_sgd", "gossip", "robust")},
     **{name: compressed(name) for name in ("fp16", "topk", "sign", "powersgd")},
