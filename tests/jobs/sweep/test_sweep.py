@@ -41,6 +41,7 @@ def workspace(tmp_path_factory):
 
 
 @pytest.mark.full
+@pytest.mark.timeout(400)  # a case with spares starts up to four new jobs
 @pytest.mark.exhaustive(*IN_CI)
 @pytest.mark.parametrize("seed", sorted(SEEDS, key=lambda seed: job_of(draw(seed))))
 def test_generated_run(workspace, monkeypatch, seed):
