@@ -49,6 +49,7 @@ nav:
       - mpidl.fit: how-to/python.md
   - I have data or a pretrained model:
       - Start here: start/own-data.md
+      - HDF5 layouts: how-to/hdf5.md
       - Large datasets: how-to/large-datasets.md
       - Predict, generate, export: how-to/prediction.md
       - Fine-tuning: how-to/fine-tuning.md
@@ -80,7 +81,7 @@ nav:
       - Custom datasets: reference/datasets.md
       - Optimizers: reference/optimization.md
       - Strategies: reference/strategies.md
-      - reference/combinations.md
+      - Plan of a run, conflicts: reference/combinations.md
       - Jobs on several nodes: reference/nodes.md
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md

@@ -151,6 +151,7 @@ mpidl.data.order.sampler mpidl.data.loading.sampler
 mpidl.data.order.strata mpidl.data.loading.drawing
 mpidl.data.order.training mpidl.data.loading.training
 mpidl.data.prepare.apart mpidl.data.prepare.isolation
+mpidl.data.prepare.index_views mpidl.data.sources.layout.hdf5_unpacking
 mpidl.data.prepare.likeness mpidl.data.prepare.matching
 mpidl.data.prepare.look mpidl.data.prepare.inspection
 mpidl.data.prepare.validate mpidl.data.loading.validate

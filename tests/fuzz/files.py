@@ -208,6 +208,24 @@ def _old_manifest(folder: Path) -> Target:
     return Target([seed], lambda content: parse_manifest(content, folder / "manifest.json"))
 
 
+@target("origins.bin", "mpidl.data.storage.described.origins_file")
+def _origins(folder: Path) -> Target:
+    from mpidl.cli.main import main
+    from mpidl.data.schema.manifest import load_manifest
+    from mpidl.data.storage.described.origins_file import ORIGINS, load_origins, with_origins
+
+    table, dataset = folder / "table.csv", folder / "set"
+    table.write_text("event_id,x,y\n" + "".join(f"e{n},{n / 7},{n % 2}\n" for n in range(12)))
+    assert main(["shard", str(table), "--label", "y", "--shuffle", "--out", str(dataset)]) == 0
+    manifest = load_manifest(dataset)
+
+    def read(path: Path) -> Any:
+        digest = hashlib.sha256(path.read_bytes()).hexdigest()
+        return load_origins(dataset, with_origins(manifest, digest))
+
+    return Target([(dataset / ORIGINS).read_bytes()], by_file(dataset / ORIGINS, read))
+
+
 @target("run.toml", "mpidl.config.load", "mpidl.migrations.settings_1")
 def _config(folder: Path) -> Target:
     from mpidl.config import load_config

@@ -230,6 +230,10 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
 
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
     """Open a raw file as `mpidl shard` does."""
+    names = label if isinstance(label, list | tuple) else [label]
+    if label is not None and not all(isinstance(name, str) for name in names):
+        what = f"y must name the label if x is a file, but it is a {type(label).__name__}"
+        raise DataError(what, file=path, remedy='pass y="COLUMN", or pass x as an array too')
     real = wish.task == "regression"
     options: Any = {"missing": wish.missing, "known": wish.known or {}, **(wish.reading or {})}
     read = partial(open_source, [path], label, **options)

@@ -177,8 +177,9 @@ def test_a_task_learns_evaluates_predicts_and_resumes(task: str, tmp_path: Path)
     out = tmp_path / "p.npz"
     job = mpidl(3, "predict", str(tmp_path / "run"), str(tmp_path / "test"), "--out", str(out))
     assert job.status == 0, job.err
+    ids = dict.fromkeys(("sample", "source_file", "source_row"), (95,))
     with np.load(out) as archive:
-        assert {key: archive[key].shape for key in archive} == {"sample": (95,)} | {
+        assert {key: archive[key].shape for key in archive} == ids | {
             key: (95, *shape) for key, shape in case["outputs"].items()
         }
     check_resumed(config, tmp_path, 20, 30)

@@ -12,6 +12,7 @@ from mpidl.data.formats.python_dataset import open_python_dataset
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.staging.stage import stage
+from mpidl.data.storage.described.origins_file import with_origins
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.locations import StageConfig
 from tests.support.data.hdf5_groups import assert_stored, molecule, write_groups
@@ -34,7 +35,8 @@ def test_the_output_is_that_of_one_rank(context, folder, count, shared):
     alone = context.alone()
     source = open_python_dataset(NAME, {"count": count})
     options = WriteOptions(min(4, count), shared)
-    assert manifest == write_dataset(source, folder / f"{context.rank}", options, alone, int)
+    expected = write_dataset(source, folder / f"{context.rank}", options, alone, int)
+    assert manifest == with_origins(expected, manifest.origins)  # only the command plans origins
 
 
 @pytest.mark.quick("mpio-collective")

@@ -9,11 +9,10 @@ import numpy as np
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
-from mpidl.config.sections import OptimConfig
+from mpidl.config import build_config
 from mpidl.errors import ConfigError
 from mpidl.nn import Dense, Model
 from mpidl.optim import OPTIMIZERS, LearningRate, OneCycle, Plateau
-from mpidl.options import Place
 
 
 def test_warm_up_is_linear_and_reaches_the_peak() -> None:
@@ -94,12 +93,13 @@ def test_plateau_is_that_of_pytorch(
 
 
 def test_a_schedule_of_momentum_needs_one() -> None:
-    place = Place(("optim",))
-    with pytest.raises(ConfigError, match=r"lbfgs.*momentum") as caught:
-        OptimConfig.read({"name": "lbfgs", "schedule": "one_cycle"}, place)
+    optim = {"name": "lbfgs", "schedule": "one_cycle"}
+    tree = {"data": {"train": "data"}, "model": {"name": "mlp"}, "optim": optim}
+    with pytest.raises(ConfigError, match="without momentum") as caught:
+        build_config(tree, "test")
     assert "cycle_momentum = false" in caught.value.remedy
-    settings = {"name": "lbfgs", "schedule": "one_cycle", "one_cycle": {"cycle_momentum": False}}
-    assert OptimConfig.read(settings, place).schedule == "one_cycle"
+    optim["one_cycle"] = {"cycle_momentum": False}
+    assert build_config(tree, "test").optim.schedule == "one_cycle"
 
 
 WITH_MOMENTUM = [name for name in sorted(OPTIMIZERS) if OPTIMIZERS[name].momentum_option]

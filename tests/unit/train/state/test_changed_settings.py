@@ -56,6 +56,7 @@ APPLIED = [  # the resumed run ends with another checkpoint, result or best.h5
     ),
     *("train.epochs=5", "train.micro_batches=1", "train.precision=bfloat16", "train.max_steps=10"),
     "train.patience=1 optim.lr=1e-30",
+    *("train.steps=18", "optim.warmup_steps=12"),
     *("sync.compression.name=sign", "sync.compression.ratio=0.5 sync.compression.name=topk"),
     *("augment.crop.padding=1", "augment.flip.vertical=1", "augment.noise.std=0.5"),
     *(
@@ -90,6 +91,7 @@ OF_EACH_JOB = (
     *("stage.", "parallel.", "checkpoint.", "backend.", "security.", "fault.", "sync.", "augment."),
     *("train.output", "train.log_every", "train.shares", "train.trace", "train.callbacks"),
     "train.validate_every",
+    "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),
     *("data.weights", "data.collate", "data.ragged", "data.source", "data.code"),
     *(
