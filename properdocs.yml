@@ -25,6 +25,7 @@ nav:
   - Contents: index.md
   - Getting started:
       - Install: start/installation.md
+      - Tutorial: start/tutorial.md
       - First run and examples: start/first-run.md
   - I have a training script:
       - Start here: start/script.md
@@ -82,6 +83,7 @@ nav:
       - Optimizers: reference/optimization.md
       - Strategies: reference/strategies.md
       - Plan of a run, conflicts: reference/combinations.md
+      - Special cases of scripts: reference/scripts.md
       - Jobs on several nodes: reference/nodes.md
       - Callbacks and trackers: reference/callbacks.md
       - LightningModules: reference/lightning.md

@@ -474,16 +474,37 @@ def formats() -> str:
     return "\n".join(lines) + "\n"
 
 
+SUBJECTS = {
+    "Commands and Python API": "__main__ cli api doctor check config testing step",
+    "Jobs and scripts": "cluster launch fault observe report",
+    "Training": "train modeling task finetune optim augment privacy checkpoint",
+    "Models and kernels": "models nn pretrained backend accelerator usercode patches hub",
+    "Communication": "torch fleet distributed sync compression parallel collectives comm "
+    "performance autoload",
+    "Inference": "serving inference generation",
+    "Data and files": "data storage security files sharedfs paths",
+    "Foundations": "registry options environment compat migrations extras errors log messages "
+    "installed synonyms",
+}
+
+
 def packages() -> str:
-    """Return one row for each top-level package, in the order of the import layers."""
+    """Return a table of the top-level packages and modules for each subject."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    lines = ["| package | purpose |", "| --- | --- |"]
-    for name in project["tool"]["importlinter"]["contracts"][0]["layers"]:
-        source = ROOT / "mpidl" / name / "__init__.py"
-        if source.exists():
-            docstring = ast.get_docstring(ast.parse(source.read_text())) or ""
-            lines.append(f"| `mpidl.{name}` | {docstring.splitlines()[0]} |")
-    return "\n".join(lines) + "\n"
+    layers = project["tool"]["importlinter"]["contracts"][0]["layers"]
+    if unmatched := set(layers) ^ set(" ".join(SUBJECTS.values()).split()):
+        raise SystemExit(f"SUBJECTS must list the import layers, but differs in {unmatched}")
+    tables = []
+    for subject, names in SUBJECTS.items():
+        lines = [f"### {subject}", "", "| layer | name | purpose |", "| --- | --- | --- |"]
+        for name in sorted(names.split(), key=layers.index):
+            source = ROOT / "mpidl" / f"{name}.py"
+            if not source.exists():
+                source = ROOT / "mpidl" / name / "__init__.py"
+            purpose = (ast.get_docstring(ast.parse(source.read_text())) or "").splitlines()[0]
+            lines.append(f"| {len(layers) - layers.index(name)} | `mpidl.{name}` | {purpose} |")
+        tables.append("\n".join(lines) + "\n")
+    return "\n".join(tables)
 
 
 def kernels() -> str:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from mpidl.cli.main import make_parser
+from mpidl.cluster.profile import read_profile
 from mpidl.config import build_config
 from tests.jobs.manual import pages as manual
 from tests.paths import ROOT
@@ -65,8 +66,11 @@ def test_toml_examples_are_valid(
         for file, name in re.findall(r'"(\w+\.py):(\w+)"', text):
             with open(file, "a") as stub:
                 stub.write(f"class {name}: ...\n")
-        tree = {"data": {"train": "data"}} | tomllib.loads(text)
-        build_config(tree, str(page), note=notes.append)
+        tree = tomllib.loads(text)
+        if "cluster" in tree:
+            read_profile(tree, str(page))
+        else:
+            build_config({"data": {"train": "data"}} | tree, str(page), note=notes.append)
     assert notes == [], "settings without effect"
 
 

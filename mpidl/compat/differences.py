@@ -102,7 +102,7 @@ PACKED_SHARDS = Difference(
 NUMBERED_SERIES = Difference(
     "0.5.0",
     "runs `mpidl shard --frames` on a table sorted by time and then by a numeric column",
-    "it needs `--read NAME=series`, unless a name such as `station` shows that it is no finer time",
+    "it needs `--read NAME=series` or `NAME=time`, unless a name such as `station` decides",
     "the column identifies series",
 )
 ASYNCHRONOUS_RATES = Difference(

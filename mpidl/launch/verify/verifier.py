@@ -66,6 +66,18 @@ def _weakly(method: Callable[[Optimizer], None]) -> Callable[[Optimizer], None]:
 class RestartVerifier:
     """Follows the optimizers of this process for as long as it exists.
 
+    The verifier is in one of four states:
+
+    * Training: `expected` and `_open` are None. A step only reads the learning rate.
+    * Saving: `note_save` has set `_open`. Further saves before the next step belong to the same
+      checkpoint. That step adds the state that it finds, if `_completes_open`, and clears `_open`.
+    * Restarted: `expect` has set `expected`. The next step compares its optimizer with the history,
+      reports a verdict, and clears `expected`.
+    * Failed: an error has set `_has_failed`. The history is empty, and only steps are counted.
+
+    In any state, `_start` holds the digests of a new run's first step until a checkpoint stores
+    them, and `_schedule` follows the learning rate after the verdict.
+
     Args:
         accepts: Returns whether an optimizer belongs to the training state; called once for each.
         on_change: Called when the history has changed.

@@ -55,6 +55,16 @@ class SamplerAttributes:
 
     Examples are an index array that is shuffled in place, and a counter of epochs.
 
+    Each numeric attribute, such as "sampler.indices", is in one of three states:
+
+    * Unchanged: equal to its copy in `_initial`. It is not saved, so a restarted script's own value
+      applies.
+    * Changed: `changes` returns it, and `restore` writes it back in place.
+    * Absent: it did not exist at the saved moment, but was created later. It is saved as None, and
+      `restore` deletes it.
+
+    `_initial` is never updated, so each result of `changes` is complete without earlier results.
+
     Args:
         roots: The samplers of a loader, by name.
         dataset: The loader's dataset, which a sampler may refer to.

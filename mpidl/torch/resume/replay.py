@@ -19,7 +19,18 @@ _EPOCH_START = {"batches": 0, "finished": False}
 
 
 class LoaderStarts:
-    """The states of the registered loaders at the start of an iteration."""
+    """The states of the registered loaders at the start of an iteration.
+
+    A replay treats each loader according to its state at that moment:
+
+    * Between epochs: its state is marked "finished", and the replay begins a new epoch.
+    * Within an epoch, as in `zip(a, cycle(b))`: the replay continues at the saved batch.
+    * Within an epoch that nobody reads, as after `next(iter(loader))`. This looks like the second
+      case until the loader begins another epoch, and `capture` then marks it "finished".
+
+    Apart from that mark, the states never change. `skip_batches` offers each to its loader as
+    `pending_rewind`, which the loader applies and clears only if it is read.
+    """
 
     def __init__(self) -> None:
         self._states: StatesByLoader = {}

@@ -20,6 +20,16 @@ if TYPE_CHECKING:
 
 FIRST_JOB = 4711
 PARTITION = "batch*|1-00:00:00|8|2|8000|(null)|up|1:2:1"  # 8 nodes of 2 cores
+# The nodes share this machine, so their measured speeds would differ with its load
+IDENTICAL_NODES = """
+import sys
+if "mpidl.cluster.probe.job" in sys.orig_argv:
+    import runpy
+    from mpidl.cluster.probe import job
+    job.gflops = lambda: 123.0
+    job._one_way = lambda context, other, nbytes, leads: 1e-6 + nbytes / 1e10
+    runpy._run_module_as_main = lambda *_: job.main(*sys.argv[1:])  # not a fresh copy of it
+"""
 
 
 class MockSlurm:

@@ -6,6 +6,7 @@ import site
 import sys
 import tomllib
 import venv
+from pathlib import Path
 
 import pytest
 
@@ -14,23 +15,14 @@ from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import checks
+from tests.jobs.manual.slurm import IDENTICAL_NODES
 
 PAGE = "docs/how-to/clusters.md"
 SCRIPT = "import sys; print('arguments:', sys.argv[1:])"
-# The mock nodes share this machine, so their measured speeds would differ with its load
-IDENTICAL_NODES = """
-import sys
-if "mpidl.cluster.probe.job" in sys.orig_argv:
-    import runpy
-    from mpidl.cluster.probe import job
-    job.gflops = lambda: 123.0
-    job._one_way = lambda context, other, nbytes, leads: 1e-6 + nbytes / 1e10
-    runpy._run_module_as_main = lambda *_: job.main(*sys.argv[1:])  # not a fresh copy of it
-"""
 
 
-@checks(PAGE, commands="doctor --cluster")
-def test_examine_submit_and_list(terminal, slurm, commands):
+@checks(PAGE, commands="doctor --cluster", script="#SBATCH", listed="COMPLETED")
+def test_examine_submit_and_list(terminal, slurm, commands, script, listed):
     inputs.prepare_run(terminal)
     terminal.customize_python(IDENTICAL_NODES)
     output = terminal.run(commands)
@@ -41,6 +33,8 @@ def test_examine_submit_and_list(terminal, slurm, commands):
     assert (probe["options"]["nodes"], training["options"]["nodes"]) == ("2", "4")
     assert training["id"] in output
     assert epochs_done(slurm.wait(training)) == 2
+    terminal.assert_shown(script, Path(training["command"][0]).read_text())
+    terminal.assert_shown(listed, terminal.run("mpidl jobs"))
 
 
 @pytest.mark.full

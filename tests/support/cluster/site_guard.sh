@@ -3,7 +3,9 @@
 name=${0##*/}
 # The site's SLURM_CONF was removed, so only a test that has started its own SLURM can have set it.
 if [ -n "${SLURM_CONF:-}" ] && [ "${name#s}" != "$name" ]; then
-    exec "${0%/*}/real/$name" "$@"
+    guard=$0
+    [ -d "${guard%/*}/real" ] || guard=$(command -p readlink "$0") # a test has linked to the guard
+    exec "${guard%/*}/real/$name" "$@"
 fi
 echo "$name: error: tests cannot use the scheduler of this machine" >&2
 exit 1

@@ -1,15 +1,35 @@
-"""Watches and signals jobs of the local SLURM."""
+"""Starts a local SLURM, and watches and signals its jobs."""
 
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+
+import pytest
 
 from tests.paths import ROOT
 
 PAUSING = f"python {ROOT}/tests/unit/cluster/slow_steps.py until-signal"
+CLUSTER = ROOT / "scripts" / "slurm" / "local_cluster.sh"
+
+
+@contextmanager
+def local_slurm(folder: Path, port: int = 0) -> Iterator[Path]:
+    """Run a real SLURM of two nodes, and yield its slurm.conf. Skip the test if none can run."""
+    missing = [name for name in ("slurmctld", "slurmd", "munged") if not shutil.which(name)]
+    if missing or os.geteuid() != 0:
+        pytest.skip(f"a real SLURM needs root and slurm-wlm, munge (missing: {missing or 'root'})")
+    variables = os.environ | ({"SLURM_TEST_PORT": str(port)} if port else {})
+    subprocess.run([CLUSTER, "start", folder], env=variables, check=True, timeout=60)
+    try:
+        yield folder / "slurm.conf"
+    finally:
+        subprocess.run([CLUSTER, "stop", folder], check=True, timeout=60)
 
 
 def state(env: dict[str, str], job: int | str) -> dict[str, str]:
