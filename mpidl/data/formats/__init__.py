@@ -36,7 +36,7 @@ from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
-from mpidl.files import meant
+from mpidl.files import meant, reading
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -116,6 +116,8 @@ def open_source(
     with together(context, f"opening {where}"):
         current_operation().authorize_data(*filter(Path.exists, paths))
         paths = expand_folders(paths)
+        if "sample_per" not in options:  # that reader lists folders itself
+            paths = [file for path in paths for file in _list_hdf5_folder(path) or [path]]
         labels = (label,) if isinstance(label, str) else tuple(label or ())
         format = format or _find_hdf5(paths, (*features, *labels), options | flags)
         importer, given = _choose_importer(paths, format, options)
@@ -149,6 +151,19 @@ def open_source(
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _list_hdf5_folder(path: Path) -> list[Path]:
+    """Return the HDF5 files of a folder, unless it is a dataset or has subfolders."""
+    from mpidl.data.formats.hdf5_samples import SUFFIXES, list_hdf5_files
+
+    with reading(path):
+        entries = list(path.iterdir()) if path.is_dir() else []
+    if any(entry.is_dir() or entry.name == "manifest.json" for entry in entries):
+        return []
+    if not any(entry.suffix.lower() in SUFFIXES for entry in entries):
+        return []
+    return list(map(Path, list_hdf5_files([path])))
 
 
 def _find_hdf5(

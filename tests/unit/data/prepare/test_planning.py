@@ -76,6 +76,16 @@ def test_a_split_by_file_shares_no_step(run, command, series):
 
 
 @BOTH
+def test_a_folder_stands_for_its_files_in_natural_order(run, command):
+    Path("episodes").mkdir()
+    Path("episodes/README.txt").write_text("three episodes")
+    for n in (10, 2, 1):
+        write_arrays(f"episodes/episode_{n}.hdf5", {"x": np.full((2, 3), float(n))})
+    run(f"{command} episodes --out data")
+    assert read_dataset("data")["x"][:, 0].tolist() == [1, 1, 2, 2, 10, 10]
+
+
+@BOTH
 def test_rows_may_continue_in_the_next_file(run, command):
     u = np.arange(16.0).reshape(2, 8, 1)
     write_arrays("a.h5", {"u": u[:, :4]})
