@@ -61,7 +61,7 @@ def _perform(name: str, command: Command) -> JsonObject | None:
     details |= {"action": action} if action else {}
     block: AbstractContextManager[AuditedCommand] = nullcontext(AuditedCommand())
     if duty.about is not None:
-        block = audited(name, context, about, **details)
+        block = audited(name, context, about, getattr(command, "audit_signer", ""), **details)
     with block as task:
         vars(command)["audit"] = task
         if context is None:

@@ -6,8 +6,9 @@ SIGUSR1, the server finishes pending requests and rejects new ones.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from msgspec.structs import asdict
 
@@ -15,7 +16,11 @@ from mpidl.cli.arguments import BackendName, ModelRanks, Plaintext, whole
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.model_flags import ModelFlags
 from mpidl.comm.context import init
+from mpidl.errors import MpidlError
 from mpidl.inference.source import ModelOptions
+
+if TYPE_CHECKING:
+    from mpidl.serving.run import Options
 
 PORT = whole(0, (1 << 16) - 1)
 
@@ -49,11 +54,24 @@ class ServeCommand(Command, frozen=True):
     plaintext: Plaintext = False
     model: ModelFlags = ModelFlags()
 
+    @property
+    def audit_signer(self) -> str:
+        """The server's identity, which also signs its audit log; "" if it has none."""
+        with suppress(MpidlError):  # `run` reports it on all ranks
+            return self.to_options().load().security.identity
+        return self.identity
+
     def run(self) -> JsonObject:
         """Serve until a signal. Collective."""
-        from mpidl.serving.run import Options, serve
+        from mpidl.serving.run import serve
 
-        options = Options(
+        return {"status": serve(init(), self.to_options(), self.audit)}
+
+    def to_options(self) -> Options:
+        """Return the options of the server."""
+        from mpidl.serving.run import Options
+
+        return Options(
             self.models,
             self.host,
             self.http_port,
@@ -65,4 +83,3 @@ class ServeCommand(Command, frozen=True):
             self.parallel,
             ModelOptions(**asdict(self.model)),
         )
-        return {"status": serve(init(), options, self.audit)}

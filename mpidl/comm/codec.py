@@ -2,6 +2,7 @@
 
 `pack` writes a value whose type the reader specifies. `encode` writes a plain value together with
 its types. Checkpoints of custom loops store the output of `encode`, so the type codes are fixed.
+`pack_buffer` is like `pack`, but copies each array only once, and its reader copies none.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -26,6 +29,9 @@ _TUPLE, _SET, _FROZENSET, _PAIRS, _INTEGER, _COMPLEX, _ARRAY, _SCALAR = range(1,
 _ARRAY_DATA = 1  # the extension type that `_ARRAY` and `_SCALAR` contain
 _SEQUENCES: dict[type, int] = {tuple: _TUPLE, set: _SET, frozenset: _FROZENSET}
 _DTYPE = re.compile(r"[<>|][biufcV]\d{1,2}|bfloat16")
+_ARRAY_REFERENCE = 9  # only in the output of `pack_buffer`, which is never stored
+_INDEX_SIZE = struct.Struct("<Q")
+ALIGNMENT = 64  # bytes, as in PyTorch's allocator: the rounding of a matmul may depend on it
 
 
 class _Array(msgspec.Struct, frozen=True, array_like=True):
@@ -34,6 +40,17 @@ class _Array(msgspec.Struct, frozen=True, array_like=True):
     dtype: str
     shape: tuple[int, ...]
     data: memoryview
+
+
+class Concatenated:
+    """Arrays of one dtype that `pack_buffer` joins along their first axis while it copies them."""
+
+    def __init__(self, parts: Sequence[NDArray[Any]]) -> None:
+        self.parts = parts
+        self.shape = (sum(map(len, parts)), *parts[0].shape[1:])
+
+
+_REFERENCE = msgspec.msgpack.Decoder(tuple[str, tuple[int, ...], int])  # dtype, shape, offset
 
 
 def pack(value: Any) -> bytes:
@@ -47,14 +64,82 @@ def unpack(raw: Any, kind: Any) -> Any:
     Raises:
         CollectiveError: The bytes do not encode a value of type `kind`.
     """
-    try:
+    with _reading():
         return _decoder(kind).decode(raw)
-    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, struct.error) as error:
         raise CollectiveError(
             "a value received from another rank is malformed or does not have the expected type "
             f"({type(error).__name__})",
             remedy="run the same version of mpidl on all ranks",
         ) from error
+
+
+def allocate_buffer(size: int) -> NDArray[np.uint8]:
+    """Return `size` uninitialized bytes at an address that is a multiple of `ALIGNMENT`."""
+    memory = np.empty(size + ALIGNMENT, np.uint8)
+    start = -memory.ctypes.data % ALIGNMENT
+    return memory[start : start + size]
+
+
+def pack_buffer(value: Any, reserved: int = 0) -> NDArray[np.uint8]:
+    """Serialize a value as a MessagePack index, followed by the aligned data of its arrays.
+
+    Args:
+        value: As for `pack`. It may also contain `Concatenated` arrays.
+        reserved: Bytes to leave free at the start; a multiple of `ALIGNMENT`.
+    """
+    placed: list[tuple[int, NDArray[Any]]] = []
+    size = 0
+
+    def refer(item: Any) -> Any:
+        nonlocal size
+        if not isinstance(item, np.ndarray | Concatenated):
+            return _pack_other(item)
+        parts = item.parts if isinstance(item, Concatenated) else (item,)
+        size = _align(size)
+        reference = msgspec.msgpack.encode((_name_dtype(parts[0].dtype), item.shape, size))
+        for part in parts:
+            placed.append((size, part))
+            size += part.nbytes
+        return Ext(_ARRAY_REFERENCE, reference)
+
+    index = msgspec.msgpack.encode(value, enc_hook=refer)
+    index = _INDEX_SIZE.pack(len(index)) + index
+    start = reserved + _align(len(index))
+    buffer = allocate_buffer(start + size)
+    buffer.data[reserved : reserved + len(index)] = index
+    for offset, array in placed:
+        np.ndarray(array.shape, array.dtype, buffer, start + offset)[...] = array
+    return buffer
+
+
+def unpack_buffer(buffer: NDArray[np.uint8], kind: Any) -> Any:
+    """Deserialize the output of `pack_buffer`, without its reserved bytes. Arrays are views of it.
+
+    Raises:
+        CollectiveError: The bytes do not encode a value of type `kind`.
+    """
+
+    def view(code: int, data: memoryview) -> NDArray[Any]:
+        name, shape, offset = _REFERENCE.decode(data)
+        if code != _ARRAY_REFERENCE or not _DTYPE.fullmatch(name) or min((offset, *shape)) < 0:
+            raise ValueError("invalid array reference")
+        return np.ndarray(shape, name, buffer, _align(end) + offset)
+
+    with _reading():
+        end = _INDEX_SIZE.size + _INDEX_SIZE.unpack_from(buffer.data)[0]
+        index = buffer.data[_INDEX_SIZE.size : end]
+        return msgspec.msgpack.decode(index, type=kind, dec_hook=_convert, ext_hook=view)
+
+
+def _align(size: int) -> int:
+    return size + -size % ALIGNMENT
 
 
 def encode(value: Any) -> bytes:
@@ -110,10 +195,16 @@ def _pack_other(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} cannot be sent between ranks")
 
 
-def _pack_array(code: int, array: NDArray[Any]) -> Ext:
-    name = array.dtype.name if array.dtype.kind == "V" else array.dtype.str
+@cache
+def _name_dtype(dtype: np.dtype[Any]) -> str:
+    name = dtype.name if dtype.kind == "V" else dtype.str
     if not _DTYPE.fullmatch(name):  # the receiver would reject it
-        raise TypeError(f"arrays of {array.dtype} cannot be sent between ranks")
+        raise TypeError(f"arrays of {dtype} cannot be sent between ranks")
+    return name
+
+
+def _pack_array(code: int, array: NDArray[Any]) -> Ext:
+    name = _name_dtype(array.dtype)
     raw = np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
     return Ext(code, pack(Ext(_ARRAY_DATA, pack(_Array(name, array.shape, raw)))))
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import inspect
 import itertools
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+import random
+import secrets
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -20,6 +23,7 @@ from mpidl.nn.torch.lightning.classes import defines
 from mpidl.nn.torch.step.layer import EVALUATION, StepModule, call_step
 from mpidl.nn.torch.step.terms import describe_samples, move_batch
 from mpidl.nn.torch.tracking import failures
+from mpidl.usercode.generators import Seeding
 
 PREDICT = "predict_step"
 VALUE = "value"  # the name of an output that is not in a dict
@@ -29,6 +33,47 @@ DEFINE = (
     "define predict_step(self, batch), which returns a tensor with a row for each sample, a list "
     "with a tensor or a string for each sample, or a dict of these"
 )
+
+
+class RandomStream:
+    """States of the global random generators that continue from one pass to the next.
+
+    A new seed for each pass would repeat draws after some 100,000 passes, since PyTorch's CPU
+    generator uses only 32 bits of a seed.
+
+    Args:
+        seed: The argument of `torch.manual_seed`, `numpy.random.seed` and `random.seed`, from 0 to
+            2**64 - 1. None draws one from the operating system.
+    """
+
+    def __init__(self, device: TorchDevice, seed: int | None = None) -> None:
+        seed = secrets.randbits(64) if seed is None else seed
+        self._generators = device.generators
+        self._numpy = np.random.MT19937(0)
+        with Seeding(self._generators):
+            for generator in self._generators:
+                generator.manual_seed(seed)
+            np.random.set_bit_generator(self._numpy)
+            np.random.seed(seed if seed < 1 << 32 else divmod(seed, 1 << 32))  # noqa: NPY002
+            random.seed(seed)
+            self._save()
+
+    def _save(self) -> None:
+        self._torch = [generator.get_state() for generator in self._generators]
+        self._python = random.getstate()
+
+    @contextmanager
+    def drawing(self) -> Iterator[None]:
+        """Let the global generators draw from this stream within a `with` block."""
+        with Seeding(self._generators):
+            for generator, state in zip(self._generators, self._torch, strict=True):
+                generator.set_state(state)
+            np.random.set_bit_generator(self._numpy)
+            random.setstate(self._python)
+            try:
+                yield
+            finally:
+                self._save()
 
 
 class ModuleRunner:
@@ -44,39 +89,57 @@ class ModuleRunner:
     ) -> None:
         self.module, self.device, self.title, self._layer = module, device, title, layer
 
-    def predict(self, batch: Any, position: step.StepContext) -> dict[str, OutputColumn]:
+    def predict(
+        self, batch: Any, position: step.StepContext, stream: RandomStream | None = None
+    ) -> dict[str, OutputColumn]:
         """Return the outputs of `predict_step`, or else of `forward`, for a collated batch.
+
+        Args:
+            stream: The source of random numbers, instead of the sample index.
 
         Raises:
             MpidlError: The user's code fails, or returns something that is not an array.
         """
         if defines(self.module, PREDICT):
-            return self.run(PREDICT, batch, position)
+            return self.run(PREDICT, batch, position, stream)
         try:
-            return self.run(self._call_forward, batch, position)
+            return self.run(self._call_forward, batch, position, stream)
         except MpidlError as error:
             raise error.replace(remedy=DEFINE) from error
 
     @property
     def sole_argument(self) -> str:
         """The name of the only input of a module that has no `predict_step`; otherwise ""."""
-        required = [] if defines(self.module, PREDICT) else self._arguments()[1]
+        required = self.required_arguments
         return required[0] if len(required) == 1 else ""
 
+    @property
+    def required_arguments(self) -> list[str]:
+        """The arguments of `forward` without a default; none if the module has `predict_step`."""
+        return [] if defines(self.module, PREDICT) else self._arguments[1]
+
+    @cached_property
     def _arguments(self) -> tuple[list[str], list[str]]:
-        """Return the named arguments of `forward`, and those that have no default."""
+        """The named arguments of `forward`, and those that have no default."""
         parameters = inspect.signature(self.module.forward).parameters.values()
         named = [p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)]
         return [p.name for p in named], [p.name for p in named if p.default is p.empty]
 
     def run(
-        self, method: str | Callable[[Any], Any], batch: Any, position: step.StepContext
+        self,
+        method: str | Callable[[Any], Any],
+        batch: Any,
+        position: step.StepContext,
+        stream: RandomStream | None = None,
     ) -> dict[str, OutputColumn]:
         """Call a step method, or any function of the batch, and return host arrays by name."""
-        if self._layer is not None:
+        if self._layer is None:
+            result = self._run_plain(method, batch, position, stream)
+        elif stream is None:
             result = self._layer.run(method, batch, position).result
-        else:
-            result = self._run_plain(method, batch, position)
+        else:  # inside the block in which the layer has seeded the generators
+            call = partial(self._layer.invoke, method) if isinstance(method, str) else method
+            result = self._layer.run(stream.drawing()(call), batch, position).result
         if isinstance(result, tuple):
             names = getattr(result, "_fields", [f"{VALUE}_{index}" for index in range(len(result))])
             result = dict(zip(names, result, strict=True))
@@ -106,10 +169,18 @@ class ModuleRunner:
         return columns
 
     def _run_plain(
-        self, method: str | Callable[[Any], Any], batch: Any, position: step.StepContext
+        self,
+        method: str | Callable[[Any], Any],
+        batch: Any,
+        position: step.StepContext,
+        stream: RandomStream | None,
     ) -> Any:
         call = partial(call_step, self.module, method) if isinstance(method, str) else method
-        seeding = self.device.seeded(0, EVALUATION, int(position.samples[0]), 0)
+        seeding: AbstractContextManager[object]
+        if stream is None:
+            seeding = self.device.seeded(0, EVALUATION, int(position.samples[0]), 0)
+        else:
+            seeding = stream.drawing()
         try:
             with self.device.working(), seeding, step.activate(position), torch.no_grad():
                 return call(move_batch(batch, self.device))
@@ -130,7 +201,7 @@ class ModuleRunner:
         under another name. A tuple batch supplies the required positional arguments. Any other
         batch is passed as a single argument.
         """
-        named, required = self._arguments()
+        named, required = self._arguments
         if isinstance(batch, Mapping):
             given = {name: self._cast(batch[name]) for name in named if name in batch}
             if given and given.keys() >= set(required):
@@ -161,6 +232,13 @@ def convert_field(value: Any) -> Any:
         return value  # such as a hash; PyTorch cannot stack it with the int64 of other records
     is_python_float = array.dtype.kind == "f" and not isinstance(value, np.ndarray)
     return to_sample_tensor(array.astype(np.float32) if is_python_float else array)
+
+
+def share_array(array: NDArray[Any]) -> torch.Tensor:
+    """Return a tensor that shares the memory of a writable array, which may be bfloat16."""
+    if array.dtype.kind == "V":
+        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(array)
 
 
 def stack_fields(records: Sequence[Mapping[str, Any]]) -> Any:

@@ -25,7 +25,9 @@ from mpidl.errors import STOPPED, ConfigError, MpidlError, PlatformError, wrap
 from mpidl.extras import load_extra
 from mpidl.inference.model_group import ModelGroup, read_sizes
 from mpidl.inference.source import ModelOptions
+from mpidl.launch.supervisor.notes import note_chunk, note_failure
 from mpidl.log import logger
+from mpidl.nn.torch.memory import keep_memory
 from mpidl.serving.access.rules import AccessControl, control_access
 from mpidl.serving.access.tls import refuse_old_tls
 from mpidl.serving.client.rest import Address
@@ -54,6 +56,8 @@ CONNECTIONS = 4096
 NICENESS = 10  # of worker ranks, so that rank 0 has priority on shared cores
 HEAD_START = 2.0  # seconds for rank 0 to print its error before a worker's exit ends the job
 COUNTING = 60.0  # seconds between counts of answers in the audit log
+STABLE = 60.0  # seconds after which a server without requests counts as started
+KEEP_ALIVE = 600  # seconds for which a REST connection may be idle between requests
 SWITCH = 2e-4  # seconds: a thread that computes must not wait long for the event loop
 
 
@@ -142,6 +146,7 @@ def serve(context: Context, options: Options, task: AuditedCommand) -> int:
         everybody.raise_on_all(None, "serving")
         return STOPPED
     connections = connect_ranks(context)
+    keep_memory()  # the page faults of new buffers cost more than copying a tensor
     if settings is None:
         os.nice(NICENESS)
         whole = answer_messages(context, connections[0], group)
@@ -158,6 +163,7 @@ def _exit_now(context: Context, error: Exception | None, task: AuditedCommand) -
     """Exit without MPI_Finalize, which cannot complete after ranks were lost."""
     task.journal.close()
     if error is not None:
+        note_failure(error)
         logger.error(str(wrap(error, "serving")))
     if not context.is_root:
         time.sleep(HEAD_START)  # the job should exit with rank 0's status
@@ -218,10 +224,15 @@ async def _run(
         control = control_access(settings.security, task.tell)
         repository = Repository(options.load, dispatcher, options.backend, task)
         repository.writes_files = options.channel is not None
-        for name in settings.models:
-            await repository.load(name)
-        await _listen(Server(repository, dispatcher, control.access), options, control, stop)
+        await repository.load_all()
+        server = Server(repository, dispatcher, control.access)
+        outage = asyncio.create_task(server.health.wait_for_outage())
+        outage.add_done_callback(lambda _: stop.set())
+        await _listen(server, options, control, stop)
         repository.tell_counts()
+        if outage.done():
+            raise outage.result()
+        note_chunk()  # an idle server is requeued too
     finally:
         dispatcher.close()
 
@@ -250,6 +261,7 @@ async def _listen(
     )
     waiting = asyncio.create_task(stop.wait())
     counting = asyncio.create_task(_audit_counts(server))
+    noting = asyncio.create_task(_note_service(server))
     location = endpoint.describe_endpoint(
         options.host,
         http_port,
@@ -268,6 +280,7 @@ async def _listen(
             await asyncio.wait((waiting, serving), return_when=asyncio.FIRST_COMPLETED)
         renewing.cancel()
     counting.cancel()
+    noting.cancel()
     logger.notice("stopping: no new requests are taken, those that wait are answered")
     if not await server.drain():
         logger.error("some requests were not answered within server.drain_timeout")
@@ -308,6 +321,15 @@ async def _reload_tls(control: AccessControl, announce: Callable[[str], None]) -
         await follow_renewals(control.tls, announce)
 
 
+async def _note_service(server: Server) -> None:
+    """Report progress to a job's supervisor, which does not restart a server forever without it."""
+    while time.time() < server.started + STABLE:
+        if any(version.stats.success.count for version in server.repository.versions()):
+            break
+        await asyncio.sleep(0.2)
+    note_chunk()
+
+
 async def _audit_counts(server: Server) -> None:
     """Periodically write request counts to the audit log; a failed write is retried later."""
     while True:
@@ -341,6 +363,7 @@ def _http_server(
         server_header=False,
         proxy_headers=False,  # any local user could spoof X-Forwarded-For
         limit_concurrency=CONNECTIONS,
+        timeout_keep_alive=KEEP_ALIVE,
         timeout_graceful_shutdown=2,
     )
     config.load()

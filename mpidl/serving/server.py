@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
@@ -16,6 +16,14 @@ import mpidl
 from mpidl.data.schema.field import Arrays
 from mpidl.serving.access.rules import AccessRules, OpenAccess
 from mpidl.serving.models.describe import describe_config, describe_metadata
+from mpidl.serving.models.inputs import (
+    check_inputs,
+    check_module_inputs,
+    correct_module_inputs,
+    count_rows,
+    describe_form,
+    split_records,
+)
 from mpidl.serving.models.repository import Repository, Version
 from mpidl.serving.models.table import Inputs
 from mpidl.serving.protocol.errors import (
@@ -23,12 +31,12 @@ from mpidl.serving.protocol.errors import (
     ServingError,
     TooLarge,
     Unavailable,
-    invalid_input,
 )
-from mpidl.serving.protocol.tensors import BYTES, TensorSpec, describe_tensor
+from mpidl.serving.protocol.tensors import TensorSpec, describe_tensor
 from mpidl.serving.scheduling.batcher import Pending
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.workers.dispatch import Dispatcher
+from mpidl.serving.workers.health import WorkerHealth
 
 EXTENSIONS = (
     "model_repository",
@@ -38,6 +46,7 @@ EXTENSIONS = (
     "generate",
 )
 MOST_INPUTS = 64
+T = TypeVar("T")
 
 
 class InferRequest(msgspec.Struct):
@@ -50,6 +59,7 @@ class InferRequest(msgspec.Struct):
         outputs: Names of the requested outputs; None for all.
         priority: Priority level, 1 being the highest; 0 uses the model's default.
         timeout: Queue timeout in microseconds; 0 uses the model's default.
+        seed: The seed of the model's random numbers; None draws fresh ones.
     """
 
     model: str
@@ -59,6 +69,7 @@ class InferRequest(msgspec.Struct):
     outputs: list[str] | None = None
     priority: int = 0
     timeout: int = 0
+    seed: int | None = None
 
 
 class InferResponse(msgspec.Struct):
@@ -97,6 +108,7 @@ class Server:
         self.access = access or OpenAccess()
         self.repository = repository
         self.dispatcher = dispatcher
+        self.health = WorkerHealth(dispatcher)
         self.settings = repository.settings.server
         self.draining = False
         self.pending_bytes = 0
@@ -115,7 +127,7 @@ class Server:
             workload = self.repository.find(name, version).workload
         except Unavailable:
             return False
-        return not self.draining and any(worker.alive for worker in workload.workers)
+        return not self.draining and workload.is_served
 
     def metadata(self) -> dict[str, Any]:
         """Return the server's name, version and protocol extensions."""
@@ -182,14 +194,15 @@ class Server:
         start = time.monotonic_ns()
         with counted(version, start), self.using(version):
             check_queueing(request)
-            if not version.about.takes_records:  # else the outputs are known only afterwards
+            notes: tuple[str, ...] = ()
+            if version.about.takes_records:
+                arrays = await self._run_records(version, request)
+            elif version.about.is_module:
+                arrays = await self._run_module(version, request)
+            else:
                 choose_outputs(version, version.about.outputs, request.outputs)
-            inputs, notes = await encode_columns(version, request.inputs)
-            check = split_records if version.about.takes_records else check_inputs
-            columns = check(version, inputs)
-            if version.outliers is not None:
-                version.outliers.check(CLIENT.get(), columns)
-            arrays = await self._wait(version, request, columns, len(inputs[0][1]))
+                inputs, notes = await encode_columns(version, request.inputs)
+                arrays = await self._run_fixed(version, request, inputs)
             specs = [describe_tensor(name, array) for name, array in arrays.items()]
             chosen = choose_outputs(version, specs, request.outputs)
             outputs = [(spec, arrays[spec.name]) for spec in chosen]
@@ -198,7 +211,9 @@ class Server:
 
     @contextmanager
     def using(self, version: Version) -> Iterator[None]:
-        """Keep a version loaded while a request uses it, even if it is replaced or unloaded."""
+        """Keep a version loaded while a request uses it, and record its client for the audit."""
+        if client := CLIENT.get():
+            self.repository.count_use(version, client)
         version.users += 1
         try:
             yield
@@ -206,8 +221,43 @@ class Server:
             version.users -= 1
             self.dispatcher.tell_idle()
 
+    async def _run_fixed(self, version: Version, request: InferRequest, inputs: Inputs) -> Arrays:
+        """Return the outputs of a model whose inputs have fixed shapes."""
+        inputs = check_inputs(version, inputs)
+        has_batch_axis = version.settings.max_batch_size > 0
+        if not has_batch_axis:
+            inputs = [(name, array[np.newaxis]) for name, array in inputs]
+        if not (rows := len(inputs[0][1])):
+            return _make_empty(version.about.outputs)
+        if version.outliers is not None:
+            version.outliers.check(CLIENT.get(), [array for _, array in inputs])
+        arrays = await self._wait(version, request, inputs, rows)
+        return arrays if has_batch_axis else {name: a[0, ...] for name, a in arrays.items()}
+
+    async def _run_records(self, version: Version, request: InferRequest) -> Arrays:
+        """Return the outputs of a Hugging Face model."""
+        if not (rows := count_rows(version, request.inputs)):
+            return _make_empty(version.about.outputs)
+        return await self._wait(version, request, split_records(version, request.inputs), rows)
+
+    async def _run_module(self, version: Version, request: InferRequest) -> Arrays:
+        """Return the outputs of a user's module."""
+        inputs = check_module_inputs(version, request.inputs)
+        rows = count_rows(version, inputs)
+        if not rows and version.about.origin == "declaration" and version.about.outputs:
+            return _make_empty(version.about.outputs)
+        try:
+            return await self._wait(version, request, inputs, rows)
+        except ServingError as error:
+            # Tensors that are not declared are no constraint: the module may take others too.
+            is_failure = type(error) is ServingError and version.about.origin != "declaration"
+            corrected = correct_module_inputs(version, inputs) if is_failure else None
+            if corrected is None:
+                raise
+        return await self._wait(version, request, corrected, rows)
+
     async def _wait(
-        self, version: Version, request: InferRequest, columns: list[Any], rows: int
+        self, version: Version, request: InferRequest, inputs: list[Any], rows: int
     ) -> Arrays:
         """Queue a request and wait for its outputs."""
         answer: asyncio.Future[Arrays] = asyncio.get_running_loop().create_future()
@@ -221,7 +271,13 @@ class Server:
             else:
                 answer.set_result(result)
 
-        pending = Pending(columns, rows, finish, request.priority, request.timeout * 1000)
+        pending = Pending(inputs, rows, finish, request.priority, request.timeout * 1000)
+        if request.seed is not None:
+            pending.seed = request.seed % (1 << 64)
+        if request.seed is not None or not rows or not version.settings.max_batch_size:
+            pending.form = None
+        elif version.about.is_module:  # other models have one form, or pad their records
+            pending.form = describe_form(inputs)
         self.dispatcher.submit(version.workload, pending)
         version.users += 1
         try:
@@ -251,6 +307,26 @@ def counted(version: Version, start: int) -> Iterator[None]:
     except ServingError as error:
         version.stats.add_failure(error.code, time.monotonic_ns() - start)
         raise
+
+
+async def gather_or_cancel(requests: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Await the parts of a request concurrently. The first error cancels the others."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(request) for request in requests]
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [task.result() for task in tasks]
+
+
+def _make_empty(outputs: Sequence[TensorSpec]) -> Arrays:
+    """Return outputs without rows."""
+    return {
+        spec.name: np.empty(
+            (0, *(max(size, 0) for size in spec.shape)), str if spec.dtype == object else spec.dtype
+        )
+        for spec in outputs
+    }
 
 
 def choose_outputs(
@@ -297,99 +373,3 @@ async def encode_columns(version: Version, inputs: Inputs) -> tuple[Inputs, tupl
         return inputs, ()
     # The table reader takes milliseconds, during which the event loop must serve other clients
     return await asyncio.to_thread(table.encode, inputs, version.settings.max_batch_size)
-
-
-def check_inputs(version: Version, inputs: Inputs) -> list[NDArray[Any]]:
-    """Validate a request's inputs, and return them in the model's order and dtypes.
-
-    Raises:
-        InvalidRequest: The inputs do not match the model.
-    """
-    about, given = version.about, dict(inputs)
-    if len(given) != len(inputs) or set(given) != {spec.name for spec in about.inputs}:
-        names = ", ".join(repr(name[:80]) for name, _ in inputs[:MOST_INPUTS])
-        raise InvalidRequest(
-            f"expected the inputs of model {version.model!r}, but got {len(inputs)}: {names}",
-            remedy=f"it takes {', '.join(spec.name for spec in about.inputs)}",
-        )
-    rows = _count_rows(version, given[about.inputs[0].name])
-    return [_check_input(spec, given[spec.name], rows, version) for spec in about.inputs]
-
-
-def split_records(version: Version, inputs: Inputs) -> list[Any]:
-    """Return one record for each row of a request; the worker validates their fields.
-
-    Raises:
-        InvalidRequest: Inputs are missing or empty, or their names repeat, or their lengths differ.
-    """
-    lengths = {_count_rows(version, array) for _, array in inputs}
-    if len(lengths) != 1 or len(dict(inputs)) != len(inputs):
-        raise InvalidRequest("the request must have inputs with distinct names and equal lengths")
-    if empty := [name for name, array in inputs if array.dtype == object and not array.size]:
-        raise invalid_input(empty[0], "must have at least one element")  # its axes may be huge
-    # Some clients send the strings of a Hugging Face model as (rows, 1)
-    is_known = bool(version.about.inputs)
-    fields = {
-        name: (array[:, 0] if is_known and array.shape[1:] == (1,) else array).tolist()
-        if array.dtype == object
-        else [array[row, ...] for row in range(len(array))]
-        for name, array in inputs
-    }
-    return [dict(zip(fields, row, strict=True)) for row in zip(*fields.values(), strict=True)]
-
-
-def _count_rows(version: Version, array: NDArray[Any]) -> int:
-    rows, most = len(array) if array.ndim else 0, version.settings.max_batch_size
-    if not 1 <= rows <= most:
-        raise InvalidRequest(
-            f"inference request batch-size must be 1 to {most} for {version.model!r}, got {rows}",
-            remedy="send several requests",
-            setting=f"models.{version.model}.max_batch_size",
-        )
-    return rows
-
-
-def _check_input(
-    spec: TensorSpec, array: NDArray[Any], rows: int, version: Version
-) -> NDArray[Any]:
-    """Validate and convert one input, imputing missing values if the model allows them."""
-    model, wanted = version.model, (rows, *spec.shape)
-    remedy = version.table.remedy if version.table else ""
-    if array.shape != wanted:
-        raise InvalidRequest(
-            f"unexpected shape for input {spec.name!r} for model {model!r}: expected "
-            f"{[-1, *spec.shape]}, got {list(array.shape)}",
-            remedy=remedy,
-            column=spec.name,
-        )
-    tokens = version.about.vocabulary
-    kinds = "iu" if tokens else "iuf" if spec.dtype.kind == "f" else "iufb"
-    numbers = array.dtype.kind in kinds or (not tokens and array.dtype.name == "bfloat16")
-    if array.dtype == object or not numbers:
-        what = BYTES if array.dtype == object else array.dtype.name
-        raise invalid_input(
-            spec.name, f"of model {model!r} takes {spec.datatype}, not {what}", remedy
-        )
-    if tokens and array.size and not (int(array.min()) >= 0 and int(array.max()) < tokens):
-        raise invalid_input(spec.name, f"of model {model!r} takes tokens from 0 to {tokens - 1}")
-    array = _convert(spec, array, model)
-    if spec.missing and np.isnan(array).any():
-        array = np.where(np.isnan(array), np.array(spec.missing, array.dtype), array)
-    if not tokens and not np.isfinite(array).all():
-        raise invalid_input(
-            spec.name,
-            f"of model {model!r} is not finite in {spec.datatype}",
-            "correct them, or omit these samples",
-        )
-    return array
-
-
-def _convert(spec: TensorSpec, array: NDArray[Any], model: str) -> NDArray[Any]:
-    """Cast an input to the model's dtype. Raises InvalidRequest if an integer cast is lossy."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        converted = array.astype(spec.dtype, copy=False)
-    if converted is not array and spec.dtype.kind != "f" and (converted != array).any():
-        raise invalid_input(
-            spec.name, f"of model {model!r} has values that {spec.datatype} cannot hold"
-        )
-    return converted

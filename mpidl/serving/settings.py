@@ -17,6 +17,7 @@ from mpidl.hub import MODEL
 from mpidl.inference.source import ModelOptions
 from mpidl.options import Place, Section
 from mpidl.paths import expand_path, map_settings
+from mpidl.serving.protocol.tensors import DTYPES, MOST_AXES, TensorSpec
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
@@ -25,6 +26,23 @@ Bytes = Annotated[int, msgspec.Meta(ge=1 << 10, le=1 << 40)]
 NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 SECURITY_PATHS = ("security.identity", "security.token_file")
 VERSION = re.compile(r"[1-9][0-9]{0,17}")
+
+
+class DeclaredTensor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A tensor of a module, in the terms of Triton's model configuration."""
+
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+    data_type: str
+    dims: Annotated[
+        tuple[Annotated[int, msgspec.Meta(ge=-1, le=1 << 40)], ...],
+        msgspec.Meta(max_length=MOST_AXES - 1),
+    ]
+
+    @property
+    def spec(self) -> TensorSpec:
+        """The tensor in the terms of the protocol."""
+        datatype = self.data_type.removeprefix("TYPE_").replace("STRING", "BYTES")
+        return TensorSpec(self.name, datatype, self.dims)
 
 
 class ModelSettings(Section, frozen=True):
@@ -41,7 +59,12 @@ class ModelSettings(Section, frozen=True):
         specific: The version numbers to serve with version_policy = "specific".
         outputs: The outputs to compute, as for `mpidl predict --output`. By default the task's
             predictions.
-        max_batch_size: Maximum number of samples in a batch, and in a single request.
+        input: For a module: declares its inputs, as [{name = "x", data_type = "FP32", dims = [3]}].
+            `dims` omits the batch axis, and -1 is any size.
+        output: For a module: declares the outputs that it returns, in the form of `input`.
+        allow_nan: Accept NaN and infinity in inputs and outputs.
+        max_batch_size: Maximum number of samples in a batch, and in a single request. 0 means that
+            the tensors have no batch axis, and each request runs alone.
         preferred_batch_size: Batch sizes at which a batch starts without waiting for more requests.
         max_queue_delay_microseconds: Dynamic batching: the maximum time that a request waits for
             other requests to join its batch.
@@ -75,7 +98,10 @@ class ModelSettings(Section, frozen=True):
     num_versions: Count = 1
     specific: tuple[Count, ...] = ()
     outputs: tuple[str, ...] = ()
-    max_batch_size: Count = 32
+    input: tuple[DeclaredTensor, ...] = ()
+    output: tuple[DeclaredTensor, ...] = ()
+    allow_nan: bool = False
+    max_batch_size: Number = 32
     preferred_batch_size: tuple[Count, ...] = ()
     max_queue_delay_microseconds: Microseconds = 0
     max_queue_size: Count = 1024
@@ -126,6 +152,25 @@ class ModelSettings(Section, frozen=True):
             remedy = f"choose one of 1 to priority_levels ({self.priority_levels})"
             what = f"default_priority_level ({self.default_priority_level}) exceeds priority_levels"
             raise place.error(what, "default_priority_level", remedy=remedy)
+        if self.options.batch_size and not self.max_batch_size:
+            what = "options.batch_size cannot split tensors that have no batch axis"
+            raise place.error(what, "max_batch_size", remedy="remove one of the two settings")
+        if self.output and self.outputs:
+            what = "output and outputs cannot be combined, since both select the outputs"
+            raise place.error(what, "outputs", remedy="remove outputs")
+        _check_declared(self.input, "input", place)
+        _check_declared(self.output, "output", place)
+
+
+def _check_declared(tensors: tuple[DeclaredTensor, ...], key: str, place: Place) -> None:
+    names = [tensor.name for tensor in tensors]
+    if len(set(names)) < len(names):
+        what = f"the names of the tensors must be distinct, got {', '.join(names)}"
+        raise place.error(what, key, remedy="declare each tensor once")
+    for tensor in tensors:
+        if tensor.spec.datatype not in DTYPES:
+            what = f"the tensor {tensor.name!r} has the unknown data_type {tensor.data_type!r}"
+            raise place.error(what, key, remedy=f"choose one of {', '.join(DTYPES)}")
 
 
 class ServerSettings(Section, frozen=True):
@@ -135,12 +180,14 @@ class ServerSettings(Section, frozen=True):
         max_request_bytes: Maximum size of one request in bytes.
         max_pending_bytes: Maximum total size in bytes of all requests being read, queued or
             answered; further requests are rejected.
+        max_streams: Maximum number of open gRPC streams. Each can buffer one incomplete request in
+            addition to `max_pending_bytes`.
         in_flight: Maximum number of outstanding batches per rank. With 2, a rank does not idle
             between batches, but batches are smaller.
         body_timeout: Timeout in seconds for a client to send its request, and to read the response.
         drain_timeout: Seconds that pending requests get to finish when the server stops.
-        worker_timeout: Seconds after which a rank that does not reply to a batch is considered
-            lost.
+        worker_timeout: Seconds after which a rank that has not replied to a batch gets no more
+            work, until it replies.
         allowed_hosts: Host names under which browsers may reach a server without an identity, such
             as a proxy's name; ".example.org" matches all subdomains. IP addresses, this machine's
             name and reserved names such as localhost are always allowed.
@@ -153,6 +200,7 @@ class ServerSettings(Section, frozen=True):
     drain_timeout: Annotated[float, msgspec.Meta(ge=0, le=86400)] = 60.0
     worker_timeout: Annotated[float, msgspec.Meta(gt=0, le=86400)] = 120.0
     allowed_hosts: tuple[str, ...] = ()
+    max_streams: Count = 256
 
 
 class SecuritySettings(Section, frozen=True):
@@ -165,8 +213,8 @@ class SecuritySettings(Section, frozen=True):
             tokens over gRPC).
         requests_per_second: Rate limit per client. 0 disables it.
         burst: Number of requests that a client may send at once after a pause.
-        failures: Failed authentication attempts after which a client address is locked out. 0
-            disables the lockout.
+        failures: Failed authentication attempts after which a client address is locked out, except
+            for valid credentials. 0 disables the lockout.
         lock_seconds: Length in seconds of the lockout, and of the window in which failures count.
         token_file: File with the token that `mpidl query` uses by default.
     """

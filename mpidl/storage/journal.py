@@ -7,7 +7,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from mpidl.comm.context import Context
+from mpidl.environment import JOB_CERTIFICATE
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import reading
@@ -147,7 +150,7 @@ class AuditedCommand:
 
 @contextmanager
 def audited(
-    command: str, context: Context | None, object: object, **details: Value
+    command: str, context: Context | None, object: object, signer: str = "", **details: Value
 ) -> Iterator[AuditedCommand]:
     """Write audit records for the start and the end of a command, which runs in the `with` block.
 
@@ -156,10 +159,13 @@ def audited(
 
     Args:
         object: The file or folder that the command works on.
+        signer: The identity that signs the log, unless the site or the job has one.
         details: Additional fields for the start record.
     """
     mark = mark_inputs()
     security = site_security(context)
+    if signer and not (security.identity or JOB_CERTIFICATE.value):
+        security = replace(security, identity=signer)
     journal = Journal.open(security, context)
     known = {"ranks": 1 if context is None else context.size} | details
     start = journal.add(f"{command}.started", object=object, details=known)

@@ -223,6 +223,11 @@ def _execute(code: Code) -> types.ModuleType:
     return module
 
 
+def forget_executed_code() -> None:
+    """Make the next use of each file execute it again, as in a new process."""
+    _execute.cache_clear()
+
+
 def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:
     """Execute a file in a uniquely named package, with fresh copies of `private` imports."""
     location = code.location()

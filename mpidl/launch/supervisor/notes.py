@@ -115,7 +115,7 @@ def note_progress(mark: str) -> None:
 
 @cache
 def note_chunk() -> None:
-    """Record that a chunk of results is on disk. Only a process's first call writes the note."""
+    """Record that results have been delivered. Only a process's first call writes the note."""
     note_progress(os.urandom(8).hex())
 
 

@@ -240,11 +240,13 @@ class SecuredAccess:
     # --- authentication ---
     def authenticate_peer(self, peer: Peer) -> Subject:
         now = self._clock()
-        if self._lockout.is_locked(peer.address, now):
-            raise TooMany("too many failed attempts to authenticate", remedy="wait")
         try:
             subject = self._identify(peer)
         except SecurityError as error:
+            # The users of a node share its address, so a lockout spares valid credentials.
+            if self._lockout.is_locked(peer.address, now):
+                what = "too many failed attempts to authenticate"
+                raise TooMany(what, remedy="present a valid certificate or token") from None
             # A request without credentials, such as the web page's before sign-in, is not a guess
             shown = peer.certificate is not None or peer.authorization is not None
             locked = shown and self._lockout.fail(peer.address, now)

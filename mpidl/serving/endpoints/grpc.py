@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakValueDictionary
 
 from mpidl.errors import wrap
 from mpidl.extras import load_extra
 from mpidl.serving.access.rules import AccessRules, Peer, sees
-from mpidl.serving.endpoints.json_body import check_input_count, check_parameters, whole_number
+from mpidl.serving.endpoints.json_body import (
+    check_input_count,
+    check_parameters,
+    read_seed,
+    whole_number,
+)
 from mpidl.serving.models.describe import schema_as_strings
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable, invalid_input
-from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, encode_raw
+from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, view_raw
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server, max_inputs
 from mpidl.serving.settings import ServerSettings
 from mpidl.serving.wire import SERVICE, load_messages
+from mpidl.serving.wire.raw_contents import append_raw_outputs, cut_raw_inputs, embed_message
 
 if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
@@ -77,7 +83,7 @@ CONTENTS = {
 }
 OPEN = ("ServerLive", "ServerReady")
 STREAM_AHEAD = 64  # concurrent requests per stream
-STREAMS = 64  # maximum open streams; each may buffer an incomplete message
+STREAMED_RESPONSE = 2  # the field number of ModelStreamInferResponse.infer_response
 CONCURRENT = 4096  # calls
 # Limit unread calls to one flow control window, and drop dead or stalled connections
 OPTIONS = (
@@ -108,15 +114,20 @@ def _parameters(fields: Any) -> dict[str, Any]:
     return values
 
 
-def read_request(message: Any, limit: int = MOST_INPUTS) -> InferRequest:
+def read_request(
+    message: Any, limit: int = MOST_INPUTS, raw: Sequence[memoryview] = ()
+) -> InferRequest:
     """Convert a ModelInferRequest with at most `limit` inputs to an `InferRequest`.
+
+    Args:
+        raw: The raw inputs, if they were cut from the message.
 
     Raises:
         ServingError: The request is inconsistent or uses an unsupported extension.
     """
     parameters = _parameters(message.parameters)
     check_parameters(parameters)
-    raw = message.raw_input_contents
+    raw = raw or message.raw_input_contents
     check_input_count(len(message.inputs), limit)
     if raw and len(raw) != len(message.inputs):
         raise InvalidRequest(
@@ -146,6 +157,7 @@ def read_request(message: Any, limit: int = MOST_INPUTS) -> InferRequest:
         [output.name for output in message.outputs[:MOST_INPUTS]] or None,
         whole_number(parameters, "priority"),
         whole_number(parameters, "timeout"),
+        read_seed(parameters),
     )
 
 
@@ -241,14 +253,14 @@ class Service:
         return self.messages.RepositoryModelUnloadResponse()
 
     # --- inference ---
-    async def model_infer(self, request: Any) -> Any:
+    async def model_infer(self, request: Any, raw: Sequence[memoryview] = ()) -> bytes:
         limit = MOST_INPUTS
         if len(request.inputs) > limit:
             version = self.server.repository.find(request.model_name, request.model_version)
             limit = max_inputs(version)
-        return self._response(await self.server.infer(read_request(request, limit)))
+        return self._response(await self.server.infer(read_request(request, limit, raw)))
 
-    def _response(self, response: InferResponse) -> Any:
+    def _response(self, response: InferResponse) -> bytes:
         message = self.messages.ModelInferResponse(
             model_name=response.model, model_version=response.version, id=response.id
         )
@@ -256,8 +268,8 @@ class Service:
             message.parameters["notes"].string_param = "\n".join(response.notes)
         for spec, array in response.outputs:
             message.outputs.add(name=spec.name, datatype=spec.datatype, shape=array.shape)
-            message.raw_output_contents.append(encode_raw(array))
-        return message
+        tensors = (view_raw(array) for _, array in response.outputs)
+        return append_raw_outputs(message.SerializeToString(), tensors)
 
     async def _unary(self, name: str, method: Method, context: Any) -> bytes:
         """Handle a unary call, converting errors to gRPC status codes."""
@@ -267,7 +279,10 @@ class Service:
             if name not in OPEN:  # health checks have empty messages and need no authentication
                 data = await self._intake.read(context, str(subject or context.peer()))
             with self.server.reserved(len(data)):
-                message = await method(self._read(name, data, subject))
+                request, raw = self._read(name, data, subject)
+                if name == "ModelInfer":
+                    return await self.model_infer(request, raw)
+                message = await method(request)
             if subject is not None and name == "RepositoryIndex":
                 keep = [m for m in message.models if sees(self.server.access, subject, m.name)]
                 del message.models[:]
@@ -277,14 +292,17 @@ class Service:
         except Exception as error:
             await self._abort(error, context)
 
-    def _read(self, name: str, data: bytes, subject: Subject | None) -> Any:
-        """Parse a request and check that its subject is authorized."""
+    def _read(
+        self, name: str, data: bytes, subject: Subject | None
+    ) -> tuple[Any, list[memoryview]]:
+        """Parse and authorize a request; also return the raw inputs that were cut from it."""
         self.server.check_size(len(data))
+        data, raw = cut_raw_inputs(data) if name == "ModelInfer" else (data, [])
         request = read_message(getattr(self.messages, f"{name}Request"), data)
         CLIENT.set(str(subject or ""))
         if subject is not None:
             check_right(self.server.access, subject, name, request)
-        return request
+        return request, raw
 
     def _admit(self, name: str, context: Any) -> Subject | None:
         """Authenticate a call before reading its message; return None if that is not required."""
@@ -310,10 +328,10 @@ class Service:
         ahead: asyncio.Queue[asyncio.Task[bytes] | None] = asyncio.Queue(STREAM_AHEAD)
         try:
             subject = self._admit("ModelInfer", context)
-            if self._streams >= STREAMS:
+            if self._streams >= self.server.settings.max_streams:
                 raise Unavailable(
-                    f"the limit is reached: {STREAMS} streams are open already",
-                    remedy="try again later",
+                    f"the limit is reached: {self._streams} streams are open already",
+                    remedy="try again later, or raise server.max_streams",
                 )
         except ServingError as error:
             await self._abort(error, context)
@@ -349,9 +367,9 @@ class Service:
         try:
             with self.server.reserved(len(data)):
                 subject = subject or self._admit("ModelInfer", context)
-                request = self._read("ModelInfer", data, subject)
+                request, raw = self._read("ModelInfer", data, subject)
                 answer.infer_response.id = request.id
-                answer.infer_response.CopyFrom(await self.model_infer(request))
+                return embed_message(STREAMED_RESPONSE, await self.model_infer(request, raw))
         except Exception as error:
             _, answer.error_message = _status(error)
         encoded: bytes = answer.SerializeToString()

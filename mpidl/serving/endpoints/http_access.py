@@ -27,7 +27,7 @@ EVENTS = b"text/event-stream; charset=utf-8"
 HEADER_LENGTH = b"inference-header-content-length"
 CONNECTION = "mpidl.connection"  # its transport, in the state of a connection
 PIECE = 256 << 10  # bytes of a response that a client must read within the timeout
-POLL = 0.02  # seconds between checks of the write buffer
+POLL = 0.02  # maximum seconds between checks of the write buffer
 
 
 class Answer(msgspec.Struct):
@@ -98,8 +98,8 @@ class AnswerSender:
             await self._send(
                 {"type": "http.response.body", "body": bytes(piece), "more_body": not last}
             )
-            await self._flushed()
-            self._extend(left)
+            self._extend(left)  # uvicorn's `send` waits while the write buffer is full
+        await self._flushed()
 
     async def _send_events(
         self, answer: Answer, parts: AsyncGenerator[bytes, None], left: asyncio.Timeout
@@ -123,10 +123,12 @@ class AnswerSender:
 
     async def _flushed(self) -> None:
         """Wait until the connection's write buffer is empty."""
+        pause = POLL / 16
         while self._connection is not None and self._connection.get_write_buffer_size():
             if self._connection.is_closing():
                 return
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, POLL)
 
 
 # Nobody can register a name below these (RFC 6761, RFC 6762, ICANN 2024)

@@ -29,7 +29,7 @@ from mpidl.serving.protocol.tensors import (
     check_datatype,
     convert_numbers,
     decode_raw,
-    encode_raw,
+    view_raw,
 )
 from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse
 
@@ -38,6 +38,7 @@ Shape = Annotated[list[int], msgspec.Meta(max_length=MOST_AXES)]
 NUMBER_BYTES = 128  # maximum JSON size of a number, including whitespace
 OTHER_BYTES = 1 << 16  # allowance for names and parameters
 RECORD_BYTES = 1 << 18  # JSON size of a sample of unknown shape, averaged over a full batch
+UNBATCHED_RECORDS = 32  # samples whose JSON size a request without a batch axis may have
 PIECE = 4096  # numbers encoded per call; the encoder holds the GIL
 REFUSED = ("shared_memory_region", "classification", "sequence_id")
 
@@ -114,20 +115,27 @@ def whole_number(parameters: Mapping[str, Any], name: str) -> int:
     return value
 
 
+def read_seed(parameters: Mapping[str, Any]) -> int | None:
+    """Return the parameter "seed", if it is set. Raises InvalidRequest unless it is an integer."""
+    return None if parameters.get("seed") is None else whole_number(parameters, "seed")
+
+
 def check_json(version: Version, size: int) -> None:
     """Raise TooLarge if a JSON body of `size` bytes is longer than any valid request for the model.
 
     This is checked first, because parsing a huge body would block the event loop.
     """
-    most = version.settings.max_batch_size
-    numbers = most * sum(math.prod(spec.shape) for spec in version.about.inputs)
+    about, most = version.about, version.settings.max_batch_size or 1
+    numbers = most * sum(abs(math.prod(spec.shape)) for spec in about.inputs)
     columns = version.table.json_bytes(most) if version.table else 0
-    records = most * RECORD_BYTES if version.about.takes_records else 0
+    records = 0
+    if about.takes_records or about.is_module:
+        records = (version.settings.max_batch_size or UNBATCHED_RECORDS) * RECORD_BYTES
     if size > numbers * NUMBER_BYTES + columns + records + OTHER_BYTES:
         raise TooLarge(
             f"the request has {size} bytes of JSON, which is too much for a batch of {most} "
             f"samples of model {version.model!r} (max_batch_size)",
-            remedy="send fewer samples at once",
+            remedy="send fewer samples at once, or send the tensors in binary form",
             setting=f"models.{version.model}.max_batch_size",
         )
 
@@ -175,6 +183,7 @@ def parse_infer(
         [output.name for output in outputs] or None,
         whole_number(parsed.parameters, "priority"),
         whole_number(parsed.parameters, "timeout"),
+        read_seed(parsed.parameters),
     )
     default = parsed.parameters.get("binary_data_output") is True
     binary = {o.name for o in outputs if o.parameters.get("binary_data", default) is True}
@@ -239,7 +248,7 @@ def _encode_numbers(array: NDArray[Any]) -> list[Any] | msgspec.Raw:
 def format_response(response: InferResponse, form: AnswerForm) -> tuple[bytes, int | None]:
     """Encode a response; return the body and, if binary tensors follow, the size of its JSON."""
     described: list[dict[str, Any]] = []
-    tail: list[bytes] = []
+    tail: list[memoryview] = []
     for spec, array in response.outputs:
         entry: dict[str, Any] = {
             "name": spec.name,
@@ -247,7 +256,7 @@ def format_response(response: InferResponse, form: AnswerForm) -> tuple[bytes, i
             "shape": list(array.shape),
         }
         if form.wants_bytes(spec.name):
-            tail.append(encode_raw(array))
+            tail.append(view_raw(array))
             entry["parameters"] = {"binary_data_size": len(tail[-1])}
         else:
             entry["data"] = _encode_numbers(array)

@@ -27,7 +27,7 @@ from mpidl.serving.endpoints.openai_requests import (
 from mpidl.serving.models.repository import Version
 from mpidl.serving.protocol import errors
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, UnsupportedParameter
-from mpidl.serving.server import InferRequest, Server
+from mpidl.serving.server import InferRequest, Server, gather_or_cancel
 
 if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
@@ -185,21 +185,30 @@ def embeds_text(version: Version) -> bool:
 
 async def _embed(server: Server, version: Version, body: EmbeddingBody) -> bytes:
     """Compute the embeddings in requests of at most `max_batch_size` inputs; return the JSON."""
-    if version.about.inputs and not embeds_text(version):  # a user's module declares no inputs
+    if not version.about.is_module and not embeds_text(version):
         what = f"model {version.model!r} does not compute text embeddings"
         raise InvalidRequest(what, remedy="use an embedding model", column="model")
     texts = [body.input] if isinstance(body.input, str) else body.input
-    size, vectors, tokens = version.settings.max_batch_size, list[NDArray[Any]](), 0
-    for start in range(0, len(texts), size):
-        inputs = [("text", np.array([t.encode() for t in texts[start : start + size]], object))]
+    size = version.settings.max_batch_size or len(texts)
+    # One request for each worker, so that a long list does not fill the queue
+    places = asyncio.Semaphore(min(len(version.workload.workers), version.settings.max_queue_size))
+
+    async def embed(start: int) -> tuple[NDArray[Any], int]:
+        part = np.array([text.encode() for text in texts[start : start + size]], object)
+        request = InferRequest(version.model, version.number, "", [("text", part)])
         try:
-            response = await server.infer(InferRequest(version.model, version.number, "", inputs))
+            async with places:
+                response = await server.infer(request)
         except InvalidRequest as error:
             where = f"in the inputs from number {start}" if start else ""
             raise error.replace(where=where, column="input") from error
         outputs = {spec.name: array for spec, array in response.outputs}
-        vectors.extend(_check_embeddings(outputs.get("embedding"), len(inputs[0][1]), body))
-        tokens += int(np.sum(outputs.get("tokens", 0)))
+        vectors = _check_embeddings(outputs.get("embedding"), len(part), body)
+        return vectors, int(np.sum(outputs.get("tokens", 0)))
+
+    parts = await gather_or_cancel(map(embed, range(0, len(texts), size)))
+    vectors = [vector for part, _ in parts for vector in part]
+    tokens = sum(count for _, count in parts)
     return await asyncio.to_thread(_format_embeddings, version.model, body, vectors, tokens)
 
 

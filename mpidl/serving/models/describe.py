@@ -13,8 +13,9 @@ from mpidl.serving.protocol.tensors import TensorSpec
 PLATFORM = "mpidl"
 
 
-def _describe_tensor(spec: TensorSpec) -> dict[str, Any]:
-    return {"name": spec.name, "datatype": spec.datatype, "shape": [-1, *spec.shape]}
+def _describe_tensor(spec: TensorSpec, version: Version) -> dict[str, Any]:
+    shape = spec.full_shape(version.settings.max_batch_size)
+    return {"name": spec.name, "datatype": spec.datatype, "shape": shape}
 
 
 def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any]:
@@ -23,8 +24,8 @@ def describe_metadata(version: Version, numbers: Sequence[str]) -> dict[str, Any
         "name": version.model,
         "versions": list(numbers),
         "platform": PLATFORM,
-        "inputs": [_describe_tensor(spec) for spec in version.about.inputs],
-        "outputs": [_describe_tensor(spec) for spec in version.about.outputs],
+        "inputs": [_describe_tensor(spec, version) for spec in version.about.inputs],
+        "outputs": [_describe_tensor(spec, version) for spec in version.about.outputs],
         **describe_schema(version),
     }
 
@@ -57,6 +58,8 @@ def _config_parameters(version: Version) -> dict[str, dict[str, str]]:
         parameters["generate"] = "true"
     if about.spec:
         parameters["spec"] = about.spec
+    if about.is_module:
+        parameters["tensors"] = about.origin
     parameters |= schema_as_strings(version)
     return {key: {"string_value": value} for key, value in parameters.items()}
 
@@ -69,7 +72,7 @@ def describe_config(version: Version) -> dict[str, Any]:
         "all": {"all": {}},
         "specific": {"specific": {"versions": list(settings.specific)}},
     }
-    return {
+    config = {
         "name": version.model,
         "platform": PLATFORM,
         "backend": PLATFORM,
@@ -78,7 +81,10 @@ def describe_config(version: Version) -> dict[str, Any]:
         "input": [_config_tensor(spec) for spec in about.inputs],
         "output": [_config_tensor(spec) for spec in about.outputs],
         "dynamic_batching": {
-            "preferred_batch_size": list(settings.preferred_batch_size),
+            # A full batch starts at once too, and coffea requires an entry.
+            "preferred_batch_size": list(
+                settings.preferred_batch_size or [settings.max_batch_size]
+            ),
             "max_queue_delay_microseconds": settings.max_queue_delay_microseconds,
             "priority_levels": settings.priority_levels,
             "default_priority_level": settings.default_priority_level,
@@ -98,3 +104,6 @@ def describe_config(version: Version) -> dict[str, Any]:
         ],
         "parameters": _config_parameters(version),
     }
+    if not settings.max_batch_size:
+        del config["dynamic_batching"]
+    return config

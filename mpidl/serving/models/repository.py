@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -35,8 +35,9 @@ from mpidl.serving.scheduling.batcher import Batcher, Worker
 from mpidl.serving.scheduling.outliers import OutlierLimit
 from mpidl.serving.scheduling.stats import ModelStatistics
 from mpidl.serving.settings import VERSION, ModelSettings, Settings, resolve_name
-from mpidl.serving.workers.dispatch import BatchWorkload, Dispatcher, RecordWorkload
+from mpidl.serving.workers.dispatch import NO_WORKER, Dispatcher
 from mpidl.serving.workers.generation import Generation
+from mpidl.serving.workers.workloads import BatchWorkload, RecordWorkload
 from mpidl.storage import current_operation, is_sealed
 from mpidl.storage.journal import AuditedCommand
 from mpidl.task import InputSpec
@@ -69,14 +70,9 @@ def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
     return {number: paths[number] for number in order}
 
 
-def identify(source: ModelSource, settings: ModelSettings) -> tuple[Any, ...]:
-    """Return a tuple that changes whenever a model's files or settings change."""
-    stats = {file.absolute(): file.stat() for file in source.files}
-    return (*((f, s.st_ino, s.st_size, s.st_mtime_ns) for f, s in stats.items()), settings)
-
-
 READY, LOADING, UNAVAILABLE = "READY", "LOADING", "UNAVAILABLE"
 UNLOADED = (UNAVAILABLE, "unloaded")
+T = TypeVar("T")
 
 
 @dataclass(eq=False)
@@ -86,7 +82,6 @@ class Version:
     Attributes:
         number: The version number as a string.
         settings: The model's section of models.toml.
-        identity: File metadata and settings at load time, used to detect changes.
         about: The model's inputs and outputs, as reported by a worker.
         generation: The active generation requests; None unless this is a language model.
         coder: The tokenizer; None if the model has no tokenizer or its tokenizer is unknown.
@@ -94,12 +89,12 @@ class Version:
         outliers: The outlier detector, if enabled.
         table: The encoder of raw table columns; None unless the model was trained on a table.
         classes: Class names, or class numbers, in the order of the outputs.
+        clients: Requests of each authenticated client that are not yet in the audit log.
     """
 
     model: str
     number: str
     settings: ModelSettings
-    identity: tuple[Any, ...]
     load: Load
     about: Loaded
     workload: BatchWorkload
@@ -110,6 +105,7 @@ class Version:
     outliers: OutlierLimit | None = None
     table: TableInput | None = None
     classes: tuple[str | int, ...] = ()
+    clients: dict[str, int] = field(default_factory=dict)
 
     @property
     def aliases(self) -> tuple[str, ...]:
@@ -130,6 +126,7 @@ class Repository:
     """
 
     writes_files = False
+    _has_started = False  # whether the first models have been loaded
 
     def __init__(
         self,
@@ -148,7 +145,9 @@ class Repository:
         self._reasons: dict[str, tuple[str, str]] = {}  # name -> state, reason
         self._handles = itertools.count(1)
         self._lock = asyncio.Lock()
-        dispatcher.on_lost.append(self._on_lost)
+        self._reading = asyncio.Lock()  # one helper thread at a time reads and verifies files
+        self._opening: list[Worker] = []  # each worker once for each version that it is loading
+        dispatcher.on_change.append(lambda: self._background(self._refill()))
         self._tasks: set[asyncio.Task[None]] = set()
 
     # --- finding ---
@@ -183,72 +182,86 @@ class Repository:
 
     @property
     def ready(self) -> bool:
-        """Whether every configured model is loaded, except those that were explicitly unloaded."""
+        """Whether every configured model is served, except those that were explicitly unloaded."""
         wanted = [name for name in self.settings.models if self._reasons.get(name) != UNLOADED]
-        return all(self._models.get(name) for name in wanted)
+        is_served = all(version.workload.is_served for version in self.versions())
+        return is_served and all(self._models.get(name) for name in wanted)
 
     def index(self, *, ready: bool = False) -> Iterator[dict[str, str]]:
         """Yield the protocol's repository index; with `ready`, only the loaded versions."""
         for name in dict.fromkeys((*self.settings.models, *self._models)):
             versions = self._models.get(name, {})
-            for number in versions:
-                yield {"name": name, "version": number, "state": READY, "reason": ""}
+            for number, version in versions.items():
+                entry = {"name": name, "version": number}
+                if version.workload.is_served:
+                    yield entry | {"state": READY, "reason": ""}
+                elif not ready:
+                    yield entry | {"state": UNAVAILABLE, "reason": NO_WORKER}
             if not versions and not ready:
                 state, reason = self._reasons.get(name, (UNAVAILABLE, ""))
                 yield {"name": name, "version": "", "state": state, "reason": reason}
 
     # --- loading ---
+    async def load_all(self) -> None:
+        """Load all models at the start, on all workers at once. Raises ServingError on failure."""
+        async with self._lock:
+            await _gather(map(self._load, self.settings.models))
+            self._has_started = True
+
     async def load(self, name: str) -> None:
-        """Load a model's new or changed versions; unload versions that `version_policy` excludes.
+        """Load the versions of a model that `version_policy` selects, and unload the old ones.
+
+        Files that seem unchanged are loaded too, since a model's code may read other files.
 
         Raises:
             ServingError: Loading failed; the previously loaded versions keep serving.
         """
         async with self._lock:
-            try:
-                self.settings = self._read()
-                if name not in self.settings.models:
-                    raise NotFound(f"failed to load {name[:128]!r}, no such model in the settings")
-                self._reasons[name] = (LOADING, "")
-                await self._load(name, self.settings.models[name])
-            except (MpidlError, OSError) as error:
-                known = wrap(error, f"loading {name!r}")
-                self._audit.add(
-                    "model.refused", object=name[:128], decision="denied", error=known.what[:500]
-                )
-                if name in self.settings.models:
-                    self._reasons[name] = (UNAVAILABLE, known.what[:500])
-                if isinstance(error, ServingError):
-                    raise
-                raise Unavailable(
-                    f"failed to load {name!r}: {known.what}",
-                    where=known.where,
-                    remedy=known.remedy,
-                    setting=known.setting,
-                    file=known.file,
-                    column=known.column,
-                    option=known.option,
-                ) from error
+            await self._load(name)
+            self._has_started = True
 
-    async def _load(self, name: str, settings: ModelSettings) -> None:
+    async def _load(self, name: str) -> None:
+        try:
+            self.settings = self._read()
+            if name not in self.settings.models:
+                raise NotFound(f"failed to load {name[:128]!r}, no such model in the settings")
+            self._reasons[name] = (LOADING, "")
+            await self._replace_versions(name, self.settings.models[name])
+        except (MpidlError, OSError) as error:
+            known = wrap(error, f"loading {name!r}")
+            self._audit.add(
+                "model.refused", object=name[:128], decision="denied", error=known.what[:500]
+            )
+            if name in self.settings.models:
+                self._reasons[name] = (UNAVAILABLE, known.what[:500])
+            if isinstance(error, ServingError):
+                raise
+            raise Unavailable(
+                f"failed to load {name!r}: {known.what}",
+                where=known.where,
+                remedy=known.remedy,
+                setting=known.setting,
+                file=known.file,
+                column=known.column,
+                option=known.option,
+            ) from error
+
+    async def _replace_versions(self, name: str, settings: ModelSettings) -> None:
         paths = find_versions(settings, self.settings.folder)
-        before = self._models.get(name, {})
         now: dict[str, Version] = {}
         with ExitStack() as undo:  # if one version fails to load, unload the other new ones
             for number, path in paths.items():
-                load, source = await asyncio.to_thread(self._locate, path, settings)
-                identity = identify(source, settings)
-                old = before.get(number)
-                if old is not None and old.identity == identity:
-                    now[number] = old
-                else:
-                    now[number] = await self._open(name, number, settings, identity, load, source)
-                    undo.callback(self._retire, now[number])
+                load, source = await self._read_files(self._locate, path, settings)
+                now[number] = await self._open(name, number, settings, load, source)
+                undo.callback(self._retire, now[number])
             undo.pop_all()
+        for version in self._models.get(name, {}).values():
+            self._retire(version)
         self._models[name] = dict(sorted(now.items(), key=lambda item: int(item[0])))
-        for version in before.values():
-            if version not in now.values():
-                self._retire(version)
+
+    async def _read_files(self, function: Callable[..., T], *arguments: object) -> T:
+        async with self._reading:
+            return await asyncio.to_thread(function, *arguments)
 
     def _locate(self, path: Path, settings: ModelSettings) -> tuple[Load, ModelSource]:
         """Find a model's files, which may download them, and return the request to load it."""
@@ -268,43 +281,53 @@ class Repository:
             settings.cache,
             resolve(settings.tokenizer),
             options,
+            tuple(tensor.spec for tensor in settings.input),
+            tuple(tensor.spec for tensor in settings.output),
+            settings.allow_nan,
+            executes_again=self._has_started and source.kind == "code" and not source.weights,
         )
         return load, source
 
     async def _open(
-        self,
-        name: str,
-        number: str,
-        settings: ModelSettings,
-        identity: tuple[Any, ...],
-        load: Load,
-        source: ModelSource,
+        self, name: str, number: str, settings: ModelSettings, load: Load, source: ModelSource
     ) -> Version:
-        """Load a model version on one rank after another, so that other ranks keep serving."""
+        """Load a model version on its ranks, and register it with the scheduler."""
         handle = next(self._handles)
         workers = self._choose(settings.instances)
-        with ExitStack() as undo:
+        with ExitStack() as opening, ExitStack() as undo:
+            for worker in workers:
+                self._opening.append(worker)
+                opening.callback(self._opening.remove, worker)
             undo.callback(lambda: self._background(self._close_on(workers, handle)))
             with ExitStack() as stack:  # other nodes may not have the site's settings
-                await asyncio.to_thread(self._admit, source, stack)
-                about = await self._open_on(workers[0], handle, load)
-                for worker in workers[1:]:
-                    if await self._open_on(worker, handle, load) != about:
-                        raise Unavailable(f"the files of {name!r} changed while they were loaded")
-            await asyncio.to_thread(self._log_loaded, source, name, number)
+                await self._read_files(self._admit, source, stack)
+                about, *others = await self._open_on_all(workers, handle, load)
+            if not all(_is_same_model(about, other) for other in others):
+                raise Unavailable(f"the files of {name!r} changed while they were loaded")
+            await self._read_files(self._log_loaded, source, name, number)
             spec = msgspec.json.decode(about.spec, type=InputSpec) if about.spec else None
-            coder = await asyncio.to_thread(self._open_coder, name, load, about, spec)
-            table = await asyncio.to_thread(open_table_input, spec)
+            coder = await self._read_files(self._open_coder, name, load, about, spec)
+            table = await self._read_files(open_table_input, spec)
             undo.pop_all()
+        if about.origin == "signature":
+            logger.notice(
+                f"the dtypes and shapes of {name!r} are unknown. For clients that read its "
+                f"metadata, such as coffea and perf_analyzer, declare models.{name}.input"
+            )
         stats = ModelStatistics()
         kind = RecordWorkload if about.takes_records else BatchWorkload
-        workload = kind(handle, Batcher(settings), workers, outputs=about.outputs, stats=stats)
-        version = Version(
-            name, number, settings, identity, load, about, workload, None, coder, stats
-        )
-        version.table, version.classes = table, list_classes(spec) if spec else about.class_names
+        workload = kind(handle, Batcher(settings), workers, stats=stats)
+        version = Version(name, number, settings, load, about, workload, None, coder, stats)
+        version.table = table if settings.max_batch_size else None
+        version.classes = list_classes(spec) if spec else about.class_names
         self._schedule(version)
         return version
+
+    async def _open_on_all(self, workers: list[Worker], handle: int, load: Load) -> list[Loaded]:
+        """Load a version on its ranks: one at a time if the others must keep serving."""
+        if self._has_started and self._models:
+            return [await self._open_on(worker, handle, load) for worker in workers]
+        return await _gather(self._open_on(worker, handle, load) for worker in workers)
 
     def _admit(self, source: ModelSource, stack: ExitStack) -> None:
         """Check the permission for a model, and verify its files until `stack` is closed."""
@@ -346,7 +369,7 @@ class Repository:
         if about.processor:
             return Processor.from_files(about.processor)
         if not about.context:
-            if load.tokenizer and not (about.takes_records and about.inputs):
+            if load.tokenizer and not about.takes_records:
                 raise Unavailable(
                     f"{name!r} has a tokenizer, but does not generate text",
                     remedy=about.no_text,
@@ -368,7 +391,30 @@ class Repository:
             self._log_counts(version)
         self._audit.journal.sign_head()
 
+    def count_use(self, version: Version, client: str) -> None:
+        """Count a request of an authenticated client; its first goes to the audit log at once."""
+        is_first = client not in version.clients
+        version.clients[client] = version.clients.get(client, 0) + 1
+        if is_first:
+            with suppress(MpidlError):  # `tell_counts` tries again, and reports the error
+                self._log_use(version, client)
+
+    def _log_use(self, version: Version, client: str) -> None:
+        self._audit.add(
+            "serve.used",
+            object=version.model,
+            version=version.number,
+            subject=client,
+            requests=version.clients[client],
+        )
+        version.clients[client] = 0
+
     def _log_counts(self, version: Version) -> None:
+        for client, requests in list(version.clients.items()):
+            if requests:
+                self._log_use(version, client)
+            else:
+                del version.clients[client]
         if version.outliers is not None:
             version.outliers.tell(self._audit, version.model, version.number)
         stats = version.stats
@@ -388,23 +434,18 @@ class Repository:
         """Choose the ranks for a new version, preferring ranks with fewer models."""
         alive = self._by_load()
         if not alive:
-            raise Unavailable(
-                "cannot load a model: all ranks are lost", remedy="start the server again"
-            )
+            raise Unavailable("cannot load a model: no worker is healthy", remedy="try again later")
         return alive[: instances or None]
 
     def _by_load(self) -> list[Worker]:
         """Return the live ranks, sorted by their number of models."""
         alive = [worker for worker in self._dispatcher.workers if worker.alive]
-        workloads = self._dispatcher.scheduler.workloads
-        return sorted(alive, key=lambda worker: sum(worker in each.workers for each in workloads))
+        holders = [w for each in self._dispatcher.scheduler.workloads for w in each.workers]
+        return sorted(alive, key=(holders + self._opening).count)
 
-    # --- lost ranks ---
-    def _on_lost(self) -> None:
-        """Reload a lost rank's models on ranks that do not have them yet."""
-        self._background(self._refill())
-
+    # --- lost and recovered ranks ---
     async def _refill(self) -> None:
+        """Load each version that has too few healthy ranks on ranks that do not have it yet."""
         async with self._lock:
             for version in self.versions():
                 try:
@@ -414,11 +455,13 @@ class Repository:
 
     async def _refill_version(self, version: Version) -> None:
         workload = version.workload
-        while sum(worker.alive for worker in workload.workers) < version.settings.instances:
+        wanted = version.settings.instances or len(self._dispatcher.workers)
+        while sum(worker.alive for worker in workload.workers) < wanted:
             others = [worker for worker in self._by_load() if worker not in workload.workers]
             if not others:
                 return
-            if await self._open_on(others[0], workload.handle, version.load) != version.about:
+            about = await self._open_on(others[0], workload.handle, version.load)
+            if not _is_same_model(about, version.about):
                 await self._close_on(others[:1], workload.handle)
                 raise Unavailable(
                     "the model's files have changed since it was loaded", remedy="load it again"
@@ -464,10 +507,15 @@ class Repository:
         """Unload a version from these ranks."""
         for worker in workers:
             if worker.alive:
-                with suppress(ServingError):  # the rank is lost, and the model with it
-                    await self._dispatcher.call(
-                        worker, lambda number: pack_message(Head(Kind.UNLOAD, handle, number))
-                    )
+                await self._close(worker, handle)
+            else:  # it may never reply
+                self._background(self._close(worker, handle))
+
+    async def _close(self, worker: Worker, handle: int) -> None:
+        with suppress(ServingError):  # the rank is lost, and the model with it
+            await self._dispatcher.call(
+                worker, lambda number: pack_message(Head(Kind.UNLOAD, handle, number))
+            )
 
     async def wait_idle(self, versions: list[Version]) -> None:
         """Wait until these versions have no queued or running requests."""
@@ -483,6 +531,23 @@ class Repository:
             await idle.wait()
         finally:
             self._dispatcher.on_idle.remove(look)
+
+
+async def _gather(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Await calls concurrently. After all have ended, raise the first error, if any."""
+    results = []
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        results.append(result)
+    return results
+
+
+def _is_same_model(first: Loaded, second: Loaded) -> bool:
+    """Compare the descriptions from two workers. A module's trial outputs may be random."""
+    if first.is_module:
+        return (first.digest, first.file) == (second.digest, second.file)
+    return first == second
 
 
 def _check_plaintext_allowed(path: Path) -> None:

@@ -9,6 +9,8 @@ from typing import Any, ClassVar
 from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.pretrained.limits import find_nesting_problem
 
+TIMED_OUT = "server.worker_timeout"  # in the message for a request that clients must not repeat
+
 
 class ServingError(MpidlError):
     """A request failed. The message is sent to the client.

@@ -1,9 +1,8 @@
-"""Messages between rank 0 and the worker ranks: a fixed header, then raw bytes or JSON."""
+"""Messages between rank 0 and the worker ranks: a fixed header, then tensors or JSON."""
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -11,24 +10,25 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.comm import codec
 from mpidl.errors import UNDECODABLE, MpidlError, wrap
 from mpidl.inference.source import ModelOptions
-from mpidl.serving.protocol.tensors import TensorSpec
+from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec
 
 Buffer = NDArray[np.uint8]
 T = TypeVar("T")
-_HEAD = struct.Struct("<BxxxIQIxxxxQQQQ")
+_HEAD = struct.Struct("<BxxxIQIxxxxQQQQ8x")  # padded to `codec.ALIGNMENT`
 HEAD = _HEAD.size
 
 
 class Kind(IntEnum):
     """The type of a message."""
 
-    BATCH = 1  # to a rank: inputs of a batch
+    BATCH = 1  # to a rank: a `TensorBatch`
     LOAD = 2  # to a rank: open a model, `Load` as JSON
     UNLOAD = 3  # to a rank: forget a model
     STOP = 4  # to a rank: end
-    DONE = 5  # from a rank: outputs of a batch, or a `Loaded` as JSON
+    DONE = 5  # from a rank: a `RequestOutputs` for each request, or a `Loaded` as JSON
     FAILED = 6  # from a rank: an error message
     STEP = 7  # to a rank: run a decoding step, `TextStep` as JSON; the answer is a `TextProgress`
     RECORDS = 8  # to a rank: a batch of records, see `mpidl.serving.workers.records`
@@ -57,8 +57,42 @@ class Head(NamedTuple):
     output: int = 0
 
 
+class TensorBatch(msgspec.Struct, frozen=True, array_like=True):
+    """The inputs of requests with equal names, dtypes and shapes, joined along the batch axis.
+
+    Attributes:
+        inputs: Arrays by name; BYTES are nested lists.
+        rows: Number of samples of each request; [1] if there is no batch axis.
+        seed: The random seed that the only request names, or None for fresh random numbers.
+    """
+
+    inputs: dict[str, Any]
+    rows: list[int]
+    seed: int | None = None
+
+
+class RequestOutputs(msgspec.Struct, array_like=True):
+    """A worker's reply to one request: arrays or lists of strings by name, or why it is invalid."""
+
+    outputs: dict[str, Any] = {}
+    error: str = ""
+    is_too_long: bool = False
+
+    def arrays(self) -> dict[str, NDArray[Any]]:
+        """Return the outputs, with strings as Unicode arrays."""
+        return {
+            name: np.array(values, str) if isinstance(values, list) else values
+            for name, values in self.outputs.items()
+        }
+
+
 class Load(msgspec.Struct, frozen=True):
-    """A request to a worker to load a model."""
+    """A request to a worker to load a model.
+
+    Attributes:
+        declared_inputs: The tensors that models.toml declares, like `declared_outputs`.
+        executes_again: Whether the file of a module runs again, since it may read the weights.
+    """
 
     path: str
     outputs: tuple[str, ...]
@@ -68,6 +102,10 @@ class Load(msgspec.Struct, frozen=True):
     cache: Literal["float", "int8"] = "float"
     tokenizer: str = ""
     options: ModelOptions = ModelOptions()
+    declared_inputs: tuple[TensorSpec, ...] = ()
+    declared_outputs: tuple[TensorSpec, ...] = ()
+    allow_nan: bool = False
+    executes_again: bool = False
 
 
 class Loaded(msgspec.Struct, frozen=True):
@@ -83,9 +121,10 @@ class Loaded(msgspec.Struct, frozen=True):
             token inputs.
         spec: The model's `InputSpec` as JSON, which clients use to read files.
         eos_tokens: The end-of-text tokens stored with the model.
-        takes_records: Whether the model takes records instead of fixed input arrays.
+        takes_records: Whether this is a Hugging Face model, which takes texts or images.
         processor: The files of a transformers model's tokenizer, if the model generates text.
         no_text: The reason why the model does not generate text.
+        origin: The source of `inputs`.
     """
 
     inputs: tuple[TensorSpec, ...]
@@ -103,6 +142,12 @@ class Loaded(msgspec.Struct, frozen=True):
     takes_records: bool = False
     processor: dict[str, bytes] = {}
     no_text: str = ""
+    origin: TensorOrigin = "model"
+
+    @property
+    def is_module(self) -> bool:
+        """Whether this is a user's module, whose own code decides which tensors it takes."""
+        return self.origin != "model"
 
 
 class TextStart(msgspec.Struct, frozen=True):
@@ -156,16 +201,11 @@ def describe_error(error: Exception) -> str:
     return str(wrap(error, "serving"))[:10_000]
 
 
-def pack_message(head: Head, arrays: Sequence[NDArray[Any]] = ()) -> Buffer:
-    """Return a message whose body is the concatenated bytes of the arrays."""
-    size = sum(array.nbytes for array in arrays)
-    message = np.empty(HEAD + size, np.uint8)
+def pack_message(head: Head, body: bytes = b"") -> Buffer:
+    """Return a message with this body."""
+    message = np.empty(HEAD + len(body), np.uint8)
     set_head(message, head)
-    place = HEAD
-    for array in arrays:
-        part = message[place : place + array.nbytes].view(array.dtype)
-        part.reshape(array.shape)[...] = array
-        place += array.nbytes
+    message.data[HEAD:] = body
     return message
 
 
@@ -174,17 +214,16 @@ def set_head(message: Buffer, head: Head) -> None:
     _HEAD.pack_into(message.data, 0, *head._replace(size=message.size - HEAD))
 
 
-def pack_batch(handle: int, number: int, columns: Sequence[Sequence[NDArray[Any]]]) -> Buffer:
-    """Return a BATCH message. `columns[i][j]` is the (rows, ...) array of input i of request j."""
-    rows = sum(len(array) for array in columns[0])
-    return pack_message(
-        Head(Kind.BATCH, handle, number, rows), [array for column in columns for array in column]
-    )
+def pack_values(head: Head, values: Any) -> Buffer:
+    """Return a message whose body has plain values and arrays; see `codec.unpack_buffer`."""
+    message = codec.pack_buffer(values, HEAD)
+    set_head(message, head)
+    return message
 
 
 def pack_object(head: Head, value: Any) -> Buffer:
     """Return a message whose body is `value` as JSON."""
-    return pack_message(head, [np.frombuffer(msgspec.json.encode(value), np.uint8)])
+    return pack_message(head, msgspec.json.encode(value))
 
 
 def unpack_message(message: Buffer) -> tuple[Head, Buffer]:
@@ -206,24 +245,3 @@ def unpack_object(body: Buffer, kind: type[T]) -> T:
         return msgspec.json.decode(body.tobytes(), type=kind)
     except UNDECODABLE as error:
         raise MpidlError(f"a message cannot be read by the receiving rank: {error}") from error
-
-
-def split(body: Buffer, specs: Sequence[TensorSpec], rows: int) -> list[NDArray[Any]]:
-    """Split a message body into one (rows, ...) array per tensor spec, without copying if aligned.
-
-    Raises:
-        MpidlError: The body's size does not match the specs.
-    """
-    if body.size != rows * sum(spec.row_bytes for spec in specs):
-        raise MpidlError(
-            f"a message of {rows} samples has {body.size} bytes, which is not the expected size"
-        )
-    arrays, place = [], 0
-    for spec in specs:
-        size = rows * spec.row_bytes
-        part = body[place : place + size]
-        if place % spec.dtype.itemsize:
-            part = part.copy()
-        arrays.append(part.view(spec.dtype).reshape(rows, *spec.shape))
-        place += size
-    return arrays

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
 
 import ml_dtypes
 import msgspec
@@ -39,6 +39,10 @@ NAMES = {dtype: name for name, dtype in DTYPES.items()}
 MOST_AXES = 16
 MOST_ELEMENTS = 1 << 40  # no real tensor is larger
 _LENGTH = struct.Struct("<I")
+# The source of a model's published inputs. Those from the "model" itself or from a "declaration"
+# are binding. Those from the dataset of a module's "run" are not, and from the "signature" of its
+# `forward` only the names are known.
+TensorOrigin = Literal["model", "declaration", "run", "signature"]
 
 
 class TensorSpec(msgspec.Struct, frozen=True):
@@ -46,7 +50,7 @@ class TensorSpec(msgspec.Struct, frozen=True):
 
     Attributes:
         datatype: The protocol's name of the dtype, such as "FP32".
-        shape: Shape of one sample.
+        shape: Shape of one sample, or of the tensor if there is no batch axis; -1 is any size.
         missing: The values that replace NaN: a single value, or one per channel. If empty, NaN is
             rejected.
     """
@@ -60,27 +64,38 @@ class TensorSpec(msgspec.Struct, frozen=True):
     def dtype(self) -> np.dtype[Any]:
         return DTYPES[self.datatype]
 
-    @property
-    def row_bytes(self) -> int:
-        """Return the size of one sample in bytes."""
-        return math.prod(self.shape) * self.dtype.itemsize
+    def fits(self, shape: Sequence[int]) -> bool:
+        """Return whether a shape, without any batch axis, matches this tensor's."""
+        if len(shape) != len(self.shape):
+            return False
+        return all(size in (-1, actual) for size, actual in zip(self.shape, shape, strict=True))
+
+    def full_shape(self, max_batch_size: int) -> list[int]:
+        """Return the shape as the protocol publishes it, with -1 for a batch axis."""
+        return [-1, *self.shape] if max_batch_size else list(self.shape)
+
+
+def name_datatype(array: NDArray[Any]) -> str:
+    """Return the protocol's name of an array's dtype."""
+    return BYTES if array.dtype.kind in "US" else NAMES[array.dtype]
 
 
 def describe_tensor(name: str, array: NDArray[Any]) -> TensorSpec:
     """Return the spec of an output of shape (rows, ...). Strings are Unicode arrays."""
-    return TensorSpec(
-        name, BYTES if array.dtype.kind == "U" else NAMES[array.dtype], array.shape[1:]
-    )
+    return TensorSpec(name, name_datatype(array), array.shape[1:])
 
 
-def check_finite(name: str, array: NDArray[Any]) -> None:
-    """Reject NaN and infinity in an output: JSON cannot encode them, and they are no result."""
-    finite = np.isfinite(array)
-    if not finite.all():
-        sample = int(finite.reshape(len(array), -1).all(axis=1).argmin())
+def check_finite(name: str, array: NDArray[Any], *, keeps_nan: bool = False) -> None:
+    """Reject infinity in an output, and NaN unless `keeps_nan` is set."""
+    if array.dtype.kind in "biu":
+        return
+    valid = ~np.isinf(array) if keeps_nan else np.isfinite(array)
+    if not valid.all():
+        sample = int(valid.reshape(len(array), -1).all(axis=1).argmin()) if array.ndim else 0
         raise DataError(
             f"the model's output {name!r} is not finite for sample {sample} of the request",
-            remedy="check the scale and units of the inputs, and that training did not diverge",
+            remedy="check the scale and units of the inputs, and that training did not diverge; "
+            "if such values are intended, set allow_nan in models.toml",
             column=name,
         )
 
@@ -178,9 +193,17 @@ def convert_numbers(
     return converted.reshape(shape)
 
 
+def view_raw(array: NDArray[Any]) -> memoryview:
+    """Return an array's bytes in row-major order, without a copy if it is contiguous.
+
+    Strings are length-prefixed UTF-8.
+    """
+    if array.dtype.kind not in "USO":
+        return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+    texts = (text.encode() if isinstance(text, str) else text for text in array.ravel().tolist())
+    return memoryview(b"".join(_LENGTH.pack(len(text)) + text for text in texts))
+
+
 def encode_raw(array: NDArray[Any]) -> bytes:
-    """Return an array's bytes in row-major order; strings are length-prefixed UTF-8."""
-    if array.dtype.kind == "U":
-        texts = (text.encode() for text in array.ravel().tolist())
-        return b"".join(_LENGTH.pack(len(text)) + text for text in texts)
-    return np.ascontiguousarray(array).tobytes()
+    """Return a copy of the bytes of `view_raw`."""
+    return bytes(view_raw(array))

@@ -8,9 +8,9 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from mpidl.serving.protocol.errors import ServingError, Unavailable
 from mpidl.serving.settings import ModelSettings
@@ -21,7 +21,7 @@ class Pending:
     """A request that is queued or running.
 
     Attributes:
-        inputs: One array of shape (rows, ...) for each input of the model, or one record per row.
+        inputs: The name and the array of each input, or one record per row.
         rows: Number of samples.
         finish: Callback that is called once, with the outputs or an error.
         priority: Priority level, 1 being the highest; 0 uses the model's default.
@@ -31,6 +31,9 @@ class Pending:
         waiting: Whether the request is in the queue.
         late: Whether the request missed its deadline and was moved to the back of the queue.
         lost: Number of ranks that failed while running the request.
+        form: Only requests of equal form are joined, and none whose form is None.
+        seed: The random seed that the request names.
+        is_retried: Whether the request has failed on one worker, and was sent to another.
     """
 
     inputs: Sequence[Any]
@@ -43,6 +46,17 @@ class Pending:
     waiting: bool = False
     late: bool = False
     lost: int = 0
+    form: Hashable = ()
+    seed: int | None = None
+    is_retried: bool = False
+
+    def copy_inputs(self) -> Pending:
+        """Return a request that shares these inputs, but keeps no response in memory."""
+        return Pending(self.inputs, self.rows, _ignore, seed=self.seed)
+
+
+def _ignore(result: object) -> None:
+    pass
 
 
 class RequestQueue:
@@ -138,22 +152,33 @@ class RequestQueue:
                 heads.append(level[0].queued)
         return min(heads) if heads else None
 
+    def peek(self) -> Pending:
+        """Return the most urgent request of a queue that is not empty."""
+        return next(r for level in (*self._levels, self._late) for r in level if r.waiting)
+
     def take(self, limit: int) -> list[Pending]:
-        """Dequeue requests in priority order, up to a total of `limit` samples."""
+        """Dequeue the most urgent request and the next ones of its form, up to `limit` samples."""
         taken: list[Pending] = []
+        is_full = False
         for level in (*self._levels, self._late):
-            while level:
-                first = level[0]
-                if first.waiting and first.rows > limit:
-                    return taken
-                level.popleft()
-                if not first.waiting:
+            others = []
+            while level and not is_full:
+                request = level.popleft()
+                if not request.waiting:
                     continue
-                first.waiting = False
-                limit -= first.rows
-                self.rows -= first.rows
-                self._count -= 1
-                taken.append(first)
+                if taken and request.form != taken[0].form:
+                    others.append(request)
+                elif request.rows > limit:
+                    others.append(request)
+                    is_full = True
+                else:
+                    request.waiting = False
+                    limit -= request.rows
+                    self.rows -= request.rows
+                    self._count -= 1
+                    taken.append(request)
+                    is_full = request.form is None or not limit
+            level.extendleft(reversed(others))
         self._purge()
         return taken
 
@@ -170,8 +195,9 @@ class RequestQueue:
 
     def clear(self, error: ServingError) -> None:
         """Fail all queued requests with `error`."""
-        for request in self.take(1 << 60):
-            request.finish(error)
+        while self._count:
+            for request in self.take(1 << 60):
+                request.finish(error)
 
 
 GUESS = 100_000  # initial estimate of the compute time per sample, in nanoseconds
@@ -191,8 +217,8 @@ class Batcher:
         rows, most = self.queue.rows, self.settings.max_batch_size
         if not len(self.queue):
             return 0
-        if rows >= most:
-            return most
+        if rows >= most or self.queue.peek().form is None:  # nothing could join it
+            return most or 1
         preferred = next((size for size in self._preferred if size <= rows), 0)
         if preferred:
             return preferred
@@ -204,7 +230,7 @@ class Batcher:
         size = self.size(now)
         taken = self.queue.take(size) if size else []
         if size and not taken:  # the most urgent request is larger than a preferred size
-            taken = self.queue.take(self.settings.max_batch_size)
+            taken = self.queue.take(self.settings.max_batch_size or 1)
         return taken
 
     def next_time(self, now: int) -> int | None:
@@ -221,12 +247,21 @@ class Worker:
     Attributes:
         unanswered: Ids of the messages that await a reply.
         since: Time of the last reply, or of the first message sent while the worker was idle.
+        state: Only a "healthy" worker gets work. A "late" worker has exceeded `worker_timeout`, a
+            "retired" one has failed its health check, and both may recover. "lost" is final.
+        failures: Number of requests that have failed here since the last success.
     """
 
     rank: int
     unanswered: set[int] = field(default_factory=set)
-    alive: bool = True
     since: int = 0
+    state: Literal["healthy", "late", "retired", "lost"] = "healthy"
+    failures: int = 0
+
+    @property
+    def alive(self) -> bool:
+        """Whether the worker gets work."""
+        return self.state == "healthy"
 
 
 @dataclass(eq=False)
@@ -246,6 +281,16 @@ class ModelWorkload:
     clock: float = 0.0
     row_time: float = GUESS
     running: int = 0
+
+    @property
+    def is_served(self) -> bool:
+        """Whether a healthy worker holds the model."""
+        return any(worker.alive for worker in self.workers)
+
+    def find_peer(self, worker: Worker) -> Worker | None:
+        """Return the other healthy worker of this model that has failed least, if there is one."""
+        peers = [other for other in self.workers if other.alive and other is not worker]
+        return min(peers, key=lambda peer: (peer.failures, len(peer.unanswered)), default=None)
 
     def charge(self, batch: Sequence[Pending]) -> None:
         """Advance the model's virtual time by the expected compute time of a batch."""

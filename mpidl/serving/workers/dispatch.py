@@ -10,95 +10,43 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from mpidl.comm import codec
 from mpidl.errors import MpidlError
 from mpidl.log import logger
-from mpidl.serving.protocol.errors import InvalidRequest, ServingError, TooLong, Unavailable
-from mpidl.serving.protocol.messages import (
-    Buffer,
-    Head,
-    Kind,
-    pack_batch,
-    split,
-    unpack_message,
-    unpack_object,
-)
-from mpidl.serving.protocol.tensors import TensorSpec
-from mpidl.serving.scheduling.batcher import BatchScheduler, ModelWorkload, Pending, Worker
-from mpidl.serving.scheduling.stats import ModelStatistics
+from mpidl.serving.protocol.errors import TIMED_OUT, ServingError, Unavailable
+from mpidl.serving.protocol.messages import Buffer, Head, Kind, unpack_message, unpack_object
+from mpidl.serving.scheduling.batcher import BatchScheduler, Pending, Worker
 from mpidl.serving.settings import ServerSettings
-from mpidl.serving.workers.records import RecordsReply, pack_values
 from mpidl.serving.workers.transport import Transport
+from mpidl.serving.workers.workloads import BatchWorkload as BatchWorkload
 
 TRIES = 2  # a request fails after this many ranks died running it, since it may be the cause
 CHECK = 1.0  # seconds between checks for unresponsive ranks
-
-
-@dataclass(eq=False)
-class BatchWorkload(ModelWorkload):
-    """The scheduling state of a model, with methods to encode batches and decode replies.
-
-    Attributes:
-        stats: The statistics of this model version.
-    """
-
-    outputs: Sequence[TensorSpec] = ()
-    stats: ModelStatistics | None = None
-
-    def pack(self, number: int, batch: Sequence[Pending]) -> Buffer:
-        """Encode a batch as a message to a worker, with the message id `number`."""
-        columns = list(zip(*(request.inputs for request in batch), strict=True))
-        return pack_batch(self.handle, number, columns)
-
-    def unpack(self, head: Head, body: Buffer, batch: Sequence[Pending]) -> list[Any]:
-        """Split a reply into each request's outputs. Raises MpidlError if it is malformed."""
-        results = self.decode(body, batch)
-        if self.stats is not None:
-            rows = sum(request.rows for request in batch)
-            waited = [request.started - request.queued for request in batch]
-            self.stats.add_batch(rows, waited, (head.input, head.infer, head.output))
-        return results
-
-    def decode(self, body: Buffer, batch: Sequence[Pending]) -> list[Any]:
-        """Return the outputs of each request by name."""
-        outputs = split(body, self.outputs, sum(request.rows for request in batch))
-        named = {spec.name: array for spec, array in zip(self.outputs, outputs, strict=True)}
-        ends = itertools.accumulate(request.rows for request in batch)
-        return [
-            {name: array[end - request.rows : end] for name, array in named.items()}
-            for request, end in zip(batch, ends, strict=True)
-        ]
-
-
-@dataclass(eq=False)
-class RecordWorkload(BatchWorkload):
-    """The scheduling state of a model whose requests are lists of records."""
-
-    def pack(self, number: int, batch: Sequence[Pending]) -> Buffer:
-        head = Head(Kind.RECORDS, self.handle, number, sum(request.rows for request in batch))
-        return pack_values(head, [request.inputs for request in batch])
-
-    def decode(self, body: Buffer, batch: Sequence[Pending]) -> list[Any]:
-        return [
-            (TooLong if reply.is_too_long else InvalidRequest)(reply.error)
-            if reply.error
-            else reply.arrays()
-            for reply in codec.unpack(body.data, list[RecordsReply])
-        ]
+NO_WORKER = "no healthy worker holds the model"
 
 
 @dataclass(eq=False)
 class _SentMessage:
-    """A message that awaits its reply: either a batch or a control call."""
+    """A message that awaits its reply: either a batch or a call.
+
+    Attributes:
+        is_timed: Whether `worker_timeout` applies. Loading a model may take any time.
+    """
 
     worker: Worker
     workload: BatchWorkload | None = None
     batch: Sequence[Pending] = ()
     reply: asyncio.Future[Buffer] | None = None
+    is_timed: bool = True
 
 
 class Dispatcher:
-    """Sends batches to workers. It must be created and used in the event loop's thread."""
+    """Sends batches to workers. It must be created and used in the event loop's thread.
+
+    Attributes:
+        on_idle: Called after requests have finished.
+        on_change: Called after the state of a worker has changed.
+        on_failure: Called after a single request has failed on a worker.
+    """
 
     def __init__(self, settings: ServerSettings, transport: Transport) -> None:
         self.settings = settings
@@ -113,7 +61,9 @@ class Dispatcher:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
         self.on_idle: list[Callable[[], None]] = []
-        self.on_lost: list[Callable[[], None]] = []
+        self.on_change: list[Callable[[], None]] = []
+        self.on_failure: list[Callable[[Worker, BatchWorkload], None]] = []
+        self._logged: dict[int, str] = {}  # rank -> its latest error in the log
         transport.start(
             lambda rank, message: self._in_loop(self._on_reply, rank, message),
             lambda rank: self._in_loop(self.lose, rank),
@@ -127,8 +77,8 @@ class Dispatcher:
     # --- requests ---
     def submit(self, workload: BatchWorkload, request: Pending) -> None:
         """Queue a request. Raises Unavailable if the queue is full or no rank has the model."""
-        if not any(worker.alive for worker in workload.workers):
-            raise Unavailable("all ranks that held the model are lost", remedy="try again later")
+        if not workload.is_served:
+            raise Unavailable(NO_WORKER, remedy="try again later")
         self.scheduler.wake(workload)
         workload.batcher.queue.push(request, time.monotonic_ns())
         self.pump_soon()
@@ -187,20 +137,23 @@ class Dispatcher:
         self.pump_soon()
 
     # --- calls ---
-    async def call(self, worker: Worker, make: Callable[[int], Buffer]) -> Buffer:
-        """Send a control message to a worker and return the body of its reply.
+    async def call(
+        self, worker: Worker, make: Callable[[int], Buffer], *, is_timed: bool = False
+    ) -> Buffer:
+        """Send a message to a worker, past the queues, and return the body of its reply.
 
         Args:
             make: Builds the message from its id.
+            is_timed: Whether `worker_timeout` applies.
 
         Raises:
             ServingError: The worker reported an error or was lost.
         """
-        if not worker.alive:
+        if worker.state == "lost":
             raise Unavailable(f"the worker rank {worker.rank} is lost")
         number = next(self._numbers)
         reply: asyncio.Future[Buffer] = self._loop.create_future()
-        self._launch(number, _SentMessage(worker, reply=reply), make(number))
+        self._launch(number, _SentMessage(worker, reply=reply, is_timed=is_timed), make(number))
         return await reply
 
     # --- answers ---
@@ -211,11 +164,15 @@ class Dispatcher:
             logger.error(f"{broken}", rank=rank)
             self.lose(rank)
             return
+        worker = self._by_rank[rank]
+        worker.unanswered.discard(head.number)
+        worker.since = time.monotonic_ns()
+        if worker.state == "late" and not worker.unanswered:
+            self.take_back(worker)
         sent = self._sent.pop(head.number, None)
-        if sent is None:
+        if sent is None:  # its requests have moved to another worker
+            self.pump_soon()
             return
-        sent.worker.unanswered.discard(head.number)
-        sent.worker.since = time.monotonic_ns()
         error = ServingError(unpack_object(body, str)) if head.kind == Kind.FAILED else None
         if sent.reply is None:
             self._finish_batch(sent, head, body, error)
@@ -236,6 +193,8 @@ class Dispatcher:
         if error is not None and len(sent.batch) > 1:
             self._retry_halves(workload, sent)
             return
+        if error is not None and self._retry_elsewhere(workload, sent, error):
+            return
         results: list[Any] = []
         if error is None:
             try:
@@ -243,6 +202,7 @@ class Dispatcher:
             except MpidlError as broken:
                 error = ServingError(broken.what)
             else:
+                sent.worker.failures = 0
                 rows = sum(request.rows for request in sent.batch)
                 self.scheduler.learn(workload, rows, head.input + head.infer + head.output)
         for index, request in enumerate(sent.batch):
@@ -254,35 +214,80 @@ class Dispatcher:
         middle, now = len(sent.batch) // 2, time.monotonic_ns()
         for half in (sent.batch[:middle], sent.batch[middle:]):
             workload.charge(half)
-            self._send_batch(workload, sent.worker, half, now)
+            if sent.worker.alive:
+                self._send_batch(workload, sent.worker, half, now)
+            else:
+                workload.batcher.queue.give_back(half)
+        self._clear_unserved()
+
+    def _retry_elsewhere(
+        self, workload: BatchWorkload, sent: _SentMessage, error: ServingError
+    ) -> bool:
+        """Log the failure of a single request; return whether another worker now runs it."""
+        worker, request = sent.worker, sent.batch[0]
+        if self._logged.get(worker.rank) != error.what:
+            self._logged[worker.rank] = error.what
+            logger.error(f"a request has failed on rank {worker.rank}: {error.what}")
+        worker.failures += 1
+        for function in self.on_failure:
+            function(worker, workload)
+        other = workload.find_peer(worker)
+        if other is None or request.is_retried:
+            return False
+        request.is_retried = True
+        workload.charge(sent.batch)
+        self._send_batch(workload, other, sent.batch, time.monotonic_ns())
+        return True
 
     def tell_idle(self) -> None:
         """Notify the `on_idle` callbacks that requests have finished."""
         for function in list(self.on_idle):
             function()
 
-    # --- ranks that are lost ---
+    # --- the states of workers ---
     def lose(self, rank: int) -> None:
         """Mark a rank as lost and requeue the requests that it was running."""
         worker = self._by_rank[rank]
-        if not worker.alive:
+        if worker.state == "lost":
             return
-        worker.alive = False
+        worker.state = "lost"
         self.transport.forget(rank)
-        logger.error(f"rank {rank} is lost; the server continues with the others")
-        for number in sorted(worker.unanswered, reverse=True):
-            self._requeue(self._sent.pop(number))
+        logger.error(f"rank {rank} is lost")
+        self._withdraw(worker, Unavailable(f"rank {rank} was lost while it computed this request"))
         worker.unanswered.clear()
-        for workload in self.scheduler.workloads:
-            if not any(other.alive for other in workload.workers):
-                workload.batcher.queue.clear(Unavailable("all ranks that held the model are lost"))
-        for function in self.on_lost:
+
+    def retire(self, worker: Worker) -> None:
+        """Send a worker no more requests. It finishes those that it has."""
+        worker.state = "retired"
+        self._announce_change()
+
+    def take_back(self, worker: Worker) -> None:
+        """Send a late or retired worker requests again."""
+        logger.notice(f"rank {worker.rank} has recovered, and gets requests again")
+        worker.state = "healthy"
+        worker.failures = 0
+        self._announce_change()
+
+    def _withdraw(self, worker: Worker, error: Unavailable) -> None:
+        """Requeue the requests of a worker that does not reply; fail its calls with `error`."""
+        for number in sorted(worker.unanswered, reverse=True):
+            if (sent := self._sent.pop(number, None)) is not None:
+                self._requeue(sent, error)
+        self._announce_change()
+
+    def _announce_change(self) -> None:
+        self._clear_unserved()
+        for function in self.on_change:
             function()
         self.tell_idle()
         self.pump_soon()
 
-    def _requeue(self, sent: _SentMessage) -> None:
-        error = Unavailable(f"rank {sent.worker.rank} was lost while it computed this request")
+    def _clear_unserved(self) -> None:
+        for workload in self.scheduler.workloads:
+            if not workload.is_served:
+                workload.batcher.queue.clear(Unavailable(NO_WORKER, remedy="try again later"))
+
+    def _requeue(self, sent: _SentMessage, error: Unavailable) -> None:
         if sent.reply is not None and not sent.reply.done():
             sent.reply.set_exception(error)
         if sent.workload is None:
@@ -291,20 +296,24 @@ class Dispatcher:
         again = []
         for request in sent.batch:
             request.lost += 1
-            if request.lost < TRIES:
+            if request.lost < TRIES and sent.workload.is_served:
                 again.append(request)
             else:
                 request.finish(error)
         sent.workload.batcher.queue.give_back(again)
 
     def _check_timeouts(self) -> None:
-        """Mark ranks as lost if they have not replied to a batch within `worker_timeout`."""
-        limit = time.monotonic_ns() - int(self.settings.worker_timeout * 1e9)
+        """Mark ranks as late if they have not replied to a batch within `worker_timeout`."""
+        seconds = self.settings.worker_timeout
+        limit = time.monotonic_ns() - int(seconds * 1e9)
         for worker in self.workers:
-            late = worker.alive and worker.unanswered and worker.since < limit
-            # Ranks reply in order. A control call, such as loading a model, has no time limit.
-            if late and self._sent[min(worker.unanswered)].reply is None:
-                self.lose(worker.rank)
+            is_waiting = worker.state in ("healthy", "retired") and worker.unanswered
+            is_overdue = is_waiting and worker.since < limit
+            if is_overdue and self._sent[min(worker.unanswered)].is_timed:  # replies are in order
+                worker.state = "late"
+                what = f"rank {worker.rank} has not replied within {seconds:g} s ({TIMED_OUT})"
+                logger.error(f"{what}, and gets no requests until it replies")
+                self._withdraw(worker, Unavailable(what, remedy="send less work, or raise it"))
         self._checker = self._loop.call_later(CHECK, self._check_timeouts)
 
     def close(self) -> None:
@@ -312,4 +321,7 @@ class Dispatcher:
         self._checker.cancel()
         if self._timer is not None:
             self._timer.cancel()
+        for worker in self.workers:
+            if worker.state == "late":  # it may never receive the message to stop
+                self.transport.forget(worker.rank)
         self.transport.close()

@@ -19,9 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
-import numpy as np
-
-from mpidl.comm import mpi, objects
+from mpidl.comm import codec, mpi, objects
 from mpidl.comm.context import Context
 from mpidl.inference.model_group import ModelGroup
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_message, unpack_message
@@ -35,6 +33,7 @@ TICK = 1e-3  # seconds: the event loop has no finer timers
 # Polling interval in seconds for a remote rank: a fraction of the time waited so far, within bounds
 SHORTEST, LONGEST, PART = 100e-6, 2e-3, 0.01
 IDLE = 0.1  # maximum polling interval in seconds for a rank on the same node
+SPIN = 2e-3  # seconds for which a receiver waits for the rest of a message without sleeping
 Received = Callable[[int, Buffer], None]
 Lost = Callable[[int], None]
 
@@ -58,6 +57,7 @@ class RankConnection:
         self.timer: asyncio.TimerHandle | None = None
         self._comm = comm
         self._sending: list[tuple[Any, Buffer]] = []  # what MPI may still read
+        self._receiving: tuple[Any, Buffer] | None = None  # what MPI is still writing
         self._since = time.perf_counter()  # the last message, or the last time it was woken
         self._poll = select.poll()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -90,14 +90,24 @@ class RankConnection:
         self._since = time.perf_counter()
 
     def receive(self) -> Buffer | None:
-        """Return the next message, or None if none has arrived."""
-        MPI = mpi.load()
-        status = MPI.Status()
-        # Probe twice: Open MPI checks its matched queue before it makes network progress
-        if not any(self._comm.Iprobe(self.rank, TAG, status) for _ in range(2)):
-            return None
-        message = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-        self._comm.Recv([message, MPI.BYTE], self.rank, TAG)
+        """Return the next message, or None if it has not arrived completely.
+
+        A blocking receive would stall the event loop while the sender computes or hangs.
+        """
+        if self._receiving is None:
+            MPI = mpi.load()
+            status = MPI.Status()
+            # Probe twice: Open MPI checks its matched queue before it makes network progress
+            if not any(self._comm.Iprobe(self.rank, TAG, status) for _ in range(2)):
+                return None
+            message = codec.allocate_buffer(status.Get_count(MPI.BYTE))
+            self._receiving = self._comm.Irecv([message, MPI.BYTE], self.rank, TAG), message
+        request, message = self._receiving
+        end = time.perf_counter() + SPIN
+        while not request.Test():
+            if time.perf_counter() > end:
+                return None
+        self._receiving = None
         self._since = time.perf_counter()
         return message
 
@@ -116,6 +126,8 @@ class RankConnection:
     def patience(self) -> float:
         """Return how many seconds to sleep before polling MPI again."""
         waited = time.perf_counter() - self._since
+        if self._receiving is not None:
+            return SHORTEST
         if self.wakes and not self._sending:
             return min(IDLE, waited)
         return min(LONGEST, max(SHORTEST, PART * waited))
@@ -172,6 +184,7 @@ class MpiTransport:
     def __init__(self, connections: list[RankConnection]) -> None:
         self.ranks = [link.rank for link in connections]
         self._connections = {link.rank: link for link in connections}
+        self._forgotten: list[RankConnection] = []
         self._closing = False
 
     def start(self, received: Received, lost: Lost) -> None:
@@ -230,6 +243,7 @@ class MpiTransport:
     def forget(self, rank: int) -> None:
         connection = self._connections.pop(rank, None)
         if connection is not None:
+            self._forgotten.append(connection)  # MPI may still use its buffers
             self._stop_timer(connection)
             self._loop.remove_reader(connection)
 

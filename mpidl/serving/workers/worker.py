@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import gc
+import itertools
+import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy as np
@@ -37,21 +39,27 @@ from mpidl.serving.protocol.messages import (
     Kind,
     Load,
     Loaded,
+    RequestOutputs,
+    TensorBatch,
     TextProgress,
     TextStart,
     TextStep,
     describe_error,
     pack_message,
     pack_object,
+    pack_values,
     set_head,
-    split,
     unpack_message,
     unpack_object,
 )
-from mpidl.serving.protocol.tensors import TensorSpec, check_finite, describe_tensor
-from mpidl.serving.workers.records import Fields, RecordModel, pack_values
+from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec, check_finite, describe_tensor
+from mpidl.serving.workers.records import Fields, RecordModel
 from mpidl.task import FieldSpec
 from mpidl.task.spec import SPACE
+from mpidl.usercode.code import forget_executed_code
+
+if TYPE_CHECKING:
+    from mpidl.serving.workers.modules import ModuleModel
 
 
 def settle() -> None:
@@ -218,23 +226,37 @@ class ServedModel:
 
     def __init__(self, load: Load, predictor: Predictor) -> None:
         self.predictor = predictor
+        self._load = load
+        self._module: ModuleModel | None = None
+        _check_settings(load, predictor)
         self.texts, generation = open_texts(predictor, load)
-        describe = self._describe_records if predictor.is_custom else self._describe_arrays
+        describe = self._describe_custom if predictor.is_custom else self._describe_arrays
         self.about = msgspec.structs.replace(describe(load), **generation)
 
-    def _describe_records(self, load: Load) -> Loaded:
+    def _describe_custom(self, load: Load) -> Loaded:
         predictor = self.predictor
-        self.records = RecordModel(predictor, load.outputs)
+        origin: TensorOrigin = "model"
+        if predictor.processor is None:
+            from mpidl.serving.workers.module_tensors import find_tensors
+            from mpidl.serving.workers.modules import ModuleModel
+
+            self._module = ModuleModel(predictor, load)
+            inputs, outputs, origin = find_tensors(self._module, load)
+        else:
+            self.records = RecordModel(predictor, load.outputs, allow_nan=load.allow_nan)
+            inputs, outputs = self.records.describe()
         task = predictor.spec.task if predictor.processor is None else predictor.processor.kind
         return Loaded(
-            *self.records.describe(),
+            inputs,
+            outputs,
             predictor.digest,
             str(predictor.path),
             task,
             0,
             tuple(predictor.class_names),
             int(predictor.model.parameters.values.nbytes) if predictor.has_run else 0,
-            takes_records=True,
+            takes_records=predictor.processor is not None,
+            origin=origin,
         )
 
     def _describe_arrays(self, load: Load) -> Loaded:
@@ -256,9 +278,8 @@ class ServedModel:
             (layer.rows for layer in walk if isinstance(layer, (Embedding, DividedVocabulary))), 0
         )
         outputs = tuple(describe_tensor(name, array) for name, array in columns.items())
-        self._columns(  # allocate the largest batch's memory before the first request
-            {n: np.zeros((load.max_batch_size, *a.shape[1:]), a.dtype) for n, a in zeros.items()}
-        )
+        rows = load.max_batch_size or 1  # allocate its memory before the first request
+        self._columns({n: np.zeros((rows, *a.shape[1:]), a.dtype) for n, a in zeros.items()})
         return Loaded(
             inputs,
             outputs,
@@ -275,21 +296,38 @@ class ServedModel:
         )
 
     def _columns(self, arrays: dict[str, NDArray[Any]]) -> Columns:
-        return compute(self.outputs, Passed(self.predictor, arrays))
+        return compute(self.outputs, self._pass(arrays))
 
-    def run(self, inputs: Sequence[NDArray[Any]]) -> tuple[list[NDArray[Any]], int]:
-        """Run a batch, given one array per input; return the outputs and the time in ns.
+    def _pass(self, arrays: dict[str, NDArray[Any]]) -> Passed:
+        return Passed(self.predictor, arrays, self.predictor.options.batch_size)
+
+    def run(self, batch: TensorBatch) -> list[RequestOutputs]:
+        """Return the outputs of each request of a batch.
 
         Raises:
-            DataError: An output is not finite, or does not have the shape in `about`.
+            MpidlError: The model fails, or an output is not finite or has an unexpected shape.
         """
-        start = time.perf_counter_ns()
-        names = [spec.name for spec in self.about.inputs]
-        passed = Passed(self.predictor, dict(zip(names, inputs, strict=True)))
+        if self._module is not None:
+            return self._module.run(batch)
+        if self._runs_module:  # its layers seed PyTorch's generators from the step
+            seed = secrets.randbits(63) if batch.seed is None else batch.seed
+            self.predictor.model.runtime.step = seed % (1 << 63)
+        arrays = self._run_arrays(batch.inputs)
+        return [
+            RequestOutputs({name: array[end - rows : end] for name, array in arrays.items()})
+            for rows, end in zip(batch.rows, itertools.accumulate(batch.rows), strict=True)
+        ]
+
+    @cached_property
+    def _runs_module(self) -> bool:
+        return is_in_pytorch(self.predictor.meta.parameters)
+
+    def _run_arrays(self, inputs: dict[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+        passed = self._pass(inputs)
         packed = constant_weights(self.predictor.model, unchanged=True)  # reloads make new models
         with packed, np.errstate(all="ignore"):  # reported below
             columns = compute(self.outputs, passed)
-        arrays = []
+        arrays = {}
         for spec in self.about.outputs:
             array = np.asarray(columns[spec.name], spec.dtype)
             if array.shape[1:] != spec.shape:
@@ -297,13 +335,25 @@ class ServedModel:
                     f"the output {spec.name!r} has the shape {array.shape}, not its declared shape",
                     column=spec.name,
                 )
-            if array.dtype.kind == "f":
+            if not self._load.allow_nan:
                 check_finite(spec.name, array)
-            arrays.append(array)
-        if any(array.dtype.kind != "f" for array in arrays):
+            arrays[spec.name] = array
+        if any(array.dtype.kind != "f" for array in arrays.values()):
             # The argmax of NaN looks like a valid class. A masked class may be -infinity.
-            check_finite("raw", passed.outputs.reshape(len(inputs[0]), -1).max(axis=1))
-        return arrays, time.perf_counter_ns() - start
+            check_finite("raw", passed.outputs.reshape(len(passed.outputs), -1).max(axis=1))
+        return arrays
+
+
+def _check_settings(load: Load, predictor: Predictor) -> None:
+    """Reject settings of models.toml that do not apply to this kind of model."""
+    is_module = predictor.is_custom and predictor.processor is None
+    if (load.declared_inputs or load.declared_outputs) and not is_module:
+        what = "input and output apply only to a module without a built-in task"
+        raise ConfigError(what, remedy="remove them: this model publishes its own tensors")
+    takes_samples = predictor.is_custom and (not is_module or predictor.config.data.collate)
+    if takes_samples and not load.max_batch_size:
+        what = "max_batch_size must be at least 1 for a Hugging Face model or with data.collate"
+        raise ConfigError(f"{what}, got 0", remedy="set it to 1 to run each sample alone")
 
 
 class WorkerRank:
@@ -327,14 +377,15 @@ class WorkerRank:
             return None
         done = Head(Kind.DONE, head.handle, head.number, head.rows)
         try:
-            if head.kind == Kind.BATCH:
-                return self._compute(done, body)
-            if head.kind == Kind.RECORDS:
-                return self._predict_records(done, codec.unpack(body.data, list[list[Fields]]))
+            if head.kind in (Kind.BATCH, Kind.RECORDS):
+                return self._compute(done, head.kind, body)
             if head.kind == Kind.STEP:
                 return self._step(done, unpack_object(body, TextStep))
             if head.kind == Kind.LOAD:
-                self._models[head.handle] = self._open(unpack_object(body, Load))
+                load = unpack_object(body, Load)
+                if load.executes_again:
+                    forget_executed_code()
+                self._models[head.handle] = self._open(load)
                 settle()
                 return pack_object(done, self._models[head.handle].about)
             served = self._models.pop(head.handle, None)
@@ -367,19 +418,14 @@ class WorkerRank:
         stepped = texts.step(step)
         return pack_object(done._replace(infer=time.perf_counter_ns() - start), stepped)
 
-    def _predict_records(self, done: Head, requests: list[list[Fields]]) -> Buffer:
-        start = time.perf_counter_ns()
-        replies = self._models[done.handle].records.run(requests)
-        return pack_values(done._replace(infer=time.perf_counter_ns() - start), replies)
-
-    def _compute(self, done: Head, body: Any) -> Buffer:
+    def _compute(self, done: Head, kind: int, body: Buffer) -> Buffer:
         start = time.perf_counter_ns()
         model = self._models[done.handle]
-        inputs = split(body, model.about.inputs, done.rows)
+        batch = codec.unpack_buffer(body, TensorBatch if kind == Kind.BATCH else list[list[Fields]])
         before = time.perf_counter_ns()
-        outputs, nanoseconds = model.run(inputs)
+        replies = model.run(batch) if kind == Kind.BATCH else model.records.run(batch)
         after = time.perf_counter_ns()
-        done = done._replace(input=before - start, infer=nanoseconds)
-        answer = pack_message(done, outputs)
+        done = done._replace(input=before - start, infer=after - before)
+        answer = pack_values(done, replies)
         set_head(answer, done._replace(output=time.perf_counter_ns() - after))
         return answer
