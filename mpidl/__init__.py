@@ -36,6 +36,7 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.parallel.ranks import Division as Division
     from mpidl.parallel.ranks import ModelParallel as ModelParallel
     from mpidl.parallel.section import ParallelConfig as ParallelConfig
+    from mpidl.serving.client.following import InferenceClient as InferenceClient
     from mpidl.train.step.divided import DividedStep as DividedStep
     from mpidl.train.step.divided import ModelParallelStep as ModelParallelStep
     from mpidl.train.step.engine import StepBatch as StepBatch
@@ -52,6 +53,7 @@ _PUBLIC = {
     "Context": "mpidl.comm.context",
     "DividedStep": "mpidl.train.step.divided",
     "Division": "mpidl.parallel.ranks",
+    "InferenceClient": "mpidl.serving.client.following",
     "ModelParallel": "mpidl.parallel.ranks",
     "ModelParallelStep": "mpidl.train.step.divided",
     "MpidlError": "mpidl.errors",

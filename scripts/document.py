@@ -49,7 +49,7 @@ from mpidl.cli.main import COMMANDS, load_command
 from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import Partition
-from mpidl.cluster.script import sample_script
+from mpidl.cluster.script import sample_script, sample_server_script
 from mpidl.compat.differences import DIFFERENCES
 from mpidl.compat.rows import Call
 from mpidl.compat.tables import CALLS, NAMES, names_of
@@ -101,6 +101,7 @@ def main() -> None:
     args = parser.parse_args()
     files = {page: update(page.read_text()) for page in PAGES} | api_reference.pages()
     files[SBATCH] = sample_script(SCHEDULERS["slurm"]())
+    files[SBATCH.with_name("serve.sbatch")] = sample_server_script(SCHEDULERS["slurm"]())
     for page, text in files.items():
         if args.check and text != page.read_text():
             sys.exit(f"{page} is not up to date: run {sys.argv[0]}")

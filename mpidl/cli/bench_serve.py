@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import math
 import selectors
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -26,6 +27,8 @@ MOST_CONNECTIONS = 512  # `select` takes up to 1024 descriptors
 MOST_ARRIVALS = 1_000_000  # requests queue in memory if the server falls behind
 CLIENTS = (1, 8, 32)  # default if neither --clients nor --rate is given
 LATE = 0.005  # seconds; a longer send delay means that the load generator is the bottleneck
+# The statuses with which a sound server sheds load
+OVERLOAD = frozenset({"429", "503", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "timeout"})
 HEAD = "        load  requests   samples/s    p50 ms    p90 ms    p95 ms    p99 ms  errors"
 
 
@@ -101,7 +104,21 @@ def run(args: LoadOptions, seconds: float, plot: Path | None, *, quiet: bool) ->
         "batch": args.batch,
         "seed": args.seed,
         "results": results,
-    }
+    } | ({"status": 1} if _report_failures(results) else {})
+
+
+def _report_failures(results: list[dict[str, Any]]) -> bool:
+    """Log an error and return True if requests have failed for another reason than overload."""
+    errors: Counter[str] = sum((Counter(row["errors"]) for row in results), Counter())
+    requests = sum(row["requests"] for row in results)
+    if not errors or (errors.keys() <= OVERLOAD and errors.total() < requests):
+        return False
+    kinds = ", ".join(f"{count} x {kind}" for kind, count in errors.items())
+    logger.error(
+        f"{errors.total()} of {requests} requests have failed: {kinds}\n  what to do: see the "
+        "server's log; a module needs its input declared in models.toml"
+    )
+    return True
 
 
 def _check(args: LoadOptions, seconds: float) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,10 +20,9 @@ from mpidl.files import check_folder, refuse_existing, writing
 from mpidl.storage import open_output
 
 if TYPE_CHECKING:
-    from mpidl.serving.client.query import InferenceClient
+    from mpidl.serving.client.query import Arrays, Sender
     from mpidl.serving.client.rest import ModelDescription
 
-ATTEMPTS = 4  # attempts per request with --wait
 FILES_WAIT = 60.0  # default response timeout of a file channel, in seconds
 
 
@@ -78,10 +78,11 @@ class QueryCommand(Command, frozen=True):
         _check(self)
         check_input_file(self.input)
         connect, model = _connect(self)
-        outputs = infer_all(
-            connect, model, read_model_inputs(self.input, model), ATTEMPTS if self.wait else 1
-        )
-        samples = len(next(iter(outputs.values()), ()))
+        inputs = read_model_inputs(self.input, model)
+        outputs = infer_all(connect, model, inputs)
+        samples = len(next(iter(inputs.values()))) if model.max_batch_size else 1
+        if self.output.suffix == ".csv" if self.output else not self.json:
+            outputs = _to_table(outputs, samples, has_batch_axis=model.max_batch_size > 0)
         result: dict[str, Any] = {"model": model.name, "samples": samples}
         if self.output is not None:
             with writing(self.output), open_output(self.output) as file:
@@ -95,12 +96,10 @@ class QueryCommand(Command, frozen=True):
         return result
 
 
-def _connect(args: QueryCommand) -> tuple[Callable[[], InferenceClient], ModelDescription]:
+def _connect(args: QueryCommand) -> tuple[Callable[[], Sender], ModelDescription]:
     """Return a function that connects to the server, and the description of the model."""
-    from mpidl.serving.access.tls import Login
     from mpidl.serving.client.folder import FolderClient, find_channel
-    from mpidl.serving.client.query import choose_model, find_server
-    from mpidl.serving.protocol.endpoint import place_of
+    from mpidl.serving.client.following import InferenceClient, choose_model
 
     if args.address is None and find_channel(args.server, args.wait):
         folder_client = FolderClient(args.server, args.wait or FILES_WAIT)
@@ -108,11 +107,32 @@ def _connect(args: QueryCommand) -> tuple[Callable[[], InferenceClient], ModelDe
         name = choose_model(list(models), args.model)
         if name not in models:
             raise folder_client.no_model(name, list(models))
-        return lambda: folder_client, models[name]
-    place, login = place_of(args.server), Login(args.identity, args.token)
-    with find_server(place, args.address, args.wait, login) as client:
-        model = client.model(choose_model(client.models(), args.model))
-    return lambda: find_server(place, args.address, args.wait, login), model
+        return partial(FolderClient, args.server, args.wait or FILES_WAIT, name), models[name]
+    connect = partial(
+        InferenceClient,
+        args.server,
+        wait=args.wait,
+        token=args.token,
+        identity=args.identity,
+        address=args.address,
+    )
+    with connect(args.model) as client:
+        model = client.describe()
+    return partial(connect, model.name), model
+
+
+def _to_table(outputs: Arrays, samples: int, *, has_batch_axis: bool) -> Arrays:
+    """Return outputs with a row for each sample. Raises ConfigError if one has another length."""
+    if not has_batch_axis:
+        return {name: array[None] for name, array in outputs.items()}
+    for name, array in outputs.items():
+        if len(array) != samples:
+            raise ConfigError(
+                f"a table cannot hold the output {name!r}: {len(array)} rows for {samples} samples",
+                option="--output",
+                remedy="write a .npz file, or add --json",
+            )
+    return outputs
 
 
 def _check(args: QueryCommand) -> None:

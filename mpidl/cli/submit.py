@@ -3,7 +3,7 @@
 The job saves a checkpoint before its time limit and is requeued until training is done. To submit a
 Python script, put its arguments after two dashes: mpidl submit train.py --nodes 4 -- --epochs 5
 A script with its own checkpoint code is requeued too if --checkpoints names its files. To submit
-predict, generate or evaluate, write it after submit: mpidl submit predict RUN DATA --out FILE
+predict, generate, evaluate or serve, write it after submit: mpidl submit serve models.toml
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,7 +26,7 @@ from mpidl.cli.launch import (
     RestartOptions,
     locate_script,
 )
-from mpidl.cluster.records import BATCH_COMMANDS
+from mpidl.cluster.records import BATCH_COMMANDS, SERVE
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, reading, refuse_existing
 from mpidl.log import logger, route_notes
@@ -51,7 +51,7 @@ class SubmitCommand(Command, frozen=True):
 
     Attributes:
         config: The run configuration, a TOML file (docs/reference/settings.md); a Python script or
-            a command on PATH; or predict, generate or evaluate, followed by its arguments.
+            a command on PATH; or predict, generate, evaluate or serve, with its arguments.
         module: Run the script as a module, like python -m.
         nodes: Number of nodes.
         ranks_per_node: Ranks per node (default: one per GPU, or one per 4 cores).
@@ -120,7 +120,8 @@ class SubmitCommand(Command, frozen=True):
                 what, remedy = "this option is for Python scripts only", "remove it"
                 raise ConfigError(what, option=given[0].partition("=")[0], remedy=remedy)
             elif is_batch:
-                plan = plan_batch(options, _load_profile(self), _check_batch(options))
+                check = _check_server if options.config == SERVE else _check_batch
+                plan = plan_batch(options, _load_profile(self), check(options))
             else:
                 plan = plan_job(options, _load_profile(self))
         for text in notes:
@@ -211,19 +212,52 @@ def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
             logger.info(f"the job continues the run that has written {checkpoints[-1].path}")
 
 
-def _check_batch(options: JobOptions) -> JobWorkload:
-    """Check the command line of each task of a batch job, and download its model if needed."""
+def _parse_tasks(options: JobOptions) -> Iterator[Any]:
+    """Yield the command of each task of a job that runs one of the `BATCH_COMMANDS`."""
     from mpidl.cli import main
     from mpidl.cluster.program import words_of
+
+    for task, settings in enumerate(options.sweep or [{}]):
+        words = [options.config, *options.arguments, *words_of(settings)]
+        given = [word.replace("%a", str(task)) if options.sweep else word for word in words]
+        yield main.parse(given)[1]
+
+
+def _check_server(options: JobOptions) -> JobWorkload:
+    """Check the settings of each server of a job, and download its models if needed."""
+    from mpidl.cluster.sizing import JobWorkload
+    from mpidl.inference.source import locate_model
+    from mpidl.serving.models.repository import find_versions, resolve_options
+    from mpidl.serving.run import is_loopback
+
+    endpoints, kinds = set(), set()
+    for command in _parse_tasks(options):
+        if (place := command.endpoint or command.models) in endpoints:
+            what = "each server of an array must have its own endpoint file"
+            raise ConfigError(what, option="--endpoint", remedy="add --endpoint endpoint-%a.json")
+        endpoints.add(place)
+        settings = command.to_options().load()
+        # An earlier job may still have to train the models.
+        for model in () if options.after else settings.models.values():
+            for path in find_versions(model, settings.folder).values():
+                kinds.add(locate_model(path, resolve_options(model, settings.folder)).kind)
+        if is_loopback(command.host) and command.channel is None:
+            logger.info(
+                "only clients on the server's first node can reach it; for other nodes, add "
+                "--identity and --host 0.0.0.0 (docs/how-to/serving.md), or --channel"
+            )
+    is_module = True if kinds - {"checkpoint"} else None
+    return JobWorkload(command.backend, is_module=is_module, has_front_end=True)
+
+
+def _check_batch(options: JobOptions) -> JobWorkload:
+    """Check the command line of each task of a batch job, and download its model if needed."""
     from mpidl.cluster.sizing import JobWorkload
     from mpidl.data.custom.names import is_custom_dataset
     from mpidl.inference.source import locate_model
 
     outputs = set()
-    for task, settings in enumerate(options.sweep or [{}]):
-        words = [options.config, *options.arguments, *words_of(settings)]
-        given = [word.replace("%a", str(task)) if options.sweep else word for word in words]
-        command: Any = main.parse(given)[1]
+    for command in _parse_tasks(options):
         if command.out is None or command.out in outputs:
             what = "a job requires an output file of its own, from which it can resume"
             raise ConfigError(what, option="--out", remedy="add --out FILE; in an array, use %a")
@@ -299,6 +333,8 @@ def _job_options(args: SubmitCommand) -> JobOptions:
 def _describe_limit(args: SubmitCommand, plan: PlannedJob) -> str:
     """Describe what happens at the time limit."""
     notice = plan.request.notice
+    if args.config == SERVE and not args.module:
+        return f"finishes its requests {notice} s before that, and is requeued until you cancel it"
     if not plan.submission.is_program or (args.config in BATCH_COMMANDS and not args.module):
         return f"saves {notice} s before that"
     if args.restart.checkpoints or args.restart.restart_args:

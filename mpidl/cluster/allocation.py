@@ -62,6 +62,7 @@ class AllocationOptions(msgspec.Struct, frozen=True):
         probes: Shell commands that start a process on all nodes, and on this node.
         run: The run directory, if the job is a script.
         option: The script's options of `mpidl launch`.
+        service: Whether the job is a server, which runs until it is canceled.
     """
 
     scheduler: str
@@ -74,6 +75,7 @@ class AllocationOptions(msgspec.Struct, frozen=True):
     probes: list[str] = []
     run: str = ""
     option: list[str] = []
+    service: bool = False
 
 
 class SupervisorState(msgspec.Struct, frozen=True):
@@ -343,7 +345,8 @@ class SubmittedJob:
         return normalize_status(shell_status(process.returncode), self._options.launcher)
 
     def _warn_ranks(self, process: subprocess.Popen[bytes]) -> None:
-        if self._clock.is_canceled:  # after SIGUSR1, Lightning would requeue the job
+        # After SIGUSR1, Lightning would requeue the job. A server finishes its pending requests.
+        if self._clock.is_canceled and not self._options.service:
             if self._options.launcher != "srun":  # srun would kill the ranks while they save
                 process.terminate()
             return
@@ -357,7 +360,7 @@ class SubmittedJob:
         clock = self._clock
         reported, error = self._notes.read_ending()
         # Open MPI 5 may exit with status 0 when a node is lost, so a result is required too.
-        has_result = self._printed > 0
+        has_result = self._printed > 0 and not self._options.service
         if self._options.run:
             # The notes of a batch script of 0.6.0 may be in a read-only home directory.
             needs_note = self._options.probes and self._notes.read("attempts") is not None
@@ -454,6 +457,7 @@ def _parse_options(words: Sequence[str]) -> AllocationOptions:
     parser.add_argument("--probes", nargs=2)
     parser.add_argument("--run")
     parser.add_argument("--option", action="append")
+    parser.add_argument("--service", action="store_true")
     end = words.index("--") if "--" in words else len(words)
     return AllocationOptions(**vars(parser.parse_args(words[:end])), command=list(words[end + 1 :]))
 

@@ -14,8 +14,9 @@ from pathlib import Path
 
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterProfile
+from mpidl.cluster.records import SERVE
 from mpidl.cluster.schedulers import find_scheduler
-from mpidl.cluster.script import set_arguments
+from mpidl.cluster.script import JobKind, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, Settings
 from mpidl.cluster.submit import REQUIRE_GPUS, PlannedJob, new_submission, plan_request, write_job
 from mpidl.errors import ConfigError, os_remedy
@@ -84,7 +85,7 @@ def plan_program(
 
 
 def plan_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> PlannedJob:
-    """Generate the job script of `mpidl predict`, `generate` or `evaluate`.
+    """Generate the job script of `mpidl predict`, `generate`, `evaluate` or `serve`.
 
     Raises:
         MpidlError: The job could not start.
@@ -93,11 +94,13 @@ def plan_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> 
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, work)
     launcher = check_job_launcher(scheduler, profile.cluster)
-    arguments = set_arguments([wish.config, *wish.arguments], list(map(words_of, wish.sweep)))
+    kind: JobKind = "serve" if wish.config == SERVE else "batch"
+    words = [*wish.arguments] if kind == "serve" else [wish.config, *wish.arguments]
+    arguments = set_arguments(words, list(map(words_of, wish.sweep)))
     if request.gpus and work.can_use(request.gpu_vendor) and work.backend == "auto":
         arguments = [*REQUIRE_GPUS, *arguments]
     submission = new_submission(wish, scheduler, ())
-    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher, "batch")
+    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher, kind)
 
 
 def _check_options(wish: JobOptions) -> None:

@@ -16,7 +16,8 @@ from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 
 LONGEST = 1 << 20  # bytes of a record
-BATCH_COMMANDS = ("predict", "generate", "evaluate")  # which are submitted like a Python script
+SERVE = "serve"
+BATCH_COMMANDS = ("predict", "generate", "evaluate", SERVE)  # submitted like a Python script
 
 
 class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

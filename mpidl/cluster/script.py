@@ -19,8 +19,9 @@ from mpidl.cluster.launching import (
     write_launch,
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler
+from mpidl.cluster.schedulers.base import HOUR
 
-JobKind = Literal["train", "program", "batch"]
+JobKind = Literal["train", "program", "batch", "serve"]
 CHAINED = 'echo "$cause; the next job of the chain continues"; exit 0'
 OVER = """\
 if [ -e "$notes.status" ]; then
@@ -34,6 +35,10 @@ COMMANDS = {
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
 set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json""",
     "batch": 'set -- mpidl "$@" --json',
+    "serve": """\
+# Any free ports, since other jobs may share the node; endpoint.json lists them.
+options+=(--service)
+set -- mpidl serve --http-port 0 --grpc-port 0 "$@\"""",
     "program": """\
 [ -z "$task" ] || launch_options=("${launch_options[@]//%a/$task}")
 run=mpidl-runs/$(basename "$state" .sh)
@@ -51,6 +56,13 @@ PYTHON = """\
 python={}
 "$python" -P -c 'import mpidl, msgspec' 2>/dev/null || python=python"""
 
+# Of the sample scripts
+SETUP = (
+    "# On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).",
+    'source "${MPIDL_VENV:-.venv}/bin/activate"',
+)
+SAMPLE_NOTES = "${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID"
+
 
 @dataclass(frozen=True)
 class Script:
@@ -63,7 +75,7 @@ class Script:
         arguments: Shell lines that set "$@" to the arguments of `mpidl train` or of a Python
             script.
         launcher: The setting `cluster.launcher`.
-        kind: "train", "program" for a Python script, or "batch" for inference.
+        kind: "train", "program" for a Python script, "batch" for inference, or "serve".
         python: The preferred interpreter of the supervisor; empty for the one on PATH.
         notes: A shell word for the path prefix of the job's notes; empty for `path`.
     """
@@ -167,11 +179,24 @@ def sample_script(scheduler: Scheduler) -> str:
         "`mpidl submit` writes such scripts for your cluster (docs/how-to/clusters.md). This one",
         "is made from the same text: mpidl/cluster/job.sh.",
     )
-    setup = (
-        "# On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).",
-        'source "${MPIDL_VENV:-.venv}/bin/activate"',
-    )
     arguments = ("[ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml",)
-    notes = "${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID"
-    script = Script("scripts/slurm/train.sbatch", intro, setup, arguments, notes=notes)
+    script = Script("scripts/slurm/train.sbatch", intro, SETUP, arguments, notes=SAMPLE_NOTES)
     return render(scheduler, JobRequest("mpidl"), script)
+
+
+def sample_server_script(scheduler: Scheduler) -> str:
+    """Return scripts/slurm/serve.sbatch, which serves the models given on its command line."""
+    intro = (
+        "Serves models under SLURM (docs/how-to/serving.md). Submit from the project's folder:",
+        "  sbatch scripts/slurm/serve.sbatch runs/cnn",
+        "  sbatch --nodes=2 --ntasks-per-node=4 scripts/slurm/serve.sbatch models.toml",
+        "Query it from any node that reaches the server's:",
+        "  mpidl query runs/cnn --input x.npy --wait 600",
+        "`mpidl submit serve` writes such scripts for your cluster. This one is made from the same",
+        "text: mpidl/cluster/job.sh.",
+    )
+    usage = "usage: sbatch serve.sbatch RUN, or models.toml"
+    arguments = (f'[ $# -gt 0 ] || {{ echo "{usage}" >&2; exit 2; }}',)
+    path = "scripts/slurm/serve.sbatch"
+    script = Script(path, intro, SETUP, arguments, kind="serve", notes=SAMPLE_NOTES)
+    return render(scheduler, JobRequest("mpidl-serve", seconds=4 * HOUR), script)

@@ -127,6 +127,7 @@ class JobWorkload:
         survives: Whether fault tolerance is enabled.
         spares: Number of spare ranks.
         is_module: Whether PyTorch computes the model; None if only building it can tell.
+        has_front_end: Whether rank 0 only handles the clients of a server.
     """
 
     backend: str = ""
@@ -134,6 +135,7 @@ class JobWorkload:
     survives: bool = False
     spares: int = 0
     is_module: bool | None = False
+    has_front_end: bool = False
 
     @classmethod
     def of(cls, config: Config) -> JobWorkload:
@@ -201,7 +203,10 @@ def size_job(
     gpus = limits.gpus if wanted is None else wanted
     most = max(1, work.batch // SAMPLES_A_RANK // wish.nodes) if work.batch else limits.cores or 1
     physical = limits.cores // limits.threads
-    ranks = wish.ranks or profile.cluster.ranks_per_node or _ranks(physical, gpus, most)
+    usual = _ranks(physical, gpus, most)
+    if work.has_front_end and wish.nodes == 1 and 1 < gpus < physical:
+        usual += 1  # rank 0 runs no model, and would leave a GPU idle
+    ranks = wish.ranks or profile.cluster.ranks_per_node or usual
     return JobRequest(
         job_name(wish.config),
         nodes=wish.nodes,

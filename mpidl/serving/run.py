@@ -99,7 +99,7 @@ class Options(msgspec.Struct, frozen=True):
         if self.identity:
             security = msgspec.structs.replace(settings.security, identity=self.identity)
             settings = msgspec.structs.replace(settings, security=security)
-        if not settings.security.identity and not _is_loopback(self.host):
+        if not settings.security.identity and not is_loopback(self.host):
             raise ConfigError(
                 f"{self.host!r} can be reached from other machines, and a server without an "
                 "identity neither encrypts nor authenticates: anybody on the network could "
@@ -111,7 +111,8 @@ class Options(msgspec.Struct, frozen=True):
         return settings
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach an address."""
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -10,6 +10,7 @@ import importlib
 import os
 import sys
 import types
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -42,6 +43,7 @@ SHIPPED = frozenset({CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER})
 Guard = Callable[[Path], AbstractContextManager[None]]
 _files: dict[Path, set[str]] = {}  # for each executed file, its path and those of its imports
 _opened: dict[int, FileHashes] = {}  # the files that each executed module has read, by its id
+_executions: Counter[Path] = Counter()  # see `forget_execution`
 
 
 def is_code(name: object) -> bool:
@@ -110,7 +112,8 @@ class Code:
             return importlib.import_module(self.module)
         source = self.name.rpartition(":")[0]
         complete = self if self.imports else self.with_current_imports()
-        return _execute(replace(complete, name=f"{source}:", original=self.original or self.path))
+        file = replace(complete, name=f"{source}:", original=self.original or self.path)
+        return _execute(file, _executions[self.path])
 
     def opened_files(self) -> FileHashes:
         """Return the hashes of the files that were read while the code was executed."""
@@ -193,8 +196,8 @@ def read_file(name: str, path: Path, guard: Guard) -> Code:
 
 
 @cache
-def _execute(code: Code) -> types.ModuleType:
-    """Execute the verified content of a file as a module."""
+def _execute(code: Code, number: int) -> types.ModuleType:
+    """Execute the verified content of a file as a module, once for each `number`."""
     _files[code.path] = {
         str(file) for file in (code.path, *(imported.path for imported in code.imports))
     }
@@ -223,9 +226,9 @@ def _execute(code: Code) -> types.ModuleType:
     return module
 
 
-def forget_executed_code() -> None:
-    """Make the next use of each file execute it again, as in a new process."""
-    _execute.cache_clear()
+def forget_execution(code: Code) -> None:
+    """Make the next use of a file execute it again, as in a new process."""
+    _executions[code.path] += 1
 
 
 def _execute_privately(code: Code, private: set[str]) -> types.ModuleType:

@@ -12,7 +12,7 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.options import Place, fields_of
 from mpidl.registry import Choice, Registry
 from mpidl.usercode.allowed import find_code
-from mpidl.usercode.code import Code, is_code
+from mpidl.usercode.code import Code, forget_execution, is_code
 
 T = TypeVar("T")
 
@@ -64,6 +64,12 @@ class OpenRegistry(Registry[T]):
             adapt = getattr(importlib.import_module(module), attribute)
             self._adapted[code] = adapt(code, code.load())
         return self._adapted[code]
+
+    def forget(self, name: str) -> None:
+        """Make the next access to a user's code execute its file again."""
+        for code in [code for code in self._adapted if code.name == name]:
+            del self._adapted[code]
+            forget_execution(code)
 
     def __contains__(self, name: object) -> bool:
         return is_code(name) or super().__contains__(name)

@@ -1,53 +1,232 @@
 #!/bin/bash
-# Serves trained models under SLURM (docs/how-to/serving.md). Submit from the project's folder:
+# Serves models under SLURM (docs/how-to/serving.md). Submit from the project's folder:
 #   sbatch scripts/slurm/serve.sbatch runs/cnn
-#   sbatch --nodes=2 --ntasks-per-node=4 --time=12:00:00 scripts/slurm/serve.sbatch models.toml
-# Ask it, from any node that reaches the server's:
+#   sbatch --nodes=2 --ntasks-per-node=4 scripts/slurm/serve.sbatch models.toml
+# Query it from any node that reaches the server's:
 #   mpidl query runs/cnn --input x.npy --wait 600
+# `mpidl submit serve` writes such scripts for your cluster. This one is made from the same
+# text: mpidl/cluster/job.sh.
 #SBATCH --job-name=mpidl-serve
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=2
 #SBATCH --time=04:00:00
 #SBATCH --output=mpidl-serve-%j.out
 #SBATCH --open-mode=append
-# Two minutes before the time limit: answer the requests that wait, and start again. More than
-# server.drain_timeout.
 #SBATCH --signal=B:USR1@120
 #SBATCH --requeue
-# GPU nodes: as in train.sbatch.
-##SBATCH --gpus-per-node=2
 
+# Some clusters leave SLURM_NTASKS unset if only the tasks per node are given.
+: "${SLURM_NTASKS:=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}"
+# A site's WaitTime would end the last rank's final save.
+export SLURM_WAIT=${SLURM_WAIT:-0}
 # On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).
 source "${MPIDL_VENV:-.venv}/bin/activate"
 
-if [ $# = 0 ]; then
-    echo "what is to be served? sbatch serve.sbatch RUN, or models.toml" >&2
-    exit 2
+task=${SLURM_ARRAY_TASK_ID:-}
+[ $# -gt 0 ] || { echo "usage: sbatch serve.sbatch RUN, or models.toml" >&2; exit 2; }
+
+# Path prefix of this task's status files, through which the ranks report to the supervisor.
+state=${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID
+notes=$state${task:+.$task}
+export MPIDL_SAVED=$notes.saved
+[ -z "$task" ] || set -- "${@//%a/$task}"
+
+# mpi_library: print the version string of the MPI library that mpi4py loads, without starting MPI.
+mpi_library() {
+    MPI4PY_RC_INITIALIZE=0 python -c \
+        'from mpi4py import MPI; print(MPI.Get_library_version().splitlines()[0].strip("\0"))'
+} 2>/dev/null
+
+# choose_launcher SCHEDULER [PROGRAM]: set $program to the command that starts ranks, and $launcher
+# to its type. Under SLURM, choose srun if there is no mpirun or if the library is Cray MPICH.
+choose_launcher() {
+    scheduler=$1 program=${2:-${MPIRUN:-}}
+    if [ "$1" = flux ] && [ -z "${2:-}" ]; then
+        program=flux
+    elif [ -z "$program" ]; then
+        if type -P mpirun; then program=mpirun; elif type -P mpiexec; then program=mpiexec; fi
+        if [ "$1" = slurm ] && [[ -z $program || $(mpi_library) = *CRAY* ]]; then program=srun; fi
+    fi >/dev/null
+    : "${program:=mpirun}"
+    case ${program%% *} in
+    srun | */srun) launcher=srun ;;
+    flux) launcher=flux ;;
+    *)
+        case $($program --version 2>&1 </dev/null) in
+        *"Open MPI"* | *OpenRTE*) launcher=openmpi ;;
+        *Intel*) launcher=intel ;;
+        *HYDRA*) launcher=hydra ;; # MPICH and MVAPICH
+        *"mpiexec version"*) launcher=pals ;; # HPE's Parallel Application Launch Service
+        *) launcher=unknown ;;
+        esac
+        ;;
+    esac
+    forward_environment
+    # By default, Intel MPI ignores --bind-to none.
+    export I_MPI_PIN=${I_MPI_PIN:-off}
+    if [ "$launcher" = srun ]; then # srun of SLURM 22.05 and 23.02 reads only this variable
+        [ -z "${SLURM_CPUS_PER_TASK:-}" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+    elif [ -n "${SLURM_JOB_ID:-}" ] && [[ $(srun --version 2>/dev/null) = *\ 21.08* ]]; then
+        # With these variables, SLURM 21.08 confines all of a node's ranks to the cores of one task.
+        task_cores=${SLURM_CPUS_PER_TASK:-}
+        unset SLURM_CPUS_PER_TASK SLURM_THREADS_PER_CORE SLURM_HINT
+    fi
+}
+
+# offers_srun: return whether srun could replace the mpirun that `choose_launcher slurm` has found.
+offers_srun() {
+    [ -z "${MPIRUN:-}" ] && [ "$launcher" != srun ] || return 1
+    plugin=${SLURM_MPI_TYPE:-$(srun_plugin)}
+    [[ $(srun --mpi=list 2>&1) = *"${plugin%%_v*}"* ]]
+}
+
+# prefer_srun: in a job, switch to srun if it can connect two ranks of this MPI library. SLURM then
+# signals the ranks themselves, whereas the signal of a preemption would kill mpirun's daemons.
+prefer_srun() {
+    local plugin ranks=$((${SLURM_NTASKS:-1} > 1 ? 2 : 1)) hosts=$((${nodes:-1} > 1 ? 2 : 1))
+    local test='from mpi4py import MPI; print(f"connected {MPI.COMM_WORLD.allreduce(1)}")'
+    if offers_srun && [[ $(timeout -k 5 60 srun --mpi="$plugin" --cpu-bind=none --nodes=$hosts \
+        --ntasks=$ranks --ntasks-per-node=$((ranks / hosts)) --kill-on-bad-exit=1 \
+        python -c "$test" 2>/dev/null </dev/null) = *"connected $ranks"* ]]; then
+        [ -z "${task_cores:-}" ] || export SLURM_CPUS_PER_TASK=$task_cores
+        choose_launcher slurm srun
+    fi
+}
+
+# forward_environment: let the ranks on all nodes inherit this shell's variables. Hydra, PALS and
+# Flux do that by default, and srun unless the job was submitted with --export=NONE. Open MPI needs
+# the options in the array $forward, because ssh starts its remote ranks with a login environment.
+forward_environment() {
+    local name
+    forward=()
+    [ "$scheduler" != slurm ] || export SLURM_EXPORT_ENV=ALL
+    [ "$launcher" = openmpi ] || return 0
+    for name in $(compgen -e); do
+        case $scheduler:$name in # except variables that describe this shell or this node
+        *:_ | *:PWD | *:OLDPWD | *:SHLVL | *:HOST | *:HOSTNAME | *:DISPLAY | *:SSH_*) ;;
+        *_VISIBLE_DEVICES | *:GPU_DEVICE_ORDINAL | *:ZE_AFFINITY_MASK) ;;
+        *:PBS_NODENUM | *:PBS_TASKNUM | *:PBS_VNODENUM | *:SLURM* | slurm:TMPDIR) ;;
+        *) forward+=(-x "$name") ;;
+        esac
+    done
+}
+
+# srun_plugin: print the PMI plugin with which srun connects the ranks of this MPI library.
+srun_plugin() {
+    local default='' pattern='MpiDefault *= *([a-z0-9_]+)'
+    if [[ $(scontrol show config 2>/dev/null) =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
+    case $(mpi_library):$default in
+    *CRAY*) echo cray_shasta ;;
+    "Open MPI"*) echo pmix ;;
+    *: | *:none | *:cray_shasta) echo pmi2 ;;
+    *) echo "$default" ;;
+    esac
+}
+
+# set_launch RANKS PER_NODE [OPTION...]: set the array $launch to the command that starts RANKS
+# ranks without CPU binding. An empty PER_NODE keeps the placement of the allocation.
+set_launch() {
+    local ranks=$1 each=$2 placement=()
+    shift 2
+    case $launcher in
+    srun)
+        # Without --kill-on-bad-exit, the other ranks would wait for a rank that has died.
+        launch=($program --mpi="${SLURM_MPI_TYPE:-$(srun_plugin)}" --cpu-bind=none
+            --kill-on-bad-exit=1 --ntasks="$ranks" ${each:+--ntasks-per-node="$each"})
+        ;;
+    flux)
+        launch=(flux run --nodes=$((ranks / each)) --tasks-per-node="$each" --exclusive
+            -o cpu-affinity=off -o gpu-affinity=off)
+        ;;
+    pals) launch=($program -n "$ranks" ${each:+--ppn "$each"} --cpu-bind none) ;;
+    *)
+        if [ -n "$each" ]; then placement=(--map-by "ppr:$each:node"); fi
+        if [[ -n $each && $launcher =~ hydra|intel ]]; then
+            placement=(-ppn "$each")
+            export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off # otherwise Intel MPI ignores -ppn
+        fi
+        launch=($program --bind-to none "$@" ${hostfile:+--hostfile "$hostfile"}
+            "${forward[@]}" "${placement[@]}" -n "$ranks")
+        ;;
+    esac
+}
+
+# signal_ranks PROCESS: ask all ranks to save and stop. The launcher forwards SIGUSR1 to them. If it
+# is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
+# blocks or handles SIGUSR1 instead.
+signal_ranks() {
+    local mask child found=1
+    for mask in $(sed -n 's/^Sig\(Blk\|Cgt\):[[:space:]]*//p' "/proc/$1/status" 2>/dev/null); do
+        if ((16#$mask >> ($(kill -l USR1) - 1) & 1)); then
+            kill -USR1 "$1"
+            return 0 # in a trap, `return` alone gives the status of what the signal has interrupted
+        fi
+    done
+    for child in $(cat "/proc/$1/task/"*/children 2>/dev/null); do
+        signal_ranks "$child" && found=0
+    done
+    return $found
+}
+
+nodes=$SLURM_JOB_NUM_NODES hostfile=""
+choose_launcher slurm
+prefer_srun
+set_launch "$SLURM_NTASKS" ''
+
+# The job may have inherited a TMPDIR that exists only on the login node.
+[ -d "${TMPDIR:-/tmp}" ] || export TMPDIR=/tmp
+
+# Set MPIDL_NODE_DISK=/tmp to run Python from a copy on each node's local disk. This helps if
+# imports from the shared file system make start-up slow.
+if [ -n "${MPIDL_NODE_DISK:-}" ]; then
+    eval "$(set_launch "$nodes" 1; "${launch[@]}" mpidl stage-env --folder "$MPIDL_NODE_DISK")"
 fi
 
-# The functions with which all jobs of mpidl choose their launcher and signal their ranks
-source "$(python -c 'import mpidl.cluster; print(mpidl.cluster.__path__[0])')/launcher.sh" || exit
-choose_launcher slurm
-set_launch "${SLURM_NTASKS:-$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE))}" ''
+# End the job if a node is unreachable for 80 s. This must happen before the ranks time out, after
+# which Open MPI 5 would need 15 minutes to detect the failure.
+export PRTE_MCA_oob_tcp_keepalive_time=${PRTE_MCA_oob_tcp_keepalive_time:-20}
+export PRTE_MCA_oob_tcp_keepalive_intvl=10 PRTE_MCA_oob_tcp_keepalive_probes=8
 
-# SIGUSR1 comes before the time limit; SIGTERM from scancel: then the server is not to start again.
-again=no
-trap 'again=yes; signal_ranks $job || kill -USR1 $job' USR1
-trap 'signal_ranks $job || kill -USR1 $job 2>/dev/null' TERM
-
-# Ports: any that are free, since other jobs may share the node; endpoint.json says which.
-"${launch[@]}" mpidl serve --http-port 0 --grpc-port 0 "$@" &
-job=$!
-while kill -0 $job 2>/dev/null; do wait $job; done # a signal ends `wait`, not the job
-wait $job; status=$?
-
-if [ "$status" = 75 ]; then # stopped in order
-    if [ "$again" = yes ]; then
-        echo "time limit: asking SLURM to run job $SLURM_JOB_ID again"
-        scontrol requeue "$SLURM_JOB_ID"
+# probe COUNT: print a command that succeeds if the job's first COUNT nodes are alive.
+probe() (
+    set_launch "$1" 1
+    if [ "$scheduler" = slurm ]; then
+        launch=(srun --overlap --mpi=none --nodes="$1" --ntasks="$1" --ntasks-per-node=1)
+        [ "$1" != 1 ] || launch+=(${SLURMD_NODENAME:+--nodelist="$SLURMD_NODENAME"})
     fi
+    printf '%q ' "${launch[@]}" true
+)
+
+options=(--scheduler="$scheduler" --launcher="$launcher" --notes="$notes")
+options+=(--notice=120
+    --signal='signal_ranks $job || kill -USR1 $job')
+[ "$nodes" = 1 ] || options+=(--probes "$(probe "$nodes")" "$(probe 1)")
+# Any free ports, since other jobs may share the node; endpoint.json lists them.
+options+=(--service)
+set -- mpidl serve --http-port 0 --grpc-port 0 "$@"
+
+# The supervisor starts and restarts the ranks. They start unbound, because mpidl partitions each
+# node's cores among them. If the job needs a new allocation, the cause is written to descriptor 3.
+python=python
+file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file"
+trap '' USR1
+"$python" -P -m mpidl.cluster.allocation "${options[@]}" -- "${launch[@]}" "$@" &
+supervisor=$!
+for signal in USR1 TERM INT; do trap "kill -$signal $supervisor 2>/dev/null" $signal; done
+while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends `wait`
+wait $supervisor; status=$?
+trap - TERM INT
+read -r cause <&4 || exit "$status"
+{ read -r can_resume; read -r excluded; } <&4
+name=$SLURM_JOB_ID
+[ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
+echo "$cause: asking SLURM to run job $name again"
+# Only a pending job can exclude nodes, and requeueing sends SIGTERM to this script.
+[ -z "$excluded" ] || trap '' TERM
+if scontrol requeue "$name"; then
+    [ -z "$excluded" ] || scontrol update JobId="$name" ExcNodeList="$excluded"
     exit 0
 fi
-# A server runs until it is told to stop: mpirun of Open MPI 5 may end with 0 when a node is lost.
-[ "$status" != 0 ] || status=76
-exit "$status"
+trap - TERM
+echo "SLURM refuses: a new job with this script continues from there" >&2
+exit 75

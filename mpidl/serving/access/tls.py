@@ -31,9 +31,9 @@ class Login:
     identity: str = ""
     token_file: Path | None = None
 
-    @cached_property
+    @property
     def headers(self) -> dict[str, str]:
-        """The HTTP headers for every request. Raises SecurityError if others can read the token."""
+        """The HTTP headers, with the current token. Raises SecurityError if others can read it."""
         if self.token_file is None:
             return {}
         load_extra("cryptography", "authenticating with a token")

@@ -19,9 +19,8 @@ from mpidl.errors import UNDECODABLE, ConfigError, DataError, PlatformError
 from mpidl.files import reading, write_atomically, writing
 from mpidl.serving.client.query import DAMAGED, read_npz
 from mpidl.serving.client.rest import ModelDescription
-from mpidl.serving.protocol.endpoint import FILE
+from mpidl.serving.protocol.endpoint import FILE, MODELS
 
-MODELS = "models.json"  # lists the served models
 POLL = 0.05  # seconds
 MOST_SAMPLES = 1 << 20  # of a file
 MOST_BYTES = 1 << 24  # of models.json, or of an error
@@ -33,9 +32,11 @@ class FolderClient:
     Args:
         folder: The folder that was given to `mpidl serve --channel`.
         wait: Timeout for each response in seconds.
+        model: Name of the model that `infer` runs.
     """
 
-    def __init__(self, folder: Path, wait: float) -> None:
+    def __init__(self, folder: Path, wait: float, model: str = "") -> None:
+        self._model = model
         self.where = str(folder)
         self._folder = folder
         self._wait = wait
@@ -50,28 +51,32 @@ class FolderClient:
         request file into batches.
         """
         models: list[ModelDescription] = _decode(self._folder / MODELS, list[ModelDescription])
-        return [msgspec.structs.replace(model, max_batch_size=MOST_SAMPLES) for model in models]
+        return [
+            msgspec.structs.replace(model, max_batch_size=model.max_batch_size and MOST_SAMPLES)
+            for model in models
+        ]
 
     def no_model(self, name: str, models: list[str]) -> ConfigError:
         """Return the error for a model that is not served."""
         remedy = f"choose one with --model: {', '.join(models[:20])}"
         return ConfigError(f"there is no model {name!r}", file=self.where, remedy=remedy)
 
-    def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-        """Run the model `name` on named input arrays of shape (rows, ...) and return its outputs.
+    def infer(self, inputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+        """Run the model on named input arrays of shape (rows, ...) and return its outputs.
 
         Raises:
             ConfigError: The server rejects the request.
             PlatformError: No response arrives within `wait`; the request is withdrawn.
             DataError: The folder cannot be written or read.
         """
-        key = uuid.uuid4().hex
+        name, key = self._model, uuid.uuid4().hex
+        arrays = {k: a.astype(bytes) if a.dtype == object else a for k, a in inputs.items()}
         request = self._folder / "in" / name / f"{key}.npz"
         answer = self._folder / "out" / name / request.name
         refusal = answer.with_suffix(".json")
         try:
             with writing(request), write_atomically(request) as partial, open(partial, "wb") as f:
-                np.savez(f, allow_pickle=False, **inputs)
+                np.savez(f, allow_pickle=False, **arrays)
             if self._await(answer, refusal) == refusal:
                 what = _decode(refusal, dict[str, str]).get("error", "")[:2000]
                 raise ConfigError(f"the server says: {what}", file=self.where)
@@ -83,13 +88,6 @@ class FolderClient:
             for path in (request, answer, refusal):
                 with suppress(OSError):
                     path.unlink()
-
-    def malformed(self, what: str) -> PlatformError:
-        """Return the error for a response that does not match the request."""
-        remedy = "check which program writes into that folder"
-        return PlatformError(
-            f"the response does not fit the request: {what}", file=self.where, remedy=remedy
-        )
 
     def _await(self, path: Path, other: Path) -> Path:
         """Wait until either of two files exists, and return that file."""

@@ -2,46 +2,39 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import local
+from types import EllipsisType
 from typing import Any, Protocol
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl import sharedfs
 from mpidl.data.formats import detect_format, open_source
 from mpidl.data.sources.source import MALFORMED, unusable
-from mpidl.errors import ConfigError, DataError, MpidlError, PlatformError, UnreadableError
+from mpidl.errors import DataError, MpidlError, PlatformError
 from mpidl.files import reading
 from mpidl.inference.inputs.samples import open_raw
-from mpidl.serving.access.tls import Login
-from mpidl.serving.client.rest import Client, ModelDescription
-from mpidl.serving.protocol.endpoint import FILE, Endpoint, read_endpoint
+from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.tensors import BYTES, NAMES, TensorSpec
 from mpidl.task import TASKS, InputSpec, Task
 
 Arrays = dict[str, NDArray[Any]]
 REQUEST_BYTES = 16 << 20  # of one request; below any server's max_request_bytes by default
 MOST_CONNECTIONS = 32
-POLL = 0.5  # seconds
 # What zipfile and NumPy raise for damaged archives (encrypted, unknown methods, huge shapes)
 DAMAGED = (*MALFORMED, RuntimeError, TypeError, AttributeError)
 _SAVE_AGAIN = "save it again without objects: numpy.save or numpy.savez"
 
 
-class InferenceClient(Protocol):
-    """A connection to a server, used by a single thread."""
+class Sender(Protocol):
+    """A client of one model, used by a single thread."""
 
-    def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> Arrays:
-        """Run the model `name` on named input arrays and return its outputs."""
-
-    def malformed(self, what: str) -> PlatformError:
-        """Return the error to raise for an invalid response."""
+    def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Arrays:
+        """Run the model on named input arrays and return its outputs."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -77,7 +70,7 @@ def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
     Raises:
         DataError: The file cannot be read, or does not match the model's inputs.
     """
-    if not model.spec:
+    if not (model.spec and model.max_batch_size):
         return fit_inputs(read_arrays(path), model, path)
     may_be_plain = path.suffix in READERS
     try:
@@ -129,6 +122,8 @@ def fit_inputs(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
     Raises:
         DataError: An input is missing, or has the wrong shape or dtype.
     """
+    if model.origin != "model":
+        return _check_lengths(_fit_module(arrays, model, path), model, path)
     if not model.inputs or model.inputs[0].datatype == BYTES:
         what = f"the model {model.name!r} has no fixed input arrays, so it cannot take a file"
         raise DataError(what, file=path, remedy="use 'mpidl predict', or a REST or gRPC client")
@@ -144,12 +139,42 @@ def fit_inputs(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
                 remedy=f"{describe(model)}; save them by these names in one .npz file",
                 column=spec.name,
             )
-        inputs[spec.name] = _fit_one(spec, array, model, path)
-    lengths = {name: len(array) for name, array in inputs.items()}
+        inputs[spec.name] = _fit_one(spec, array, model, path) if model.max_batch_size else array
+    return _check_lengths(inputs, model, path)
+
+
+def _fit_module(arrays: Arrays, model: ModelDescription, path: Path) -> Arrays:
+    """Return the arrays of a file that a module takes. The server validates them."""
+    names = [spec.name for spec in model.inputs]
+    if len(arrays) == 1 and (len(names) == 1 or "" in arrays):
+        if len(names) > 1:
+            what = f"has one array, but the model takes {', '.join(names)}"
+            raise DataError(what, file=path, remedy="save them by these names in one .npz file")
+        arrays = {names[0] if names else "batch": next(iter(arrays.values()))}
+    if model.origin == "declaration":
+        arrays = {name: array for name, array in arrays.items() if name in names} or arrays
+    inputs = dict(arrays)
+    for spec in model.inputs if model.origin != "signature" else ():
+        if (array := arrays.get(spec.name)) is None:
+            continue
+        is_table = path.suffix not in READERS and model.max_batch_size and -1 not in spec.shape
+        if is_table and array[:1].size == np.prod(spec.shape):
+            inputs[spec.name] = array.reshape(len(array), *spec.shape)
+    for name, array in inputs.items():
+        if array.dtype.kind not in "US" and array.dtype.newbyteorder("=") not in NAMES:
+            what = f"the array {name!r} must hold real numbers or strings, got {array.dtype}"
+            raise DataError(what, file=path, remedy=_SAVE_AGAIN, column=name)
+    return inputs
+
+
+def _check_lengths(inputs: Arrays, model: ModelDescription, path: Path) -> Arrays:
+    if not model.max_batch_size:
+        return inputs
+    lengths = {name: len(array) if array.ndim else 0 for name, array in inputs.items()}
     if len(set(lengths.values())) > 1:
         what = f"the inputs have different numbers of samples: {lengths}"
         raise DataError(what, file=path, remedy="save the same number of samples of each input")
-    if not all(lengths.values()):
+    if not any(lengths.values()):
         raise DataError("has no samples", file=path, remedy="check the file")
     return inputs
 
@@ -195,145 +220,89 @@ def convert_input(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
     return array
 
 
-def find_server(
-    place: Path, address: tuple[str, int] | None, wait: float, login: Login | None = None
-) -> Client:
-    """Connect to a server once it is ready.
-
-    Args:
-        place: The server's endpoint.json.
-        address: Host and REST port that override those in the file.
-        wait: Seconds to keep retrying.
-        login: Credentials, for a server that requires authentication.
-
-    Raises:
-        MpidlError: No server is ready within `wait`.
-    """
-    end = time.monotonic() + wait
-    while True:
-        sharedfs.refresh(place / FILE if place.is_dir() else place)
-        try:
-            client = _connect(place, address, login)
-            if client.is_ready():
-                return client
-            error: MpidlError = PlatformError(
-                "the server does not take requests now: it is stopping, or a model is not ready",
-                where=client.where,
-                remedy="try again later, or wait for it with --wait",
-            )
-        except (ConfigError, PlatformError, UnreadableError) as caught:
-            error = caught
-        if time.monotonic() >= end:
-            raise error
-        time.sleep(POLL)
+def slice_requests(model: ModelDescription, inputs: Arrays) -> list[slice | EllipsisType]:
+    """Return the rows of each request for the samples of a file. Without a batch axis, all."""
+    if not model.max_batch_size:
+        return [...]
+    total = len(next(iter(inputs.values())))
+    row_bytes = sum(array[:1].nbytes for array in take_request(model, inputs, slice(1)).values())
+    rows = max(1, min(model.max_batch_size, REQUEST_BYTES // max(1, row_bytes)))
+    if model.origin != "model":  # the rows of a module may interact
+        rows = model.max_batch_size if total <= model.max_batch_size else rows
+    return [slice(low, min(total, low + rows)) for low in range(0, total, rows)]
 
 
-def _connect(place: Path, address: tuple[str, int] | None, login: Login | None) -> Client:
-    """Create a client, with TLS if endpoint.json lists a certificate."""
-    if address is not None and not place.is_file():
-        return Client(*address)
-    endpoint = read_endpoint(place)
-    if endpoint.token_file and login == Login():
-        login = Login(token_file=Path(endpoint.token_file))
-    return Client(*(address or reach(endpoint)), login=login, fingerprint=endpoint.fingerprint)
+def take_request(model: ModelDescription, inputs: Arrays, rows: slice | EllipsisType) -> Arrays:
+    """Return the inputs of one request, in dtypes that the protocol has."""
+    if model.origin == "model":
+        return {spec.name: convert_input(inputs[spec.name][rows], spec) for spec in model.inputs}
+    trained = {spec.name: spec.dtype for spec in model.inputs if model.origin == "run"}
+    request = {}
+    for name, array in inputs.items():
+        dtype = array.dtype.newbyteorder("=")
+        if dtype.kind == trained.get(name, dtype).kind == "f":
+            dtype = trained.get(name, dtype)
+        part = array[rows].astype(dtype, copy=False)
+        if part.dtype.kind == "U":
+            part = np.char.encode(part)
+        request[name] = part.astype(object) if part.dtype.kind == "S" else part
+    return request
 
 
-def reach(endpoint: Endpoint) -> tuple[str, int]:
-    """Return the host and REST port at which this machine can reach the server.
+def join_responses(parts: Sequence[Arrays]) -> Arrays:
+    """Concatenate the outputs of the requests for one file.
 
     Raises:
-        PlatformError: The server listens on the loopback interface of another machine.
+        DataError: The outputs differ in their names, or in the shape of a sample.
     """
-    target = endpoint.target
-    if target is not None:
-        return target, endpoint.http_port
-    job = f"srun --jobid={endpoint.job} --overlap --ntasks=1 --nodelist={endpoint.host}"
-    inside = f"run this command there ({job} mpidl query ...), or " if endpoint.job else ""
-    raise PlatformError(
-        f"the server on {endpoint.host} listens on {endpoint.address}, which is reachable from "
-        "that machine only",
-        where=f"port {endpoint.http_port}",
-        remedy=f"{inside}open a tunnel ({endpoint.tunnel}) and add "
-        f"--address 127.0.0.1:{endpoint.http_port}",
-    )
+    if len(parts) == 1:
+        return parts[0]
+    forms = {frozenset((name, a.shape[1:]) for name, a in part.items()) for part in parts}
+    if len(forms) > 1:
+        raise DataError(
+            "the outputs of the requests cannot be joined, since their names or shapes differ",
+            remedy="let predict_step return a list with a tensor for each sample",
+        )
+    return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
 
-def choose_model(models: list[str], name: str | None) -> str:
-    """Return `name`, or else the server's only model. Raises ConfigError if that is ambiguous."""
-    if name is not None:
-        return name
-    if len(models) != 1:
-        what = "the server has no models" if not models else "the server has several models"
-        remedy = f"choose one with --model: {', '.join(models[:20])}"
-        raise ConfigError(what, option="--model", remedy=remedy)
-    return models[0]
-
-
-def infer_all(
-    connect: Callable[[], InferenceClient],
-    model: ModelDescription,
-    inputs: Mapping[str, NDArray[Any]],
-    attempts: int,
-) -> Arrays:
-    """Run all samples through a model and return each output as (n, ...) in sample order.
+def infer_all(connect: Callable[[], Sender], model: ModelDescription, inputs: Arrays) -> Arrays:
+    """Run all samples through a model and return its outputs in sample order.
 
     Requests run concurrently on several connections to keep all ranks of the server busy.
 
     Args:
-        connect: Opens a connection to the server at its current address.
-        inputs: One array of shape (n, ...) for each input of the model, by name.
-        attempts: Maximum number of tries per request, each on a new connection.
+        connect: Returns a client of the model, for one thread.
+        inputs: The result of `fit_inputs`.
     """
-    total = len(next(iter(inputs.values())))
-    bytes_each = sum(int(np.prod(spec.shape)) * spec.dtype.itemsize for spec in model.inputs)
-    rows = max(1, min(model.max_batch_size, REQUEST_BYTES // max(1, bytes_each)))
-    results: Arrays = {
-        spec.name: np.empty((total, *spec.shape), spec.dtype) for spec in model.outputs
-    }
+    requests = slice_requests(model, inputs)
     per_thread = local()
+    senders: list[Sender] = []
 
-    def send(low: int) -> None:
-        part = slice(low, min(total, low + rows))
-        batch = {spec.name: convert_input(inputs[spec.name][part], spec) for spec in model.inputs}
-        outputs = _infer(per_thread, connect, model, batch, attempts)
-        for name, array in results.items():
-            array[part] = outputs[name]
-
-    connections = min(MOST_CONNECTIONS, 2 * model.ranks, -(-total // rows))
-    with ThreadPoolExecutor(connections) as pool:
-        try:
-            for done in [pool.submit(send, low) for low in range(0, total, rows)]:
-                done.result()
-        except BaseException:
-            pool.shutdown(wait=False, cancel_futures=True)
-            raise
-    return results
-
-
-def _infer(
-    per_thread: local,
-    connect: Callable[[], InferenceClient],
-    model: ModelDescription,
-    batch: Arrays,
-    attempts: int,
-) -> Arrays:
-    """Send one batch on this thread's connection, reconnecting after a failure."""
-    rows = len(next(iter(batch.values())))
-    for left in reversed(range(attempts)):
-        if not hasattr(per_thread, "client"):
-            per_thread.client = connect()
-        client: InferenceClient = per_thread.client
-        try:
-            outputs = client.infer(model.name, batch)
-        except PlatformError:
-            client.close()
-            del per_thread.client
-            if left:
-                continue
-            raise
-        for spec in model.outputs:
-            shape = outputs[spec.name].shape if spec.name in outputs else None
-            if shape != (rows, *spec.shape):
-                raise client.malformed(f"the output {spec.name!r} has the shape {shape}")
+    def send(rows: slice | EllipsisType) -> Arrays:
+        if not hasattr(per_thread, "sender"):
+            per_thread.sender = connect()
+            senders.append(per_thread.sender)
+        outputs: Arrays = per_thread.sender.infer(take_request(model, inputs, rows))
+        if model.origin == "model" and isinstance(rows, slice):
+            _check_outputs(model, outputs, rows.stop - rows.start)
         return outputs
-    raise AssertionError("unreachable: there is at least one attempt")
+
+    pool = ThreadPoolExecutor(min(MOST_CONNECTIONS, 2 * model.ranks, len(requests)))
+    try:
+        return join_responses(list(pool.map(send, requests)))
+    finally:
+        pool.shutdown(cancel_futures=True)
+        for sender in senders:
+            sender.close()
+
+
+def _check_outputs(model: ModelDescription, outputs: Arrays, rows: int) -> None:
+    for spec in model.outputs:
+        shape = outputs[spec.name].shape if spec.name in outputs else None
+        if shape != (rows, *spec.shape):
+            raise PlatformError(
+                f"the response does not fit the request: the output {spec.name!r} must have the "
+                f"shape {(rows, *spec.shape)}, got {shape}",
+                remedy="send the file again if the model was replaced meanwhile",
+            )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import http.client
 import time
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Annotated, Any, Self, TypeVar
 from urllib.parse import quote
 
@@ -16,13 +17,20 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
 from mpidl.serving.access.tls import Login, PinnedConnection
-from mpidl.serving.protocol.errors import ServingError
-from mpidl.serving.protocol.tensors import MOST_AXES, NAMES, TensorSpec, decode_raw, encode_raw
+from mpidl.serving.protocol.errors import TIMED_OUT, ServingError
+from mpidl.serving.protocol.tensors import (
+    MOST_AXES,
+    TensorSpec,
+    decode_raw,
+    name_datatype,
+    view_raw,
+)
 
 HEADER_LENGTH = "Inference-Header-Content-Length"
 TIMEOUT = 60.0  # socket timeout in seconds
 MOST_ANSWER = 1 << 30
 BUSY = 503
+LOCKED_OUT = 429
 PAUSES = (0.05, 0.2, 0.5, 1.0, 2.0, 4.0)  # seconds before the same request is sent again
 LOOK = "check the server's models and their inputs on its page /ui"
 LOGIN = "pass a token with --token, or a certificate with --identity, that has this right"
@@ -46,7 +54,7 @@ class _Metadata(msgspec.Struct):
 
 
 class _Config(msgspec.Struct):
-    max_batch_size: Annotated[int, msgspec.Meta(ge=1)]
+    max_batch_size: Annotated[int, msgspec.Meta(ge=0)]
     instance_group: list[dict[str, Any]] = []
     parameters: dict[str, dict[str, str]] = {}
 
@@ -67,6 +75,18 @@ class _Error(msgspec.Struct):
     error: str
 
 
+class UnreachableError(PlatformError):
+    """The connection to a server has failed, so the request may succeed after its restart."""
+
+
+class BusyError(PlatformError):
+    """A server cannot take the request now: it is overloaded, recovering or stopping."""
+
+
+class LoginError(ConfigError):
+    """A server has rejected the client's credentials."""
+
+
 class Address(msgspec.Struct, frozen=True):
     """The host and port of a REST or gRPC server."""
 
@@ -84,10 +104,11 @@ class ModelDescription(msgspec.Struct, frozen=True):
     """A model as described to clients.
 
     Attributes:
-        max_batch_size: Maximum number of samples per request.
+        max_batch_size: Maximum number of samples per request; 0 if there is no batch axis.
         ranks: Number of ranks that serve the model.
         spec: The model's input schema (`InputSpec`) as JSON, which clients use to parse input
             files; "" if not provided.
+        origin: The source of `inputs`; see `TensorOrigin`.
     """
 
     name: str
@@ -96,18 +117,21 @@ class ModelDescription(msgspec.Struct, frozen=True):
     max_batch_size: int
     ranks: int
     spec: str = ""
+    origin: str = "model"
 
 
-def encode_request(inputs: Mapping[str, NDArray[Any]]) -> tuple[bytes, int]:
-    """Encode named (rows, ...) arrays as a request body; return it and its JSON header's size."""
-    tails = [encode_raw(array) for array in inputs.values()]
+def encode_request(
+    inputs: Mapping[str, NDArray[Any]], seed: int | None = None
+) -> tuple[bytes, int]:
+    """Encode named arrays as a request body; return it and its JSON header's size."""
+    tails = [view_raw(array) for array in inputs.values()]
     head = msgspec.json.encode(
         {
-            "parameters": {"binary_data_output": True},
+            "parameters": {"binary_data_output": True} | ({} if seed is None else {"seed": seed}),
             "inputs": [
                 {
                     "name": name,
-                    "datatype": NAMES[array.dtype],
+                    "datatype": name_datatype(array),
                     "shape": array.shape,
                     "parameters": {"binary_data_size": len(tail)},
                 }
@@ -118,14 +142,20 @@ def encode_request(inputs: Mapping[str, NDArray[Any]]) -> tuple[bytes, int]:
     return b"".join([head, *tails]), len(head)
 
 
-def tensor_specs(tensors: Iterable[Any]) -> tuple[TensorSpec, ...]:
+def tensor_specs(tensors: Iterable[Any], *, has_batch_axis: bool = True) -> tuple[TensorSpec, ...]:
     """Convert the tensors in a model's metadata to specs, dropping their batch axis."""
-    return tuple(TensorSpec(t.name, t.datatype, tuple(t.shape[1:])) for t in tensors)
+    first = int(has_batch_axis)
+    return tuple(TensorSpec(t.name, t.datatype, tuple(t.shape[first:])) for t in tensors)
 
 
 def model_path(name: str) -> str:
     """Return the URL path of a model."""
     return f"/v2/models/{quote(name, safe='')}"
+
+
+def _is_busy(status: int, text: bytes) -> bool:
+    """Return whether to repeat a request. One that was too slow would stall the workers again."""
+    return status == BUSY and TIMED_OUT.encode() not in text
 
 
 class Client:
@@ -178,23 +208,30 @@ class Client:
         text, _ = self._ask("POST", "/v2/repository/index", b'{"ready": true}')
         return list(dict.fromkeys(model.name for model in self._decode(text, list[_Listed])))
 
-    def tensors(self, name: str) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
+    def tensors(
+        self, name: str, *, has_batch_axis: bool = True
+    ) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
         """Return the input and output specs of a model."""
         about = self._decode(self._ask("GET", model_path(name))[0], _Metadata)
-        return tensor_specs(about.inputs), tensor_specs(about.outputs)
+        convert = partial(tensor_specs, has_batch_axis=has_batch_axis)
+        return convert(about.inputs), convert(about.outputs)
 
     def model(self, name: str) -> ModelDescription:
         """Return a model's tensors and serving configuration."""
-        inputs, outputs = self.tensors(name)
         config = self._decode(self._ask("GET", f"{model_path(name)}/config")[0], _Config)
+        inputs, outputs = self.tensors(name, has_batch_axis=config.max_batch_size > 0)
         counts = [group.get("count") for group in config.instance_group]
         ranks = sum(count for count in counts if isinstance(count, int))
         spec = config.parameters.get("spec", {}).get("string_value", "")
-        return ModelDescription(name, inputs, outputs, config.max_batch_size, max(1, ranks), spec)
+        origin = config.parameters.get("tensors", {}).get("string_value", "model")
+        limit = config.max_batch_size
+        return ModelDescription(name, inputs, outputs, limit, max(1, ranks), spec, origin)
 
-    def infer(self, name: str, inputs: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
+    def infer(
+        self, name: str, inputs: Mapping[str, NDArray[Any]], seed: int | None = None
+    ) -> dict[str, NDArray[Any]]:
         """Run the model `name` on named arrays of shape (rows, ...) and return its outputs."""
-        request, head = encode_request(inputs)
+        request, head = encode_request(inputs, seed)
         headers = {"Content-Type": "application/octet-stream", HEADER_LENGTH: str(head)}
         body, size = self._ask("POST", f"{model_path(name)}/infer", request, headers)
         return self._read_outputs(body, size)
@@ -224,7 +261,7 @@ class Client:
         """Send a request, retrying while the server is busy; return (body, JSON header size)."""
         status, text, size = self._send(method, path, body, headers)
         for pause in PAUSES:
-            if status != BUSY:
+            if not _is_busy(status, text):
                 break
             time.sleep(pause)
             status, text, size = self._send(method, path, body, headers)
@@ -236,9 +273,12 @@ class Client:
             what = f"HTTP status {status}"
         if status >= http.client.INTERNAL_SERVER_ERROR:
             remedy = "try again later, or check the server's output"
-            raise PlatformError(f"the server says: {what}", where=self.where, remedy=remedy)
-        remedy = LOGIN if status in (401, 403) else LOOK
-        raise ConfigError(f"the server says: {what}", where=self.where, remedy=remedy)
+            kind = BusyError if _is_busy(status, text) else PlatformError
+            raise kind(f"the server says: {what}", where=self.where, remedy=remedy)
+        if status in (http.client.UNAUTHORIZED, http.client.FORBIDDEN, LOCKED_OUT):
+            remedy = "try again later" if status == LOCKED_OUT else LOGIN
+            raise LoginError(f"the server says: {what}", where=self.where, remedy=remedy)
+        raise ConfigError(f"the server says: {what}", where=self.where, remedy=LOOK)
 
     def _send(
         self, method: str, path: str, body: bytes | None, headers: Mapping[str, str]
@@ -252,9 +292,11 @@ class Client:
                 self._connection.close()
                 answer = self._exchange(method, path, body, headers)
             text = answer.read(MOST_ANSWER + 1)
+            if answer.length and len(text) <= MOST_ANSWER:  # the server has died meanwhile
+                raise http.client.IncompleteRead(b"", answer.length)
         except (OSError, http.client.HTTPException) as error:
             self._connection.close()
-            raise PlatformError(
+            raise UnreachableError(
                 f"no server answers: {error or type(error).__name__}",
                 where=self.where,
                 remedy="check that the server still runs (squeue); a server that was killed leaves "

@@ -14,6 +14,7 @@ import zipfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import EllipsisType
 from typing import Any
 
 import msgspec
@@ -22,11 +23,19 @@ import numpy as np
 from mpidl.errors import DataError, wrap
 from mpidl.files import write_atomically, write_file, writing
 from mpidl.log import logger
-from mpidl.serving.client.folder import MODELS
-from mpidl.serving.client.query import DAMAGED, Arrays, convert_input, fit_inputs, read_npz
+from mpidl.serving.client.query import (
+    DAMAGED,
+    Arrays,
+    fit_inputs,
+    join_responses,
+    read_npz,
+    slice_requests,
+    take_request,
+)
 from mpidl.serving.client.rest import ModelDescription
+from mpidl.serving.protocol.endpoint import MODELS
 from mpidl.serving.protocol.errors import ServingError, TooLarge, Unavailable
-from mpidl.serving.server import InferRequest, Server
+from mpidl.serving.server import InferRequest, Server, gather_or_cancel
 
 POLL = 0.1  # seconds
 MOST_FILES = 16  # requests processed concurrently; the others wait in the folder
@@ -128,25 +137,15 @@ class FileEndpoint:
         with self._server.reserved(size):
             arrays = await asyncio.to_thread(_read, path)
             about = describe_model(self._server, model)
-            inputs, rows = fit_inputs(arrays, about, path), about.max_batch_size
-            total = len(next(iter(inputs.values())))
+            inputs = fit_inputs(arrays, about, path)
 
-            async def send(low: int) -> Arrays:
-                batch = [
-                    (s.name, convert_input(inputs[s.name][low : low + rows], s))
-                    for s in about.inputs
-                ]
+            async def send(rows: slice | EllipsisType) -> Arrays:
                 async with self._batches:
+                    batch = list(take_request(about, inputs, rows).items())
                     answer = await self._server.infer(InferRequest(model, "", "", batch))
                 return {spec.name: array for spec, array in answer.outputs}
 
-            try:
-                async with asyncio.TaskGroup() as group:
-                    tasks = [group.create_task(send(low)) for low in range(0, total, rows)]
-            except ExceptionGroup as errors:
-                raise errors.exceptions[0] from None
-            parts = [task.result() for task in tasks]
-            return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+            return join_responses(await gather_or_cancel(map(send, slice_requests(about, inputs))))
 
     async def finish(self) -> None:
         """Wait for the requests in progress, up to `drain_timeout`."""
@@ -185,7 +184,7 @@ def describe_model(server: Server, name: str) -> ModelDescription:
     about, ranks = version.about, sum(worker.alive for worker in version.workload.workers)
     most = version.settings.max_batch_size
     return ModelDescription(
-        name, tuple(about.inputs), tuple(about.outputs), most, max(1, ranks), about.spec
+        name, about.inputs, about.outputs, most, max(1, ranks), about.spec, about.origin
     )
 
 

@@ -98,8 +98,8 @@ class AnswerSender:
             await self._send(
                 {"type": "http.response.body", "body": bytes(piece), "more_body": not last}
             )
-            self._extend(left)  # uvicorn's `send` waits while the write buffer is full
-        await self._flushed()
+            await self._flushed()
+            self._extend(left)
 
     async def _send_events(
         self, answer: Answer, parts: AsyncGenerator[bytes, None], left: asyncio.Timeout

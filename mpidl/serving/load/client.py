@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.registry import Registry
-from mpidl.serving.client.query import choose_model
+from mpidl.serving.client.following import choose_model
 from mpidl.serving.client.rest import Address
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec, check_datatype
@@ -39,8 +39,8 @@ class Questions(Protocol):
     def models(self) -> list[str]:
         """Return the names of the models that are ready."""
 
-    def tensors(self, name: str) -> tuple[Specs, Specs]:
-        """Return the input and output specs of a model."""
+    def tensors(self, name: str, *, has_batch_axis: bool = True) -> tuple[Specs, Specs]:
+        """Return the input and output specs of a model, without a batch axis that it has."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -114,14 +114,27 @@ def make_infer(
     transport = PROTOCOLS[protocol]
     with closing(transport.ask(address, timeout)) as questions:
         name = choose_model([] if model else questions.models(), model or None)
-        inputs, _ = questions.tensors(name)
-    return transport.encode(address, name, random_inputs(inputs, rows, seed, f"model {name!r}"))
+        inputs, _ = questions.tensors(name, has_batch_axis=False)
+    where = f"model {name!r}"
+    if not inputs:
+        what = "the model publishes no inputs, so the benchmark cannot generate a request"
+        raise ConfigError(what, where=where, remedy="declare its input in models.toml")
+    if rows > 1 and not any(spec.shape[:1] == (-1,) for spec in inputs):
+        what = f"the first axes of the inputs are fixed, so --batch must be 1, got {rows}"
+        raise ConfigError(what, where=where, option="--batch", remedy="omit the option")
+    arrays = random_inputs(inputs, rows, seed, where, is_whole=True)
+    return transport.encode(address, name, arrays)
 
 
-def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, NDArray[Any]]:
+def random_inputs(
+    specs: Specs, rows: int, seed: int, where: str, *, is_whole: bool = False
+) -> dict[str, NDArray[Any]]:
     """Return `rows` random samples: floats in [0, 1), or integers 0 and 1 (valid as tokens).
 
     Axes of size -1 get size 1. `where` names the model in errors.
+
+    Args:
+        is_whole: Whether the shapes include the first axis, which gets `rows` if it is -1.
 
     Raises:
         ConfigError: An input is not numeric, or is too large.
@@ -130,14 +143,17 @@ def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, N
     inputs: dict[str, NDArray[Any]] = {}
     for spec in specs:
         dtype = check_datatype(spec.name, spec.datatype)
-        if dtype.kind not in "fiu":
+        if dtype.kind not in "fiubV":
             raise ConfigError(
                 f"input {spec.name[:80]!r} is {spec.datatype}, which the benchmark cannot generate",
                 where=where,
                 remedy="measure a model whose inputs are numbers",
                 column=spec.name[:80],
             )
-        shape = (rows, *(max(1, size) for size in spec.shape))
+        sizes = spec.shape if is_whole else (-1, *spec.shape)
+        shape = tuple(
+            rows if (axis, size) == (0, -1) else max(1, size) for axis, size in enumerate(sizes)
+        )
         if math.prod(shape) * dtype.itemsize > MOST_BYTES:
             raise ConfigError(
                 f"an input {spec.name[:80]!r} of shape {list(shape)[:20]} has more than "
@@ -147,6 +163,6 @@ def random_inputs(specs: Specs, rows: int, seed: int, where: str) -> dict[str, N
                 column=spec.name[:80],
                 option="--batch",
             )
-        values = rng.random(shape) if dtype.kind == "f" else rng.integers(0, 2, shape)
-        inputs[spec.name] = values.astype(dtype)
+        values = rng.random(shape) if dtype.kind in "fV" else rng.integers(0, 2, shape)
+        inputs[spec.name] = np.asarray(values, dtype)
     return inputs

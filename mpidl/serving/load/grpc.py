@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from numpy.typing import NDArray
@@ -46,10 +47,13 @@ class GrpcClient:
         index = self._ask("RepositoryIndex", ready=True)
         return list(dict.fromkeys(model.name for model in index.models))
 
-    def tensors(self, name: str) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
+    def tensors(
+        self, name: str, *, has_batch_axis: bool = True
+    ) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
         """Return the input and output specs of a model."""
         about = self._ask("ModelMetadata", name=name)
-        return tensor_specs(about.inputs), tensor_specs(about.outputs)
+        convert = partial(tensor_specs, has_batch_axis=has_batch_axis)
+        return convert(about.inputs), convert(about.outputs)
 
     def _ask(self, method: str, **fields: Any) -> Any:
         """Call a unary method and return its response."""

@@ -17,7 +17,7 @@ from mpidl.data.admission import DataAccess
 from mpidl.errors import MpidlError, SecurityError, wrap
 from mpidl.generation.text import BYTES, Coder
 from mpidl.hub import MODEL
-from mpidl.inference.source import ModelSource, locate_model
+from mpidl.inference.source import ModelOptions, ModelSource, locate_model
 from mpidl.log import logger
 from mpidl.pretrained.processor import Processor
 from mpidl.serving.models.table import TableInput, list_classes, open_table_input
@@ -68,6 +68,12 @@ def find_versions(settings: ModelSettings, folder: str) -> dict[str, Path]:
     if not order:
         raise NotFound("none of the versions that version_policy selects exists for this model")
     return {number: paths[number] for number in order}
+
+
+def resolve_options(settings: ModelSettings, folder: str) -> ModelOptions:
+    """Return a model's options, with their paths resolved against `folder`."""
+    resolve, given = partial(resolve_name, folder=Path(folder)), settings.options
+    return msgspec.structs.replace(given, weights=resolve(given.weights), code=resolve(given.code))
 
 
 READY, LOADING, UNAVAILABLE = "READY", "LOADING", "UNAVAILABLE"
@@ -265,10 +271,7 @@ class Repository:
 
     def _locate(self, path: Path, settings: ModelSettings) -> tuple[Load, ModelSource]:
         """Find a model's files, which may download them, and return the request to load it."""
-        resolve, given = partial(resolve_name, folder=Path(self.settings.folder)), settings.options
-        options = msgspec.structs.replace(
-            given, weights=resolve(given.weights), code=resolve(given.code)
-        )
+        options = resolve_options(settings, self.settings.folder)
         source = locate_model(path, options)
         if source.kind == "checkpoint" and not options.weights:
             path = source.path.absolute()  # the run may get a newer one while ranks load it
@@ -279,7 +282,7 @@ class Repository:
             self._backend,
             settings.cache_tokens,
             settings.cache,
-            resolve(settings.tokenizer),
+            resolve_name(settings.tokenizer, Path(self.settings.folder)),
             options,
             tuple(tensor.spec for tensor in settings.input),
             tuple(tensor.spec for tensor in settings.output),

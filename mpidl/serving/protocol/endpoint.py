@@ -20,6 +20,7 @@ from mpidl.files import read_error, write_atomically, writing
 from mpidl.log import logger
 
 FILE = "endpoint.json"
+MODELS = "models.json"  # lists the served models in the folder of `--channel`
 MOST_BYTES = 1 << 16
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 EVERYWHERE = ("0.0.0.0", "::")

@@ -28,6 +28,7 @@ from mpidl.inference.model_group import ModelGroup
 from mpidl.inference.outputs import Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import check_divided
+from mpidl.models import MODELS
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.model import constant_weights
@@ -56,7 +57,6 @@ from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec, check_finit
 from mpidl.serving.workers.records import Fields, RecordModel
 from mpidl.task import FieldSpec
 from mpidl.task.spec import SPACE
-from mpidl.usercode.code import forget_executed_code
 
 if TYPE_CHECKING:
     from mpidl.serving.workers.modules import ModuleModel
@@ -384,7 +384,7 @@ class WorkerRank:
             if head.kind == Kind.LOAD:
                 load = unpack_object(body, Load)
                 if load.executes_again:
-                    forget_executed_code()
+                    MODELS.forget(load.path)
                 self._models[head.handle] = self._open(load)
                 settle()
                 return pack_object(done, self._models[head.handle].about)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import numpy as np
 import pytest
 
 from mpidl.comm.context import Context
@@ -34,9 +33,9 @@ async def ask(transport: MpiTransport) -> list[tuple[int, Head]]:
     transport.start(received, lambda rank: pytest.fail(f"rank {rank} is lost"))
     try:
         for number in range(3 * len(SIZES)):
-            body = np.zeros(SIZES[number % len(SIZES)], np.uint8)
+            body = bytes(SIZES[number % len(SIZES)])
             for rank in transport.ranks:
-                transport.send(rank, pack_message(Head(Kind.BATCH, 1, number), [body]))
+                transport.send(rank, pack_message(Head(Kind.BATCH, 1, number), body))
         async with asyncio.timeout(60):
             await done.wait()
     finally:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from mpidl.comm import codec
 from mpidl.serving.endpoints.http import Application
 from mpidl.serving.models.repository import Repository
 from mpidl.serving.protocol.messages import (
@@ -17,9 +18,11 @@ from mpidl.serving.protocol.messages import (
     Head,
     Kind,
     Loaded,
+    RequestOutputs,
+    TensorBatch,
     pack_message,
     pack_object,
-    split,
+    pack_values,
     unpack_message,
 )
 from mpidl.serving.protocol.tensors import TensorSpec
@@ -71,8 +74,9 @@ class FakeTransport:
             self.unloaded.append(head.handle)
             self.received(rank, pack_message(done))
         else:
-            (x,) = split(body, [INPUT], head.rows)
-            self.received(rank, pack_message(done, [x.sum(axis=1)]))
+            batch = codec.unpack_buffer(body, TensorBatch)
+            parts = np.split(batch.inputs["x"].sum(axis=1), np.cumsum(batch.rows)[:-1])
+            self.received(rank, pack_values(done, [RequestOutputs({"sum": p}) for p in parts]))
 
     def release(self) -> None:
         held, self.held = self.held, []

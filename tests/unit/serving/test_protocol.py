@@ -16,6 +16,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from mpidl.comm import codec
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.serving.endpoints.grpc import CONTENTS, read_message, read_request
 from mpidl.serving.endpoints.json_body import AnswerForm, format_response, parse_infer
@@ -25,9 +26,9 @@ from mpidl.serving.protocol.messages import (
     Head,
     Kind,
     Load,
-    pack_batch,
+    TensorBatch,
     pack_message,
-    split,
+    pack_values,
     unpack_message,
     unpack_object,
 )
@@ -41,6 +42,7 @@ from mpidl.serving.protocol.tensors import (
 from mpidl.serving.server import InferRequest, InferResponse
 from mpidl.serving.settings import read_settings
 from mpidl.serving.wire import DESCRIPTORS, load_messages
+from mpidl.serving.wire.raw_contents import SMALL, append_raw_outputs, cut_raw_inputs, embed_message
 from tests.paths import ROOT
 
 MESSAGES = load_messages()
@@ -270,14 +272,52 @@ def test_any_bytes_are_read_or_refused(data: bytes, at: int, change: bytes) -> N
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5))
 def test_batches_between_ranks(rows: list[int]) -> None:
     rng = np.random.default_rng(sum(rows))
-    specs = [TensorSpec("a", "UINT8", (3,)), TensorSpec("b", "FP32", (2, 2))]
-    columns = [
-        [rng.integers(0, 9, (n, *spec.shape)).astype(spec.dtype) for n in rows] for spec in specs
-    ]
-    head, data = unpack_message(pack_batch(7, 8, columns))
-    assert head[:4] == (Kind.BATCH, 7, 8, sum(rows))
-    for column, found in zip(columns, split(data, specs, head.rows), strict=True):
-        np.testing.assert_array_equal(np.concatenate(column), found)
+    forms = {"a": ((3,), np.uint8), "b": ((2, 2), np.float32), "c": ((0,), DTYPES["BF16"])}
+    columns = {
+        name: [rng.integers(0, 9, (2 * n, *shape)).astype(dtype)[::2] for n in rows]
+        for name, (shape, dtype) in forms.items()
+    }
+    inputs = {name: codec.Concatenated(parts) for name, parts in columns.items()}
+    head, data = unpack_message(pack_values(Head(Kind.BATCH, 7, 8), TensorBatch(inputs, rows, 5)))
+    batch = codec.unpack_buffer(data, TensorBatch)
+    assert (head[:3], batch.rows, batch.seed) == ((Kind.BATCH, 7, 8), rows, 5)
+    for name, array in batch.inputs.items():
+        np.testing.assert_array_equal(np.concatenate(columns[name]), array, strict=True)
+        assert not array.size or (np.shares_memory(array, data) and array.ctypes.data % 64 == 0)
+
+
+@given(st.integers(0, 130), st.binary(min_size=1, max_size=4))
+def test_a_damaged_batch_is_read_or_refused(at: int, change: bytes) -> None:
+    whole = codec.pack_buffer(TensorBatch({"x": np.ones((2, 3))}, [2])).tobytes()
+    for content in (whole[:at], whole[:at] + change + whole[at + len(change) :]):
+        buffer = np.frombuffer(content, np.uint8)
+        with contextlib.suppress(MpidlError):
+            for value in codec.unpack_buffer(buffer, TensorBatch).inputs.values():
+                assert not isinstance(value, np.ndarray) or value.nbytes <= buffer.size
+
+
+@given(st.lists(st.integers(0, 40_000), min_size=1, max_size=3), st.integers(0, 60), st.binary())
+def test_raw_tensors_bypass_protobuf_with_its_result(sizes, at, change) -> None:
+    tensors = [np.random.default_rng(size).bytes(size) for size in sizes]
+    response = MESSAGES.ModelInferResponse(id="7")
+    encoded = append_raw_outputs(response.SerializeToString(), map(memoryview, tensors))
+    response.raw_output_contents.extend(tensors)
+    streamed = MESSAGES.ModelStreamInferResponse.FromString(embed_message(2, encoded))
+    assert streamed.infer_response == response
+
+    kind = MESSAGES.ModelInferRequest
+    whole = kind(model_name="m", id="7", raw_input_contents=tensors).SerializeToString()
+    assert len(cut_raw_inputs(whole)[1]) == len(sizes) * (len(whole) >= SMALL)
+    for data in (whole, whole[:at] + change + whole[at + len(change) :], whole[: -at or None]):
+        rest, raw = cut_raw_inputs(data)
+        results = []
+        for content, cut in (data, []), (rest, raw):
+            try:
+                results.append(read_message(kind, content))
+                results[-1].raw_input_contents.extend(map(bytes, cut))
+            except InvalidRequest:
+                results.append(None)
+        assert results[0] == results[1]
 
 
 @given(st.binary(max_size=200))
@@ -290,6 +330,9 @@ def test_any_message_between_ranks_is_read_or_refused(data: bytes) -> None:
 
 
 # --- settings ---
+TENSOR = {"name": "x", "data_type": "FP32", "dims": [3]}
+
+
 def test_the_example_of_the_docs() -> None:
     page = ROOT / "docs" / "how-to" / "serving.md"
     (text,) = re.findall(r"```text\n(\[server\].*?)```", page.read_text(), re.DOTALL)
@@ -303,7 +346,15 @@ def test_the_example_of_the_docs() -> None:
         ({}, "no model"),
         ({"models": {"../a": {"path": "x"}}}, "model name"),
         ({"models": {"a": {}}}, "or versions"),
-        ({"models": {"a": {"path": "x", "max_batch_size": 0}}}, "max_batch_size"),
+        ({"models": {"a": {"path": "x", "max_batch_size": -1}}}, "max_batch_size"),
+        ({"models": {"a": {"path": "x", "input": [TENSOR, TENSOR]}}}, "distinct"),
+        ({"models": {"a": {"path": "x", "input": [TENSOR | {"data_type": "F32"}]}}}, "FP32"),
+        ({"models": {"a": {"path": "x", "input": [TENSOR | {"dims": [-2]}]}}}, "a.input"),
+        ({"models": {"a": {"path": "x", "output": [TENSOR], "outputs": ["x"]}}}, "combined"),
+        (
+            {"models": {"a": {"path": "x", "max_batch_size": 0, "options": {"batch_size": 2}}}},
+            "no batch axis",
+        ),
         ({"models": {"a": {"path": "x", "max_batch": 3}}}, "unknown key"),
         ({"models": {"a": {"versions": {"01": "x"}}}}, "version number"),
         ({"models": {"a": {"path": "x", "preferred_batch_size": [64]}}}, "above max_batch_size"),

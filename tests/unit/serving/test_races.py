@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from mpidl.serving.endpoints import channel
-from mpidl.serving.protocol.messages import Head, Kind, pack_message
+from mpidl.serving.protocol.messages import Head, Kind, TensorBatch, pack_values
 from tests.support.serving.channel import beside_channel, gone, put
 from tests.unit.serving.helpers import Made, rows_of, settle, until, with_server
 
@@ -69,7 +69,8 @@ def test_the_reply_to_a_canceled_call_frees_its_rank(tmp_path: Path) -> None:
         made.transport.hold = True
         call = asyncio.create_task(
             made.dispatcher.call(
-                made.dispatcher.workers[0], lambda number: pack_message(Head(Kind.BATCH, 1, number))
+                made.dispatcher.workers[0],
+                lambda n: pack_values(Head(Kind.BATCH, 1, n), TensorBatch({"x": rows_of(1)}, [1])),
             )
         )
         waiting = asyncio.create_task(made.infer((1, 2)))

@@ -55,7 +55,7 @@ def test_requests_that_wait_become_one_batch(tmp_path: Path) -> None:
         ("/v2/models/m/infer", ("FP32", [1, 3], [1, 2, 3]), 400),
         ("/v2/models/m/infer", ("FP32", [2], [1, 2]), 400),
         ("/v2/models/m/infer", ("FP32", [], [1]), 400),
-        ("/v2/models/m/infer", ("FP32", [0, 2], []), 400),
+        ("/v2/models/m/infer", ("FP32", [0, 3], []), 400),
         ("/v2/models/m/infer", ("BYTES", [1, 2], ["1", "2"]), 400),
         ("/v2/models/m/infer", ("BOOL", [1, 2], [True, False]), 400),
         ("/v2/models/m/infer", ("FP32", [40, 2], [0] * 80), 400),
@@ -250,8 +250,6 @@ def test_a_server_without_all_ranks_says_why_it_ends(
 def test_a_new_version_takes_over_without_losing_a_request(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         before = made.repository.find("m")
-        await made.repository.load("m")
-        assert made.repository.find("m") is before  # nothing is new
         made.transport.hold = True
         tasks = [asyncio.create_task(made.infer((k, k))) for k in range(5)]
         await settle()

@@ -26,13 +26,12 @@ from mpidl import storage
 from mpidl.cli.main import main
 from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError, MpidlError, PlatformError
+from mpidl.serving.client import rest
+from mpidl.serving.client.following import InferenceClient, choose_model, find_server, reach
 from mpidl.serving.client.query import (
-    choose_model,
     convert_input,
-    find_server,
     fit_inputs,
     infer_all,
-    reach,
     read_arrays,
     read_model_inputs,
 )
@@ -287,17 +286,22 @@ def sums(path: str, body: bytes, headers: Any) -> tuple[int, bytes, int | None]:
     return 200, content, size
 
 
+def client_at(folder: Path, port: int) -> InferenceClient:
+    return InferenceClient(folder, "m", wait=20, address=("127.0.0.1", port))
+
+
 @pytest.mark.parametrize("count", [1, 4, 5, 103])
-def test_all_samples_come_back_in_order(count: int) -> None:
+def test_all_samples_come_back_in_order(count: int, tmp_path: Path) -> None:
     x = np.arange(count * 6, dtype=np.float64).reshape(count, 2, 3)
     with http_server(sums) as port:
-        found = infer_all(lambda: Client("127.0.0.1", port), MODEL, {"x": x}, 1)
+        found = infer_all(lambda: client_at(tmp_path, port), MODEL, {"x": x})
     np.testing.assert_array_equal(found["y"], x.sum(axis=2))
 
 
-def test_a_server_that_starts_again_elsewhere_is_found(tmp_path: Path) -> None:
+def test_a_server_that_starts_again_elsewhere_is_found(tmp_path: Path, monkeypatch) -> None:
     """The first one withdraws its file and refuses; the second one comes later."""
     x, path = np.ones((40, 2, 3)), tmp_path / "endpoint.json"
+    monkeypatch.setattr(rest, "PAUSES", ())
     stopped, once = threading.Event(), threading.Lock()
 
     def stops(where: str, body: bytes, headers: Any) -> tuple[int, bytes, int | None]:
@@ -307,7 +311,7 @@ def test_a_server_that_starts_again_elsewhere_is_found(tmp_path: Path) -> None:
             if not stopped.is_set():
                 path.unlink()
                 stopped.set()
-        return 500, b'{"error": "rank 1 is lost"}', None
+        return 503, b'{"error": "the server is stopping"}', None
 
     with http_server(stops) as first, http_server(sums) as second:
         endpoints.write_endpoint(made(http_port=first), path)
@@ -318,10 +322,33 @@ def test_a_server_that_starts_again_elsewhere_is_found(tmp_path: Path) -> None:
 
         thread = threading.Thread(target=start_again)
         thread.start()
-        found = infer_all(lambda: find_server(path, None, 20), MODEL, {"x": x}, 3)
+        found = infer_all(lambda: InferenceClient(tmp_path, "m", wait=20), MODEL, {"x": x})
         thread.join()
         np.testing.assert_array_equal(found["y"], np.full((40, 2), 3))
         assert endpoints.read_endpoint(path).http_port == second
+
+
+@pytest.mark.parametrize(
+    ("status", "text", "sent"),
+    [(400, "shape", 1), (500, "model", 1), (503, "server.worker_timeout", 1), (0, "answers", 8)],
+)
+def test_the_client_repeats_no_request_that_fails_by_itself(tmp_path, status, text, sent) -> None:
+    requests = []
+
+    def fails(path: str, body: bytes, headers: Any) -> tuple[int, bytes, int | None]:
+        if path == "/v2/health/ready":
+            return 200, b"", None
+        requests.append(path)
+        if not status:  # as if the request killed the server
+            raise ConnectionResetError
+        return status, msgspec.json.encode({"error": text}), None
+
+    with http_server(fails) as port, client_at(tmp_path, port) as client:
+        with raises(MpidlError, match=text):
+            client.infer({"x": np.ones((1, 2, 3))})
+        with raises(DataError, column="x"):
+            client.infer({"x": [1j]})
+    assert len(requests) == sent
 
 
 def test_without_waiting_the_error_comes_at_once(tmp_path: Path) -> None:
@@ -388,7 +415,7 @@ def test_the_output_for_an_encrypted_input_is_encrypted(
     (tmp_path / "security.toml").write_text(audit)
     monkeypatch.setenv("MPIDL_SECURITY", str(tmp_path / "security.toml"))
     with http_server(sums) as port:
-        connection = lambda: Client("127.0.0.1", port), MODEL
+        connection = lambda: client_at(tmp_path, port), MODEL
         monkeypatch.setattr("mpidl.cli.query._connect", lambda args: connection)
         assert main(["query", str(tmp_path), "--input", str(source), "--output", str(output)]) == 0
     assert storage.is_sealed(output)

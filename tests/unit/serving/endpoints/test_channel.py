@@ -52,14 +52,14 @@ def test_a_file_is_answered_whole_and_in_order(tmp_path: Path, count: int) -> No
 
 def test_a_client_asks_by_files(tmp_path: Path) -> None:
     async def test(made: Made, folder: Path) -> None:
-        client = FolderClient(folder, 20)
+        client = FolderClient(folder, 20, "m")
         (model,) = client.models()
         assert model.name == "m" and model.ranks == 2
-        found = await asyncio.to_thread(infer_all, lambda: client, model, {"x": rows_of(30)}, 1)
+        found = await asyncio.to_thread(infer_all, lambda: client, model, {"x": rows_of(30)})
         np.testing.assert_array_equal(found["sum"], rows_of(30).sum(axis=1))
         assert len(made.transport.batches) == 8  # the server cuts one file into batches
         with pytest.raises(ConfigError, match="another shape"):
-            await asyncio.to_thread(client.infer, "m", {"x": np.zeros((1, 5))})
+            await asyncio.to_thread(client.infer, {"x": np.zeros((1, 5))})
         assert [path for path in folder.rglob("*") if path.suffix == ".npz"] == []
 
     beside_channel(tmp_path, test)
@@ -85,7 +85,7 @@ def test_what_a_path_is(tmp_path: Path) -> None:
 
 
 def test_a_client_without_a_server_is_told(tmp_path: Path) -> None:
-    client = FolderClient(tmp_path, 0.1)
+    client = FolderClient(tmp_path, 0.1, "m")
     with pytest.raises(DataError, match=MODELS):
         client.models()
     (tmp_path / MODELS).write_text('{"a": 1}')
@@ -94,7 +94,7 @@ def test_a_client_without_a_server_is_told(tmp_path: Path) -> None:
     for kind in ("in", "out"):
         (tmp_path / kind / "m").mkdir(parents=True)
     with pytest.raises(PlatformError, match=r"within 0\.1 s"):
-        client.infer("m", {"x": rows_of(1)})
+        client.infer({"x": rows_of(1)})
     assert list((tmp_path / "in" / "m").iterdir()) == []
 
 

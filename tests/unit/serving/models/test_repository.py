@@ -16,7 +16,7 @@ from mpidl.serving.models.repository import find_versions
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_object, unpack_message
 from mpidl.serving.settings import ModelSettings
 from mpidl.storage.journal import AuditedCommand
-from tests.unit.serving.helpers import Made, settle, with_server
+from tests.unit.serving.helpers import FakeTransport, Made, settle, until, with_server
 
 
 @pytest.mark.parametrize("fails", ["on the second rank", "its tokenizer", "another version"])
@@ -134,13 +134,38 @@ def test_the_latest_version_is_the_largest_number(tmp_path):
     with_server(tmp_path, test)
 
 
-def test_loading_again_applies_changed_settings_to_an_unchanged_file(tmp_path):
+def test_an_explicit_load_always_loads(tmp_path):
     async def test(made):
         before = made.repository.find("m")
         await made.repository.load("m")
-        assert made.repository.find("m") is before
+        assert made.repository.find("m") is not before
         made.settings = replace(made.settings, models={"m": replace(made.model, max_batch_size=3)})
         await made.repository.load("m")
-        assert made.repository.find("m") is not before
+        assert made.repository.find("m").settings.max_batch_size == 3
 
     with_server(tmp_path, test)
+
+
+@pytest.mark.parametrize("instances", [0, 1])
+def test_workers_load_together_at_the_start_and_in_turn_later(tmp_path, instances):
+    async def test():
+        made = Made(tmp_path, FakeTransport(3), instances=instances)
+        made.settings.models.update(dict.fromkeys("bc"[: 2 * instances], made.model))
+        sent = []
+        made.transport.send = lambda *message: sent.append(message)
+        starting = asyncio.create_task(made.repository.load_all())
+        await until(lambda: len(sent) == 3)
+        assert {rank for rank, _ in sent} == {1, 2, 3}
+        while sent:
+            made.transport.answer(*sent.pop())
+        await starting
+        reloading = asyncio.create_task(made.repository.load("m"))
+        for _ in range(instances or 3):
+            await until(lambda: sent)
+            await settle()
+            assert len(sent) == 1
+            made.transport.answer(*sent.pop())
+        await reloading
+        made.dispatcher.close()
+
+    asyncio.run(asyncio.wait_for(test(), 20))

@@ -203,7 +203,7 @@ def test_a_model_that_was_idle_does_not_make_up_for_it() -> None:
 
 def test_batches_go_to_the_rank_with_least_to_do_and_to_none_that_is_lost() -> None:
     scheduler = BatchScheduler(in_flight=2)
-    workers = [Worker(1), Worker(2), Worker(3, alive=False)]
+    workers = [Worker(1), Worker(2), Worker(3, state="lost")]
     workload = ModelWorkload(1, Batcher(settings(max_batch_size=1)), workers)
     scheduler.add(workload)
     for _ in range(9):

@@ -11,17 +11,18 @@ import numpy as np
 import pytest
 
 from mpidl.cli.main import main
+from mpidl.comm.codec import unpack_buffer
 from mpidl.serving.protocol.messages import (
     Buffer,
     Kind,
+    TensorBatch,
     TextStart,
     TextStep,
     pack_object,
-    split,
     unpack_message,
 )
 from tests.support.serving.generation import Writers, expect, stream, with_writers, write
-from tests.unit.serving.helpers import INPUT, FakeTransport, Made, sums, with_server
+from tests.unit.serving.helpers import FakeTransport, Made, sums, with_server
 from tests.unit.serving.served import Served, serve
 
 
@@ -32,7 +33,7 @@ def rejecting(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def reject(self: FakeTransport, rank: int, message: Buffer) -> None:
         head, body = unpack_message(message)
-        if head.kind == Kind.BATCH and (split(body, [INPUT], head.rows)[0] < 0).any():
+        if head.kind == Kind.BATCH and (unpack_buffer(body, TensorBatch).inputs["x"] < 0).any():
             self.received(rank, pack_object(head._replace(kind=Kind.FAILED), "negative"))
         else:
             answer(self, rank, message)

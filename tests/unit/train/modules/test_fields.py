@@ -57,7 +57,8 @@ def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
 def test_exported_and_served_models_take_the_same_values(tmp_path, context, data, name, kernels):
     runtime = pytest.importorskip("onnxruntime")
     from mpidl.inference.export.onnx_file import build_program
-    from mpidl.serving.server import InvalidRequest, check_inputs
+    from mpidl.serving.models.inputs import InvalidRequest, check_inputs
+    from mpidl.serving.protocol.messages import Load, TensorBatch
     from mpidl.serving.workers.worker import ServedModel
 
     path = fit(tmp_path / "run", context, data, name, model={"kernels": kernels})
@@ -68,12 +69,12 @@ def test_exported_and_served_models_take_the_same_values(tmp_path, context, data
     program = build_program(predictor.model, predictor.task, dtypes, stored)
     (exported,) = runtime.InferenceSession(program.SerializeToString()).run(["raw"], stored)
     np.testing.assert_allclose(exported, predictor.outputs(stored), atol=1e-5)
-    load = SimpleNamespace(outputs=("raw",), max_batch_size=32, cache_tokens=0, cache="")
-    served = ServedModel(load, predictor)
-    limits = SimpleNamespace(max_batch_size=32)
+    served = ServedModel(Load("", ("raw",), 32, "numpy"), predictor)
+    limits = SimpleNamespace(max_batch_size=32, allow_nan=False)
     version = SimpleNamespace(about=served.about, model="m", settings=limits, table=None)
-    (outputs,), _ = served.run(check_inputs(version, list(stored.items())))
-    np.testing.assert_allclose(outputs, exported, atol=1e-5)
+    inputs = dict(check_inputs(version, list(stored.items())))
+    (reply,) = served.run(TensorBatch(inputs, [len(exported)]))
+    np.testing.assert_allclose(reply.outputs["raw"], exported, atol=1e-5)
     with raises(InvalidRequest, column="mask"):
         check_inputs(version, list((stored | {"mask": stored["mask"] / 2}).items()))
 
