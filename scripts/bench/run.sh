@@ -77,6 +77,9 @@ bench compression 900 mpirun -n 2 python scripts/bench/collectives/compression.p
 bench tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py
 bench bubble 100 mpirun -n 4 python scripts/bench/step/bubble.py
 bench serve 900 python scripts/bench/serving/serve.py
+if [ -d .venv/triton ] || [[ $wanted == *" triton "* ]]; then  # see its --help
+    bench triton 900 python scripts/bench/serving/beside_triton.py
+fi
 bench sealing 900 python scripts/bench/security/sealing.py
 bench secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
 

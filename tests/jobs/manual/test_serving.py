@@ -5,20 +5,18 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import tomllib
 
 import numpy as np
 import pytest
 
-from mpidl.serving.settings import read_settings
 from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone
 from tests.jobs.manual.pages import checks
+from tests.paths import ROOT
 from tests.support.tiny_models import draw_texts, save_tiny
 
 PAGE = "docs/how-to/serving.md"
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-POLICY = 'version = 1\nsite = "lab"\ngrants = [{ role = "client", subjects = ["person:ada"] }]'
 
 
 def train_cnn(terminal):
@@ -34,8 +32,8 @@ def expected_labels(terminal):
 
 @pytest.mark.full
 @checks(PAGE, serve="mpidl serve runs/cnn ", rest="health/ready", grpc="import tritonclient")
-@checks(PAGE, load="bench serve", query="histogram_quantile")
-def test_clients(terminal, serve, rest, grpc, load, query):
+@checks(PAGE, load="bench serve", query="histogram_quantile", client="with mpidl.InferenceClient")
+def test_clients(terminal, serve, rest, grpc, load, query, client):
     train_cnn(terminal)
     terminal.isolate_network()
     with terminal.serving(serve, "runs/cnn/endpoint.json"):
@@ -45,6 +43,7 @@ def test_clients(terminal, serve, rest, grpc, load, query):
         assert re.search(r"mpidl_\w+", terminal.text(query))[0] + "{" in output
         probabilities = terminal.python(grpc).strip("[]\n").split()
         assert sum(map(float, probabilities)) == pytest.approx(1, abs=1e-3)
+        assert re.fullmatch(r"\[\d \d\]\n", terminal.python(client))
         table = terminal.run(load)
         assert "errors" in table and "32 client(s)" in table and "1000/s" in table
     assert (terminal.folder / "load.png").is_file()
@@ -107,9 +106,19 @@ def test_text_generation(terminal, requests):
 
 
 @pytest.mark.full
-@checks(PAGE, serve="--identity server", keys="mpidl keys show", models="[server]")
-@checks(PAGE, security="[security]")
-def test_access_control(terminal, serve, keys, models, security):
+@checks(PAGE, setup="--identity server", triton="ssl_target_name_override")
+def test_access_control(terminal, slurm, setup, triton):
+    train_cnn(terminal)
+    terminal.log_in("admin")
+    terminal.isolate_network()
+    assert "label,probability_0" in terminal.run(setup)
+    assert "authentication failed" in terminal.run("mpidl query runs/cnn --input x.npy", status=1)
+    assert terminal.python(triton).strip().endswith("image")
+
+
+@pytest.mark.full
+@checks(PAGE, models="[server]")
+def test_several_models(terminal, models):
     folder = terminal.folder
     train_cnn(terminal)
     (folder / "runs/old").symlink_to("cnn")
@@ -117,24 +126,29 @@ def test_access_control(terminal, serve, keys, models, security):
     best = folder / "runs/cnn/checkpoints/best.h5"
     shutil.copy(best, folder / "runs/new/checkpoints/step-00000900.h5")
     terminal.save("models.toml", models)
-    terminal.log_in("admin")
-    terminal.run(
-        "mpidl keys init lab\n"
-        "mpidl keys issue --person ada\n"
-        f"echo '{POLICY}' > ~/.config/mpidl/site/policy.toml\n"
-        "mpidl policy sign ~/.config/mpidl/site/policy.toml"
-    )
     terminal.isolate_network()
-    with terminal.serving(serve, "endpoint.json"):
-        query = "mpidl query models.toml --model both --input x.npy --output out.npz"
-        assert "authentication failed" in terminal.run(query, status=1)
-        terminal.run(f"{query} --identity ada")
+    with terminal.serving("mpirun -n 3 mpidl serve models.toml", "endpoint.json"):
+        terminal.run("mpidl query models.toml --model both --input x.npy --output out.npz")
     np.testing.assert_array_equal(np.load(folder / "out.npz")["label"], expected_labels(terminal))
-    assert "browser-root.pem" in terminal.run(keys)
 
-    tree = tomllib.loads(terminal.text(security) + terminal.text(models))
-    settings = read_settings(tree, folder / "models.toml")
-    assert settings.security.clients == "tokens"
+
+@pytest.mark.peer
+def test_the_simulation_follows_the_exact_reaction(terminal):
+    pytest.importorskip("torch")
+    shutil.copytree(ROOT / "examples" / "surrogate", terminal.folder, dirs_exist_ok=True)
+    terminal.prepare("train run.toml")
+    u, growth = np.float64(np.arange(4096) % 512 < 16), np.exp(0.1)
+    for _ in range(100):
+        u += 0.2 * (np.roll(u, 1) - 2 * u + np.roll(u, -1))
+        u = growth * u / (1 + (growth - 1) * u)
+    np.save(terminal.folder / "u.npy", [[0.0], [1.0]])
+    terminal.isolate_network()
+    with terminal.serving("mpidl serve models.toml", "endpoint.json"):
+        mean = float(terminal.run("mpirun -n 2 python simulate.py").split()[-1])
+        assert terminal.run("mpidl query . --input u.npy").split() == ["next_0", "0.0", "1.0"]
+        assert "none" in terminal.run("mpidl bench serve . --seconds 0.1 --clients 1")
+        terminal.run("mpidl bench serve . --seconds 0.1 --clients 1 --batch 20000", status=1)
+    assert mean == pytest.approx(u.mean(), rel=0.05)
 
 
 @checks(PAGE, job="serve.sbatch runs/cnn\n", tunnel="ssh -N", on_node="srun --jobid")
@@ -144,7 +158,7 @@ def test_batch_job(terminal, slurm, job, tunnel, on_node):
     terminal.run(job)
     labels = np.load(terminal.folder / "out.npz")["label"]
     np.testing.assert_array_equal(labels, expected_labels(terminal))
-    log = (terminal.folder / "mpidl-serve-4711.out").read_text()
+    log = (terminal.folder / "serve-4711.out").read_text()
     terminal.assert_shown(tunnel, log)
     assert "label,probability_0" in terminal.run(on_node)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
-from mpidl.cluster.script import Script, render, sample_script, set_arguments
+from mpidl.cluster.script import Script, render, sample_script, sample_server_script, set_arguments
 from mpidl.launch.supervisor.rule import MOST_IDLE
 from tests.paths import ROOT
 from tests.support.cluster.batch_scripts import (
@@ -51,6 +51,8 @@ def test_scripts_are_as_stored(name: str) -> None:
 def test_the_script_for_sbatch_alone_is_the_same_text() -> None:
     made = sample_script(SCHEDULERS["slurm"]())
     assert (ROOT / "scripts" / "slurm" / "train.sbatch").read_text() == made, "scripts/document.py"
+    made = sample_server_script(SCHEDULERS["slurm"]())
+    assert (ROOT / "scripts" / "slurm" / "serve.sbatch").read_text() == made, "scripts/document.py"
 
 
 def timed_job(name: str, folder: Path) -> Path:

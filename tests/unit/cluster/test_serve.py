@@ -116,7 +116,7 @@ def test_eight_clients_survive_a_killed_worker_a_reload_and_a_requeue(slurm, tmp
             while not stop.wait(0.02):
                 x = rng.random((rng.integers(1, 9), 3), np.float32)
                 outputs = client.infer({"x": x})
-                factors[number].append(outputs["factor"][0])
+                factors[number].append(int(outputs["factor"][0]))
                 np.testing.assert_array_equal(outputs["y"], factors[number][-1] * x)
 
     def wait_for_answers(factor, former_pid=0):

@@ -389,3 +389,23 @@ def test_batch_inference_is_checked_and_passed_on(
     script, errors = capsys.readouterr()
     assert bool(status) == bool(term) and term in errors, errors
     assert term or f"set -- {line.replace(' --nodes 2', '')}\n" in script
+
+
+@pytest.mark.parametrize(
+    ("line", "term"),
+    [
+        ("net.py:Net --http-port 9000", ""),
+        ("runs/lost.h5", "lost.h5"),
+        ("net.py:Net --host 0.0.0.0", "--identity"),
+        ("net.py:Net --array sweep.toml", "--endpoint"),
+    ],
+)
+def test_a_server_is_checked_and_supervised(
+    folder: Path, capsys: pytest.CaptureFixture[str], line: str, term: str
+) -> None:
+    (folder / "net.py").touch()
+    (folder / "sweep.toml").write_text('[grid]\nbackend = ["auto", "numpy"]\n')
+    status = main(["submit", "serve", *line.split(), "--time", "30", "--dry-run"])
+    script, errors = capsys.readouterr()
+    assert bool(status) == bool(term) and term in errors, errors
+    assert term or (f"set -- {line}\n" in script and "options+=(--service)" in script)

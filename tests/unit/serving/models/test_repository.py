@@ -14,9 +14,11 @@ from mpidl.errors import DataError
 from mpidl.serving import run
 from mpidl.serving.models.repository import find_versions
 from mpidl.serving.protocol.messages import Buffer, Head, Kind, pack_object, unpack_message
+from mpidl.serving.scheduling.outliers import CLIENT
+from mpidl.serving.server import InferRequest
 from mpidl.serving.settings import ModelSettings
 from mpidl.storage.journal import AuditedCommand
-from tests.unit.serving.helpers import FakeTransport, Made, settle, until, with_server
+from tests.unit.serving.helpers import FakeTransport, Made, rows_of, settle, until, with_server
 
 
 @pytest.mark.parametrize("fails", ["on the second rank", "its tokenizer", "another version"])
@@ -169,3 +171,22 @@ def test_workers_load_together_at_the_start_and_in_turn_later(tmp_path, instance
         made.dispatcher.close()
 
     asyncio.run(asyncio.wait_for(test(), 20))
+
+
+def test_the_audit_log_names_each_client_at_its_first_request(tmp_path):
+    async def test(made):
+        records = []
+        made.repository._audit.add = lambda action, **fields: records.append((action, fields))
+
+        def uses():
+            used = (fields for action, fields in records if action == "serve.used")
+            return [(fields["subject"], fields["object"], fields["requests"]) for fields in used]
+
+        for client in ("token:ada", "token:bob", "token:ada", "token:ada"):
+            CLIENT.set(client)
+            await made.server.infer(InferRequest("m", "", "", [("x", rows_of(1))]))
+        assert uses() == [("token:ada", "m", 1), ("token:bob", "m", 1)]
+        made.repository.tell_counts()
+        assert uses()[2:] == [("token:ada", "m", 2)]
+
+    with_server(tmp_path, test)
