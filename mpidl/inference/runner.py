@@ -82,7 +82,12 @@ class ModuleRunner:
     Args:
         title: Names the module in error messages.
         layer: The layer of a run that holds the module. None for a module without a run.
+
+    Attributes:
+        copies_outputs: If False, outputs may share memory that the module's next pass overwrites.
     """
+
+    copies_outputs = True
 
     def __init__(
         self, module: Any, device: TorchDevice, title: str, layer: StepModule | None = None
@@ -146,7 +151,7 @@ class ModuleRunner:
         named = result if isinstance(result, Mapping) else {VALUE: result}
         with self.device.working():
             return {
-                str(name): _to_column(value, str(name), self.title)
+                str(name): _to_column(value, str(name), self.title, copy=self.copies_outputs)
                 for name, value in named.items()
                 if value is not None
             }
@@ -276,23 +281,24 @@ def split_fields(batch: Any) -> list[dict[str, Any]]:
     return [dict(zip(batch, row, strict=True)) for row in zip(*batch.values(), strict=False)]
 
 
-def _to_column(value: Any, name: str, where: str) -> OutputColumn:
+def _to_column(value: Any, name: str, where: str, *, copy: bool) -> OutputColumn:
     if isinstance(value, str):
         return [value]
     if isinstance(value, np.ndarray) and value.dtype.kind == "U":
         value = value.tolist()
     if not isinstance(value, list):
-        return _to_host_array(value, name, where)
+        return _to_host_array(value, name, where, copy=copy)
     if value and all(isinstance(item, str) for item in value):
         return value
     items = [_to_host_array(item, name, where) for item in value]
     return items if any(item.ndim for item in items) else np.array(items)
 
 
-def _to_host_array(value: Any, name: str, where: str) -> NDArray[Any]:
+def _to_host_array(value: Any, name: str, where: str, *, copy: bool = True) -> NDArray[Any]:
     if isinstance(value, torch.Tensor):
         value = value.detach().to_dense().resolve_conj().cpu()
-        return np.array((value.float() if value.dtype == torch.bfloat16 else value).numpy())
+        array: NDArray[Any] = (value.float() if value.dtype == torch.bfloat16 else value).numpy()
+        return np.array(array) if copy else array
     is_numeric = isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc"
     if is_numeric or isinstance(value, int | float):
         return np.array(value)

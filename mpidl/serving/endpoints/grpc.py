@@ -90,6 +90,7 @@ OPTIONS = (
     ("grpc.so_reuseport", 0),
     ("grpc.max_send_message_length", -1),
     ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.max_frame_size", 1 << 22),  # each frame has a cost, and the default is 16 KiB
     ("grpc.keepalive_time_ms", 60_000),
     ("grpc.keepalive_timeout_ms", 20_000),
     ("grpc.keepalive_permit_without_calls", 1),

@@ -85,9 +85,18 @@ def describe_tensor(name: str, array: NDArray[Any]) -> TensorSpec:
     return TensorSpec(name, name_datatype(array), array.shape[1:])
 
 
+def is_surely_finite(array: NDArray[Any]) -> bool:
+    """Return True only if all values are finite, in one fast pass. Huge values give False too."""
+    if array.dtype.kind in "biu":
+        return True
+    if array.dtype.char not in "fd" or not array.flags.c_contiguous:
+        return False
+    return math.isfinite(np.vdot(array, array))
+
+
 def check_finite(name: str, array: NDArray[Any], *, keeps_nan: bool = False) -> None:
     """Reject infinity in an output, and NaN unless `keeps_nan` is set."""
-    if array.dtype.kind in "biu":
+    if is_surely_finite(array):
         return
     valid = ~np.isinf(array) if keeps_nan else np.isfinite(array)
     if not valid.all():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -57,6 +58,7 @@ class Dispatcher:
         self._sent: dict[int, _SentMessage] = {}
         self._numbers = itertools.count(1)
         self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         self._pumping = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
@@ -71,6 +73,9 @@ class Dispatcher:
         self._checker = self._loop.call_later(CHECK, self._check_timeouts)
 
     def _in_loop(self, function: Callable[..., None], *args: Any) -> None:
+        if threading.get_ident() == self._thread:  # this needs no system call
+            self._loop.call_soon(function, *args)
+            return
         with suppress(RuntimeError):  # the event loop has ended
             self._loop.call_soon_threadsafe(function, *args)
 
@@ -169,9 +174,9 @@ class Dispatcher:
         worker.since = time.monotonic_ns()
         if worker.state == "late" and not worker.unanswered:
             self.take_back(worker)
+        self.pump_soon()  # the worker gets its next batch before the responses are encoded
         sent = self._sent.pop(head.number, None)
         if sent is None:  # its requests have moved to another worker
-            self.pump_soon()
             return
         error = ServingError(unpack_object(body, str)) if head.kind == Kind.FAILED else None
         if sent.reply is None:
@@ -182,7 +187,6 @@ class Dispatcher:
             sent.reply.set_result(body)
         else:
             sent.reply.set_exception(error)
-        self.pump_soon()
 
     def _finish_batch(
         self, sent: _SentMessage, head: Head, body: Buffer, error: ServingError | None

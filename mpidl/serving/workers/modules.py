@@ -14,7 +14,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.runner import RandomStream, remove_names, share_array
 from mpidl.log import logger
 from mpidl.serving.protocol.messages import Load, RequestOutputs, TensorBatch
-from mpidl.serving.protocol.tensors import BYTES, TensorSpec, check_finite, name_datatype
+from mpidl.serving.protocol.tensors import BYTES, TensorSpec, check_finite, is_surely_finite, name_datatype
 from mpidl.serving.workers.records import (
     Fields,
     decode_text,
@@ -37,6 +37,7 @@ class ModuleModel:
         self.has_batch_axis = load.max_batch_size > 0
         self._load = load
         self._runner = predictor.loaded.runner
+        self._runner.copies_outputs = False  # the reply copies them
         self._position = replace(predictor.position, split="predict")
         self._stream = RandomStream(self._runner.device)
         self._collates = bool(predictor.config.data.collate)
@@ -66,12 +67,11 @@ class ModuleModel:
         """Return for each request whether its inputs have NaN, which its outputs may then keep."""
         has_nan = [False] * len(batch.rows)
         for values in () if self._load.allow_nan else batch.inputs.values():
-            if isinstance(values, list) or values.dtype.kind in "biu":
+            if isinstance(values, list) or is_surely_finite(values):
                 continue
             is_nan = np.isnan(values)
-            if is_nan.any():
-                for index, rows in enumerate(_slice_rows(batch.rows)):
-                    has_nan[index] |= bool((is_nan[rows] if self.has_batch_axis else is_nan).any())
+            for index, rows in enumerate(_slice_rows(batch.rows)):
+                has_nan[index] |= bool((is_nan[rows] if self.has_batch_axis else is_nan).any())
         return has_nan
 
     def compute(self, batch: TensorBatch, fields: Fields | None = None) -> list[Fields]:
@@ -107,6 +107,7 @@ class ModuleModel:
         """Run whole requests together, and cut only a request that has more than `max_rows`."""
 
         def run_pass(start: int, count: int) -> Fields:
+            self._runner.copies_outputs = start + count < sum(batch.rows)  # another pass follows
             inputs = _take_rows(batch.inputs, slice(start, start + count))
             return self._runner.split_rows(self._call(inputs, count, stream, fields), count)
 
@@ -151,8 +152,10 @@ class ModuleModel:
                 is_text = isinstance(values, list)
                 fields[name] = decode_text(values) if is_text else share_array(values)
             batch = remove_names(fields)
-        samples: Any = np.arange(count)
-        columns = self._runner.predict(batch, replace(self._position, samples=samples), stream)
+        if len(self._position.samples) != count:
+            samples: Any = np.arange(count)
+            self._position = replace(self._position, samples=samples)
+        columns = self._runner.predict(batch, self._position, stream)
         return select_outputs(columns, self._load.outputs)
 
     def _check(self, outputs: Fields, *, keeps_nan: bool) -> Fields:

@@ -33,9 +33,19 @@ TICK = 1e-3  # seconds: the event loop has no finer timers
 # Polling interval in seconds for a remote rank: a fraction of the time waited so far, within bounds
 SHORTEST, LONGEST, PART = 100e-6, 2e-3, 0.01
 IDLE = 0.1  # maximum polling interval in seconds for a rank on the same node
-SPIN = 2e-3  # seconds for which a receiver waits for the rest of a message without sleeping
+SENDING = 0.01  # the same interval during a send, which needs no progress unless the peer wakes us
+SPIN = 2e-3  # seconds for which a rank waits for the rest of a transfer without sleeping
 Received = Callable[[int, Buffer], None]
 Lost = Callable[[int], None]
+
+
+def _spin(is_done: Callable[[], bool]) -> bool:
+    """Poll for at most `SPIN` seconds, and return whether the condition holds."""
+    end = time.perf_counter() + SPIN
+    while not is_done():
+        if time.perf_counter() > end:
+            return False
+    return True
 
 
 class RankConnection:
@@ -59,6 +69,7 @@ class RankConnection:
         self._sending: list[tuple[Any, Buffer]] = []  # what MPI may still read
         self._receiving: tuple[Any, Buffer] | None = None  # what MPI is still writing
         self._since = time.perf_counter()  # the last message, or the last time it was woken
+        self._is_woken = False  # whether the peer has woken this rank since its last message
         self._poll = select.poll()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
@@ -82,12 +93,15 @@ class RankConnection:
     def send(self, message: Buffer) -> None:
         """Start sending a message, and wake the peer."""
         request = self._comm.Isend([message, mpi.load().BYTE], self.rank, TAG)
+        self._wake_peer()  # before `Test`, which may yield the core
         if not request.Test():
             self._sending.append((request, message))
+        self._since = time.perf_counter()
+
+    def _wake_peer(self) -> None:
         if self.wakes:
             with suppress(OSError):  # its socket buffer is full, or it is lost
                 self._socket.send(b"!")
-        self._since = time.perf_counter()
 
     def receive(self) -> Buffer | None:
         """Return the next message, or None if it has not arrived completely.
@@ -103,11 +117,12 @@ class RankConnection:
             message = codec.allocate_buffer(status.Get_count(MPI.BYTE))
             self._receiving = self._comm.Irecv([message, MPI.BYTE], self.rank, TAG), message
         request, message = self._receiving
-        end = time.perf_counter() + SPIN
-        while not request.Test():
-            if time.perf_counter() > end:
+        if not request.Test():
+            self._wake_peer()  # without single-copy transfers, the sender must make progress too
+            if not _spin(request.Test):
                 return None
         self._receiving = None
+        self._is_woken = False
         self._since = time.perf_counter()
         return message
 
@@ -115,7 +130,13 @@ class RankConnection:
         """Read one byte from the wake-up socket. The MPI message may not have arrived yet."""
         with suppress(OSError):
             self._socket.recv(1)
+        self._is_woken = True
         self._since = time.perf_counter()
+
+    def finish_sending(self) -> None:
+        """Make progress on pending sends for a short time, if the peer has asked for that."""
+        if self._is_woken and self._sending and time.perf_counter() < self._since + SPIN:
+            _spin(lambda: not self.is_sending())
 
     def is_sending(self) -> bool:
         """Make progress on pending sends, and return whether any remain."""
@@ -128,12 +149,15 @@ class RankConnection:
         waited = time.perf_counter() - self._since
         if self._receiving is not None:
             return SHORTEST
+        if self.wakes and not self._is_woken:
+            return SENDING if self._sending else IDLE
         if self.wakes and not self._sending:
             return min(IDLE, waited)
         return min(LONGEST, max(SHORTEST, PART * waited))
 
     def wait(self) -> None:
         """Sleep until there may be a message."""
+        self.finish_sending()
         self.is_sending()
         if not self.wakes:
             time.sleep(self.patience)
@@ -231,6 +255,7 @@ class MpiTransport:
                 connection.unanswered -= 1
                 if not self._closing:
                     self._received(connection.rank, message)
+            connection.finish_sending()
             return connection.is_sending() or connection.unanswered > 0
         except mpi.load().Exception:
             self._lose(connection.rank)

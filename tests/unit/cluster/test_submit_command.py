@@ -404,7 +404,7 @@ def test_a_server_is_checked_and_supervised(
     folder: Path, capsys: pytest.CaptureFixture[str], line: str, term: str
 ) -> None:
     (folder / "net.py").touch()
-    (folder / "sweep.toml").write_text('[grid]\nbackend = ["auto", "numpy"]\n')
+    (folder / "sweep.toml").write_text('backend = ["auto", "numpy"]\n')
     status = main(["submit", "serve", *line.split(), "--time", "30", "--dry-run"])
     script, errors = capsys.readouterr()
     assert bool(status) == bool(term) and term in errors, errors

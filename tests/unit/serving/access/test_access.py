@@ -194,6 +194,8 @@ def test_limits(site: Site) -> None:
     with pytest.raises(ServingError) as caught:
         made.access.authenticate_peer(Peer("10.0.0.9", None, "Bearer a.b.c"))
     assert caught.value.status == 429
+    valid = Peer("10.0.0.9", None, token(site).authorization)  # of another user of that node
+    assert made.access.authenticate_peer(valid).kind == "token"
     made.clock.now += 31
     assert refused(made, Peer("10.0.0.9", None, "Bearer a.b.c"))
 
