@@ -220,9 +220,12 @@ class ModuleRunner:
     def _cast(self, value: Any) -> Any:
         """Convert floats to the dtype of the weights, if there is no run and they share one."""
         if self._layer is None and isinstance(value, torch.Tensor) and value.is_floating_point():
-            dtypes = {p.dtype for p in self.module.parameters() if p.is_floating_point()}
-            return value.to(*dtypes) if len(dtypes) == 1 else value
+            return value.to(*self._weight_dtypes) if len(self._weight_dtypes) == 1 else value
         return value
+
+    @cached_property
+    def _weight_dtypes(self) -> set[torch.dtype]:
+        return {p.dtype for p in self.module.parameters() if p.is_floating_point()}
 
 
 def convert_field(value: Any) -> Any:

@@ -88,6 +88,7 @@ CONCURRENT = 4096  # calls
 # Limit unread calls to one flow control window, and drop dead or stalled connections
 OPTIONS = (
     ("grpc.so_reuseport", 0),
+    ("grpc.enable_channelz", 0),
     ("grpc.max_send_message_length", -1),
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.max_frame_size", 1 << 22),  # each frame has a cost, and the default is 16 KiB

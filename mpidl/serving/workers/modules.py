@@ -14,7 +14,13 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.runner import RandomStream, remove_names, share_array
 from mpidl.log import logger
 from mpidl.serving.protocol.messages import Load, RequestOutputs, TensorBatch
-from mpidl.serving.protocol.tensors import BYTES, TensorSpec, check_finite, is_surely_finite, name_datatype
+from mpidl.serving.protocol.tensors import (
+    BYTES,
+    TensorSpec,
+    check_finite,
+    is_surely_finite,
+    name_datatype,
+)
 from mpidl.serving.workers.records import (
     Fields,
     decode_text,
