@@ -20,7 +20,7 @@ from mpidl.files import check_folder, refuse_existing, writing
 from mpidl.storage import open_output
 
 if TYPE_CHECKING:
-    from mpidl.serving.client.query import Arrays, Sender
+    from mpidl.serving.client.query import Arrays, ModelClient
     from mpidl.serving.client.rest import ModelDescription
 
 FILES_WAIT = 60.0  # default response timeout of a file channel, in seconds
@@ -96,7 +96,7 @@ class QueryCommand(Command, frozen=True):
         return result
 
 
-def _connect(args: QueryCommand) -> tuple[Callable[[], Sender], ModelDescription]:
+def _connect(args: QueryCommand) -> tuple[Callable[[], ModelClient], ModelDescription]:
     """Return a function that connects to the server, and the description of the model."""
     from mpidl.serving.client.folder import FolderClient, find_channel
     from mpidl.serving.client.following import InferenceClient, choose_model

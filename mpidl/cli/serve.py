@@ -56,7 +56,7 @@ class ServeCommand(Command, frozen=True):
 
     @property
     def audit_signer(self) -> str:
-        """The server's identity, which also signs its audit log; "" if it has none."""
+        """Return the server's identity, which also signs its audit log; "" if it has none."""
         with suppress(MpidlError):  # `run` reports it on all ranks
             return self.to_options().load().security.identity
         return self.identity

@@ -25,6 +25,7 @@ from mpidl.nn.torch.step.terms import describe_samples, move_batch
 from mpidl.nn.torch.tracking import failures
 from mpidl.usercode.generators import Seeding
 
+_NUMPY: Any = np.random  # its type stubs omit `set_bit_generator`
 PREDICT = "predict_step"
 VALUE = "value"  # the name of an output that is not in a dict
 # An array with a row for each sample, or a list with a string or an array for each sample
@@ -53,8 +54,8 @@ class RandomStream:
         with Seeding(self._generators):
             for generator in self._generators:
                 generator.manual_seed(seed)
-            np.random.set_bit_generator(self._numpy)
-            np.random.seed(seed if seed < 1 << 32 else divmod(seed, 1 << 32))  # noqa: NPY002
+            _NUMPY.set_bit_generator(self._numpy)
+            _NUMPY.seed(seed if seed < 1 << 32 else divmod(seed, 1 << 32))
             random.seed(seed)
             self._save()
 
@@ -68,7 +69,7 @@ class RandomStream:
         with Seeding(self._generators):
             for generator, state in zip(self._generators, self._torch, strict=True):
                 generator.set_state(state)
-            np.random.set_bit_generator(self._numpy)
+            _NUMPY.set_bit_generator(self._numpy)
             random.setstate(self._python)
             try:
                 yield

@@ -17,10 +17,10 @@ from mpidl.data.schema.field import Arrays
 from mpidl.serving.access.rules import AccessRules, OpenAccess
 from mpidl.serving.models.describe import describe_config, describe_metadata
 from mpidl.serving.models.inputs import (
-    check_inputs,
     check_module_inputs,
+    check_tensors,
     correct_module_inputs,
-    count_rows,
+    count_request_rows,
     describe_form,
     split_records,
 )
@@ -223,7 +223,7 @@ class Server:
 
     async def _run_fixed(self, version: Version, request: InferRequest, inputs: Inputs) -> Arrays:
         """Return the outputs of a model whose inputs have fixed shapes."""
-        inputs = check_inputs(version, inputs)
+        inputs = check_tensors(version, inputs)
         has_batch_axis = version.settings.max_batch_size > 0
         if not has_batch_axis:
             inputs = [(name, array[np.newaxis]) for name, array in inputs]
@@ -236,14 +236,14 @@ class Server:
 
     async def _run_records(self, version: Version, request: InferRequest) -> Arrays:
         """Return the outputs of a Hugging Face model."""
-        if not (rows := count_rows(version, request.inputs)):
+        if not (rows := count_request_rows(version, request.inputs)):
             return _make_empty(version.about.outputs)
         return await self._wait(version, request, split_records(version, request.inputs), rows)
 
     async def _run_module(self, version: Version, request: InferRequest) -> Arrays:
         """Return the outputs of a user's module."""
         inputs = check_module_inputs(version, request.inputs)
-        rows = count_rows(version, inputs)
+        rows = count_request_rows(version, inputs)
         if not rows and version.about.origin == "declaration" and version.about.outputs:
             return _make_empty(version.about.outputs)
         try:

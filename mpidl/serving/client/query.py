@@ -30,7 +30,7 @@ DAMAGED = (*MALFORMED, RuntimeError, TypeError, AttributeError)
 _SAVE_AGAIN = "save it again without objects: numpy.save or numpy.savez"
 
 
-class Sender(Protocol):
+class ModelClient(Protocol):
     """A client of one model, used by a single thread."""
 
     def infer(self, inputs: Mapping[str, NDArray[Any]]) -> Arrays:
@@ -266,7 +266,9 @@ def join_responses(parts: Sequence[Arrays]) -> Arrays:
     return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
 
 
-def infer_all(connect: Callable[[], Sender], model: ModelDescription, inputs: Arrays) -> Arrays:
+def infer_all(
+    connect: Callable[[], ModelClient], model: ModelDescription, inputs: Arrays
+) -> Arrays:
     """Run all samples through a model and return its outputs in sample order.
 
     Requests run concurrently on several connections to keep all ranks of the server busy.
@@ -277,7 +279,7 @@ def infer_all(connect: Callable[[], Sender], model: ModelDescription, inputs: Ar
     """
     requests = slice_requests(model, inputs)
     per_thread = local()
-    senders: list[Sender] = []
+    senders: list[ModelClient] = []
 
     def send(rows: slice | EllipsisType) -> Arrays:
         if not hasattr(per_thread, "sender"):

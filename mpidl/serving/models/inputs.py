@@ -16,7 +16,7 @@ from mpidl.serving.protocol.tensors import BYTES, TensorSpec
 SHOWN_NAMES = 64  # in an error message
 
 
-def check_inputs(version: Version, inputs: Inputs) -> Inputs:
+def check_tensors(version: Version, inputs: Inputs) -> Inputs:
     """Return a request's inputs in the order and dtypes that the model publishes.
 
     Raises:
@@ -26,7 +26,7 @@ def check_inputs(version: Version, inputs: Inputs) -> Inputs:
     if len(given) != len(inputs) or given.keys() != {spec.name for spec in specs}:
         raise _wrong_names(version, inputs)
     checked = [(spec.name, _check_input(spec, given[spec.name], version)) for spec in specs]
-    count_rows(version, checked)
+    count_request_rows(version, checked)
     return checked
 
 
@@ -37,7 +37,7 @@ def check_module_inputs(version: Version, inputs: Inputs) -> Inputs:
         InvalidRequest: No module could take these inputs, or they contradict the declaration.
     """
     if version.about.origin == "declaration":
-        inputs = check_inputs(version, inputs)
+        inputs = check_tensors(version, inputs)
     _check_distinct(inputs)
     if not version.settings.max_batch_size:  # a string is passed as a list of one string
         return [(name, np.atleast_1d(a) if a.dtype == object else a) for name, a in inputs]
@@ -83,7 +83,7 @@ def split_records(version: Version, inputs: Inputs) -> list[dict[str, Any]]:
     return [dict(zip(fields, row, strict=True)) for row in zip(*fields.values(), strict=True)]
 
 
-def count_rows(version: Version, inputs: Inputs) -> int:
+def count_request_rows(version: Version, inputs: Inputs) -> int:
     """Return the number of samples of a request; 1 if the model has no batch axis.
 
     Raises:

@@ -1,12 +1,13 @@
 """Health checks, which distinguish a faulty worker from bad requests.
 
 After several failures in a row, a worker repeats a batch that has succeeded before. Only a failure
-of that batch retires the worker, so requests that fail everywhere cannot.
+of that batch retires the worker, and only if another worker can run it or the GPU reports the error.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from functools import partial
 
@@ -21,6 +22,8 @@ SUSPICIOUS = 3  # failed requests in a row that start a health check
 REPEATS = 20  # of the batch, since a model that draws random numbers may fail by chance
 RECHECK = 5.0  # seconds between the checks of a retired worker
 GRACE = 10.0  # minimum seconds that a server without healthy workers waits for one to recover
+# After such an error, a process may be unable to use its GPU again.
+_DEVICE_ERROR = re.compile(r"\b(CUDA|HIP|XPU|ECC|cuda[A-Z]|CUBLAS|CUDNN|cuDNN)")
 
 
 class WorkerHealth:
@@ -41,7 +44,10 @@ class WorkerHealth:
     async def _check(self, worker: Worker, workload: BatchWorkload) -> None:
         batch = workload.last_success
         error = await self._repeat(worker, workload, batch)
-        is_faulty = bool(error) and await self._is_at_fault(worker, workload, batch)
+        # Otherwise the cause may be shared, such as a deleted file that the request names.
+        is_faulty = bool(error) and (
+            bool(_DEVICE_ERROR.search(error)) or await self._runs_elsewhere(worker, workload, batch)
+        )
         if not (is_faulty and worker.alive and self._is_loaded(workload)):
             worker.failures = 0
             return
@@ -52,19 +58,11 @@ class WorkerHealth:
             if not await self._repeat(worker, workload, batch, 1) and worker.state == "retired":
                 self._dispatcher.take_back(worker)
 
-    async def _is_at_fault(
+    async def _runs_elsewhere(
         self, worker: Worker, workload: BatchWorkload, batch: Sequence[Pending]
     ) -> bool:
-        """Return whether another worker can run the batch, or this worker can run no model."""
         peer = workload.find_peer(worker)
-        if peer is not None and not await self._repeat(peer, workload, batch):
-            return True
-        for other in list(self._dispatcher.scheduler.workloads):
-            assert isinstance(other, BatchWorkload)
-            is_testable = other is not workload and worker in other.workers and other.last_success
-            if is_testable and not await self._repeat(worker, other, other.last_success):
-                return False
-        return True
+        return peer is not None and not await self._repeat(peer, workload, batch)
 
     async def _repeat(
         self,

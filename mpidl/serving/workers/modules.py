@@ -25,9 +25,9 @@ from mpidl.serving.workers.records import (
     Fields,
     decode_text,
     join_ragged,
-    join_rows,
+    join_samples,
     select_outputs,
-    separate_rows,
+    separate_samples,
 )
 
 
@@ -254,7 +254,9 @@ def _join_passes(parts: Sequence[Fields], counts: Sequence[int]) -> Fields:
             outputs[name] = np.concatenate(columns)
         else:
             pairs = zip(columns, counts, strict=True)
-            outputs |= join_rows([row for c, n in pairs for row in separate_rows({name: c}, n)])
+            outputs |= join_samples(
+                [row for c, n in pairs for row in separate_samples({name: c}, n)]
+            )
     return outputs
 
 

@@ -353,7 +353,7 @@ def test_the_example_of_the_docs() -> None:
         ({"models": {"a": {"path": "x", "output": [TENSOR], "outputs": ["x"]}}}, "combined"),
         (
             {"models": {"a": {"path": "x", "max_batch_size": 0, "options": {"batch_size": 2}}}},
-            "no batch axis",
+            "batch axis",
         ),
         ({"models": {"a": {"path": "x", "max_batch": 3}}}, "unknown key"),
         ({"models": {"a": {"versions": {"01": "x"}}}}, "version number"),

@@ -124,26 +124,18 @@ def test_a_server_without_workers_is_not_ready_and_ends(tmp_path, broken, monkey
     with_server(tmp_path, test, server=ServerSettings(worker_timeout=0.2))
 
 
-def test_a_model_that_fails_everywhere_retires_no_worker_of_another_model(tmp_path):
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_cause_that_all_workers_share_retires_none(tmp_path, ranks):
     async def test(made):
-        made.settings.models["other"] = made.model
-        await made.repository.load("other")
-        body = b'{"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [1, 1]}]}'
-        for name in ("m", "other"):
-            assert (await made.post(f"/v2/models/{name}/infer", body))[0] == 200
-        answer = made.transport.answer
+        def fail(rank, message):
+            head = unpack_message(message)[0]._replace(kind=Kind.FAILED)
+            made.transport.received(rank, pack_object(head, "no such file"))
 
-        def fail_first_model(rank, message):
-            head = unpack_message(message)[0]
-            if head.handle == 1:
-                made.transport.received(rank, pack_object(head._replace(kind=Kind.FAILED), "gone"))
-            else:
-                answer(rank, message)
-
-        made.transport.answer = fail_first_model
+        assert (await made.infer((1, 1)))[0] == 200
+        made.transport.answer = fail
         for _ in range(10):
             assert (await made.infer((1, 1)))[0] == 500
         await until(lambda: not made.server.health._checks)
-        assert states(made) == ["healthy", "healthy"]
+        assert states(made) == ["healthy"] * ranks
 
-    with_server(tmp_path, test, ranks=2)
+    with_server(tmp_path, test, ranks=ranks)

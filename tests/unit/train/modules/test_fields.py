@@ -57,7 +57,7 @@ def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
 def test_exported_and_served_models_take_the_same_values(tmp_path, context, data, name, kernels):
     runtime = pytest.importorskip("onnxruntime")
     from mpidl.inference.export.onnx_file import build_program
-    from mpidl.serving.models.inputs import InvalidRequest, check_inputs
+    from mpidl.serving.models.inputs import InvalidRequest, check_tensors
     from mpidl.serving.protocol.messages import Load, TensorBatch
     from mpidl.serving.workers.worker import ServedModel
 
@@ -72,11 +72,11 @@ def test_exported_and_served_models_take_the_same_values(tmp_path, context, data
     served = ServedModel(Load("", ("raw",), 32, "numpy"), predictor)
     limits = SimpleNamespace(max_batch_size=32, allow_nan=False)
     version = SimpleNamespace(about=served.about, model="m", settings=limits, table=None)
-    inputs = dict(check_inputs(version, list(stored.items())))
+    inputs = dict(check_tensors(version, list(stored.items())))
     (reply,) = served.run(TensorBatch(inputs, [len(exported)]))
     np.testing.assert_allclose(reply.outputs["raw"], exported, atol=1e-5)
     with raises(InvalidRequest, column="mask"):
-        check_inputs(version, list((stored | {"mask": stored["mask"] / 2}).items()))
+        check_tensors(version, list((stored | {"mask": stored["mask"] / 2}).items()))
 
 
 @pytest.mark.full
