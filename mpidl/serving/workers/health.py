@@ -1,7 +1,7 @@
 """Health checks, which distinguish a faulty worker from bad requests.
 
 After several failures in a row, a worker repeats a batch that has succeeded before. Only a failure
-of that batch retires the worker, and only if another worker can run it or the GPU reports the error.
+of that batch retires the worker, if another worker can run it or the GPU reports the error.
 """
 
 from __future__ import annotations

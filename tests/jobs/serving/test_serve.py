@@ -77,7 +77,7 @@ def test_grpc(server: Serving, expected: np.ndarray) -> None:
         close(client.infer("cnn", [given], priority=1, timeout=10_000_000), expected)
         one = client.infer("single", [tensor(grpc_client, IMAGES[:1])], model_version="7")
         close(one, expected[:1])
-        with pytest.raises(InferenceServerException, match=r"batch-size.*1 to 1") as caught:
+        with pytest.raises(InferenceServerException, match=r"batch-size.*most 1") as caught:
             client.infer("single", [given])
         assert caught.value.status() == "StatusCode.INVALID_ARGUMENT"
         with pytest.raises(InferenceServerException, match="UNIMPLEMENTED"):
