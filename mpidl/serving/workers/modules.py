@@ -25,9 +25,9 @@ from mpidl.serving.workers.records import (
     Fields,
     decode_text,
     join_ragged,
-    join_samples,
+    stack_outputs,
     select_outputs,
-    separate_samples,
+    separate_outputs,
 )
 
 
@@ -254,8 +254,8 @@ def _join_passes(parts: Sequence[Fields], counts: Sequence[int]) -> Fields:
             outputs[name] = np.concatenate(columns)
         else:
             pairs = zip(columns, counts, strict=True)
-            outputs |= join_samples(
-                [row for c, n in pairs for row in separate_samples({name: c}, n)]
+            outputs |= stack_outputs(
+                [row for c, n in pairs for row in separate_outputs({name: c}, n)]
             )
     return outputs
 

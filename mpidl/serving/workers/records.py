@@ -61,7 +61,7 @@ class RecordModel:
         rows = iter(self._predict([record for records in prepared for record in records]))
         for reply, records in zip(replies, prepared, strict=True):
             if records:
-                reply.outputs = join_samples([next(rows) for _ in records])
+                reply.outputs = stack_outputs([next(rows) for _ in records])
             for name, values in reply.outputs.items():
                 if isinstance(values, np.ndarray) and not self._allow_nan:
                     check_finite(name, values)
@@ -81,14 +81,14 @@ class RecordModel:
         return prepared
 
     def _predict(self, records: Sequence[PreparedRecord]) -> list[Fields]:
-        """Return each record's outputs, in the form of `separate_samples`."""
+        """Return each record's outputs, in the form of `separate_outputs`."""
         rows: dict[int, Fields] = {}
         for batch in self._predictor.batches(records) if records else ():
             columns = self._predictor.predict_records([records[index] for index in batch])
             if self._processor.kind == "embedding" and records[0].length:
                 columns["tokens"] = np.array([records[index].length for index in batch])
             columns = select_outputs(columns, self._wanted)
-            rows |= zip(batch, separate_samples(columns, len(batch)), strict=True)
+            rows |= zip(batch, separate_outputs(columns, len(batch)), strict=True)
         return [rows[index] for index in range(len(records))]
 
 
@@ -110,7 +110,7 @@ def select_outputs(columns: Fields, wanted: Sequence[str]) -> Fields:
     return {name: columns[name] for name in wanted or columns}
 
 
-def separate_samples(columns: Fields, count: int) -> list[Fields]:
+def separate_outputs(columns: Fields, count: int) -> list[Fields]:
     """Return the outputs of each sample. An output of variable size is wrapped in a list."""
     rows: list[Fields] = [{} for _ in range(count)]
     for name, column in columns.items():
@@ -120,7 +120,7 @@ def separate_samples(columns: Fields, count: int) -> list[Fields]:
     return rows
 
 
-def join_samples(rows: Sequence[Fields]) -> Fields:
+def stack_outputs(rows: Sequence[Fields]) -> Fields:
     """Stack the outputs of a request's samples. Those of variable size are concatenated."""
     outputs: Fields = {}
     for name, first in rows[0].items():
