@@ -25,9 +25,9 @@ from mpidl.serving.workers.records import (
     Fields,
     decode_text,
     join_ragged,
-    stack_outputs,
     select_outputs,
     separate_outputs,
+    stack_outputs,
 )
 
 
