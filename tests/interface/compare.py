@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -111,6 +112,14 @@ def compare_flags(old: Facts, new: Facts) -> Iterator[str]:
         yield "cannot be repeated any more"
 
 
+def accepts_all(new: str, old: str) -> bool:
+    """Return whether a kind is another kind, possibly with a lower inclusive minimum."""
+    now, then = (re.fullmatch(r"(\w+)>=(-?\d+)(<.*)?", kind) for kind in (new, old))
+    if now and then and now.group(1, 3) == then.group(1, 3):
+        return int(now[2]) <= int(then[2])
+    return new == old
+
+
 def compare_settings(name: str, old: Facts, new: Facts) -> Iterator[str]:
     """What is lost of a setting."""
     for word in old.get("words", ()):
@@ -120,7 +129,8 @@ def compare_settings(name: str, old: Facts, new: Facts) -> Iterator[str]:
         yield "is required now"
     kinds = set(old["kind"].split("|")), set(new["kind"].split("|"))
     chosen = old["kind"] == "str" and new["kind"] == "word"  # its words are checked earlier now
-    if not kinds[0] <= kinds[1] and not chosen:
+    is_kept = all(any(accepts_all(now, then) for now in kinds[1]) for then in kinds[0])
+    if not is_kept and not chosen:
         yield f"is {new['kind']}, was {old['kind']}"
     if "default" in old and old["default"] != new.get("default"):
         yield f"is {new.get('default')!r} by default, was {old['default']!r}"
