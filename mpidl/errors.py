@@ -277,6 +277,13 @@ def is_memory_error(error: BaseException | None) -> bool:
     return isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError" or is_torch
 
 
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether `error` is an out-of-memory error, or was caused by one."""
+    while error is not None and not is_memory_error(error):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
 def wrap(error: Exception, activity: str) -> MpidlError:
     """Convert any exception to an MpidlError; an MpidlError is returned unchanged.
 

@@ -10,13 +10,17 @@ __device__ inline unsigned hashed(unsigned seed,
     return x ^ (x >> 16);
 }
 
-__device__ inline unsigned magnitude(float x) {
+__device__ inline unsigned to_bits(float x) {
     union {
         float value;
         unsigned bits;
     } both;
     both.value = x;
-    return both.bits & 0x7fffffffu;
+    return both.bits;
+}
+
+__device__ inline unsigned magnitude(float x) {
+    return to_bits(x) & 0x7fffffffu;
 }
 
 __device__ inline float from_bits(unsigned bits) {
@@ -101,6 +105,59 @@ extern "C" __global__ void sign_unpack(const float *scales, const u8 *bits, floa
         const float scale = scales[i / block], value = bits[i / 8] >> (i % 8) & 1 ? scale : -scale;
         y[i] = sign ? float(y[i]) + (float)sign * value : value;
     }
+}
+
+// Round to float16 or bfloat16, to nearest even. The conversion instruction for bfloat16 would need
+// compute capability 8.0.
+extern "C" __global__ void half_pack(const float *x, unsigned short *out, i64 n, int bfloat16) {
+    FOR_EACH(i, n) {
+        const float value = x[i];
+        const unsigned bits = to_bits(value);
+        const unsigned rounded = value != value ? bits | 0x400000u : bits + 0x7fffu + (bits >> 16 & 1);
+        out[i] = bfloat16 ? (unsigned short)(rounded >> 16) : f16_bits(value);
+    }
+}
+
+// y = x, or y += sign * x if sign is not 0.
+extern "C" __global__ void half_unpack(const unsigned short *x, float *y, i64 n, int bfloat16,
+                                       int sign) {
+    FOR_EACH(i, n) {
+        const float value = bfloat16 ? bf16_value(x[i]) : f16_value(x[i]);
+        y[i] = sign ? y[i] + (float)sign * value : value;
+    }
+}
+
+extern "C" __global__ void zero_nonfinite(float *x, i64 n) {
+    FOR_EACH(i, n)
+        if (magnitude(x[i]) >= 0x7f800000u) x[i] = 0.0f;
+}
+
+// Return the dot product of two columns of x to all threads of the block.
+__device__ inline double column_dot(const float *x, idx rows, idx cols, idx a, idx b) {
+    __shared__ double total;
+    double sum = 0;
+    for (idx r = threadIdx.x; r < rows; r += BLOCK) sum += (double)x[r * cols + a] * x[r * cols + b];
+    sum = block_sum(sum);
+    if (threadIdx.x == 0) total = sum;
+    __syncthreads();
+    return total;
+}
+
+// Gram-Schmidt with reorthogonalization on the few columns of x, in place, by one block. A column
+// that depends on earlier ones becomes zero. Each thread accesses only its own rows.
+extern "C" __global__ void orthonormalize(float *x, i64 rows, i64 cols) {
+    for (idx col = 0; col < cols; col++)
+        for (int pass = 0; pass < 2; pass++) {
+            for (idx earlier = 0; earlier < col; earlier++) {
+                const double overlap = column_dot(x, rows, cols, earlier, col);
+                for (idx r = threadIdx.x; r < rows; r += BLOCK)
+                    x[r * cols + col] = (float)(x[r * cols + col] - overlap * x[r * cols + earlier]);
+            }
+            const double norm = sqrt(column_dot(x, rows, cols, col, col));
+            const double scale = norm <= 0.5 * pass ? 0 : 1 / norm;
+            for (idx r = threadIdx.x; r < rows; r += BLOCK)
+                x[r * cols + col] = (float)(x[r * cols + col] * scale);
+        }
 }
 
 // values += residual; residual = values.

@@ -322,6 +322,13 @@ class TensorModule:
         """Return the elements of `x` for which `condition` is true, and otherwise those of `y`."""
         return TensorArray(self._torch.where(condition.tensor, *condition._operand((x, y))))
 
+    def bincount(self, x: TensorArray, minlength: int = 0) -> TensorArray:
+        """Count the occurrences of each non-negative integer."""
+        counts = self.zeros(max(minlength, int(x.max()) + 1 if x.size else 0), np.int64)
+        # Unlike `torch.bincount`, this is also allowed with deterministic algorithms.
+        counts.tensor.index_add_(0, x.tensor, self._torch.ones_like(x.tensor))
+        return counts
+
     def clip(self, x: TensorArray, low: Any, high: Any, out: Any = None) -> TensorArray:
         """Limit the elements to a range."""
         return TensorArray(self._torch.clamp(*x._operand((x, low, high)), out=x._operand(out)))

@@ -31,6 +31,7 @@ from mpidl.inference.inputs.samples import (
 from mpidl.inference.predict import Predictor
 from mpidl.modeling.evaluate import pass_size
 from mpidl.task import FieldSpec, InputSpec
+from mpidl.task.device import score_outputs
 
 
 def coding_of(spec: InputSpec) -> Coding:
@@ -110,7 +111,7 @@ class Trained:
         for arrays in self._batches(samples):
             outputs, _ = predictor.through.forward(predictor.inputs.features(arrays))
             result = loss(outputs, predictor.inputs.targets(arrays), 1)
-            task.add(sums, task.scored(ops.to_host(outputs), result, arrays))
+            task.add(sums, score_outputs(task, ops, outputs, result, arrays))
         return task.evaluation(sums).record()
 
     def _batches(self, samples: SampleSource) -> Iterator[Arrays]:

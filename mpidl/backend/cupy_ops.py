@@ -37,6 +37,7 @@ from mpidl.backend.ops import Ops
 from mpidl.errors import BackendError
 
 _MULTI_PASS = strips.DIVIDED | sequence.DIVIDED  # operations made of several kernels
+SMALL_GRAPHS = 1 / 16  # of the memory in use: graphs up to this size survive eager work
 
 
 def half_types(capability: tuple[int, int]) -> tuple[np.dtype[Any], ...]:
@@ -143,6 +144,23 @@ class CupyOps(
         if self.fast_paths["graphs"]:
             return self._graphs.capture(work)
         return super().capture(work)
+
+    def capture_only(self, work: Callable[[], None]) -> Callable[[], None]:
+        if not self.fast_paths["graphs"]:
+            raise BackendError("the GPU self-test has disabled them")
+        return self._graphs.capture_only(work)
+
+    def has_small_graphs(self) -> bool:
+        in_use = cp.get_default_memory_pool().used_bytes()
+        return self._graphs.nbytes <= SMALL_GRAPHS * in_use and not self.is_memory_tight()
+
+    def is_memory_tight(self) -> bool:
+        free, total = cp.cuda.runtime.memGetInfo()
+        return bool(2 * free < total)
+
+    def trim_memory(self) -> None:
+        self._graphs.trim()
+        cp.get_default_memory_pool().free_all_blocks()
 
     def to_host(self, array: Array) -> NDArray[Any]:
         result: NDArray[Any] = cp.asnumpy(array)

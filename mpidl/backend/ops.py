@@ -69,6 +69,13 @@ class Workspace:
         array = self.ops.borrow(shape, dtype)
         return self.get(name, shape, dtype) if array is None else array
 
+    def release(self) -> None:
+        """Drop all arrays, which invalidates CUDA graphs that use them."""
+        self.ops.allocations += 1
+        self._buffers.clear()
+        self._views.clear()
+        vars(self).pop("transient", None)
+
     @cached_property
     def transient(self) -> Workspace:
         """Return the variant of this workspace for passes that keep nothing for a backward pass."""
@@ -130,7 +137,7 @@ class Ops(
     pass_bytes = 128 << 20
 
     def column_space(self, count: int, dtype: Any) -> Array:
-        return self._column_memory.get("columns", (count,), dtype)
+        return self._column_memory.get(np.dtype(dtype).char, (count,), dtype)
 
     def allocate(self, count: int, dtype: DTypeLike) -> Array:
         """Return an uninitialized vector, aligned for the backend's kernels."""
@@ -182,6 +189,24 @@ class Ops(
         """
         work()
         return work
+
+    def capture_only(self, work: Callable[[], None]) -> Callable[[], None]:
+        """Capture `work`, which has run before, as a CUDA graph without running it.
+
+        The graph must be launched on the current stream. Any error of the capture is raised.
+        """
+        raise NotImplementedError("this backend has no CUDA graphs")
+
+    def has_small_graphs(self) -> bool:
+        """Return whether eager work can run without the memory that CUDA graphs hold."""
+        return True
+
+    def is_memory_tight(self) -> bool:
+        """Return whether more than half of the device's memory is allocated."""
+        return False
+
+    def trim_memory(self) -> None:
+        """Return the unused blocks of the memory pools to the device."""
 
     def record(self, work: Callable[[], None]) -> Callable[[], None]:
         """Run `work` once and return a function that replays its kernel calls on the CPU.

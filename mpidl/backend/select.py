@@ -11,6 +11,7 @@ from typing import Any
 
 from mpidl import environment
 from mpidl.accelerator import gpus
+from mpidl.accelerator.array import TensorArray
 from mpidl.backend.ops import Ops
 from mpidl.environment import JOB_ID_VARIABLES
 from mpidl.errors import BackendError
@@ -512,10 +513,19 @@ def ops_for(array: Any) -> Ops:
     this function while another thread computes. For a GPU array, its device becomes the current
     device of the calling thread.
     """
+    if type(array) is TensorArray:
+        return _tensor_ops(array.device)
     if not hasattr(array, "__cuda_array_interface__"):
         return _host_ops()
     array.device.use()
     return _device_ops(int(array.device.id))
+
+
+@cache
+def _tensor_ops(device: Any) -> Ops:
+    from mpidl.backend.tensors.ops import TorchOps
+
+    return TorchOps(device, partial(_find_cupy_ops, device.index))
 
 
 @cache

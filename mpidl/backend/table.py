@@ -449,11 +449,13 @@ KERNELS: dict[str, Kernel] = {
         None,
         (PLAIN, C),
     ),
-    "half_pack": Kernel(
-        "compress", "x:float32(n) out:uint16(n) n:size bfloat16:code", None, (PLAIN, C)
-    ),
+    "half_pack": Kernel("compress", "x:float32(n) out:uint16(n) n:size bfloat16:code", each("n")),
     "half_unpack": Kernel(
-        "compress", "x:uint16(n) y:float32(n) n:size bfloat16:code sign:code", None, (PLAIN, C)
+        "compress", "x:uint16(n) y:float32(n) n:size bfloat16:code sign:code", each("n")
+    ),
+    "zero_nonfinite": Kernel("compress", "x:float32(n) n:size", each("n"), (PLAIN, CUDA)),
+    "orthonormalize": Kernel(
+        "compress", "x:float32(rows*cols) rows:size cols:size", blocks(), (PLAIN, CUDA)
     ),
     "topk_count": Kernel(
         "compress", "x:float32(n) counts:int64(bins) n:size bins:size", each("n"), (CUDA,)

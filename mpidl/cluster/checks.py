@@ -23,7 +23,14 @@ from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.staging.store import describe_original, parse_small
 from mpidl.data.storage.locations import is_remote
 from mpidl.data.storage.mixture import pool
-from mpidl.errors import ConfigError, DataError, DryRunError, MpidlError, SecurityError
+from mpidl.errors import (
+    ConfigError,
+    DataError,
+    DryRunError,
+    MpidlError,
+    SecurityError,
+    is_out_of_memory,
+)
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data, check_built_model
 from mpidl.modeling.custom.build import build_step_model, is_custom
@@ -37,7 +44,6 @@ from mpidl.task.spec import CUSTOM
 from mpidl.train.micro_batches import plan_for_gpus
 from mpidl.train.optimization.build import find_configuring_layer
 from mpidl.train.rehearsal import plan_mesh, rehearse
-from mpidl.train.step.full_memory import is_out_of_memory
 
 FLOAT = 4  # bytes: parameters and optimizer state stay float32
 MIB = 1 << 20

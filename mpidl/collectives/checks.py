@@ -249,7 +249,7 @@ def refuse_overflowed(
         return
     peaks = objects.allgather(group.comm, peak, float)
     if np.isfinite(peaks).all():
-        at = f" at element {int(broken.argmax())}" if overflowed else ""
+        at = f" at element {int(broken.view(np.uint8).argmax())}" if overflowed else ""
         raise CollectiveError(
             f"float16 overflow: the {op} over {group.size} ranks exceeds 65504{at}; "
             f"rank {int(np.argmax(peaks))} had the largest value, {max(peaks):g}",

@@ -254,6 +254,24 @@ def run_by_nccl(
         _wait_or_raise(current_stream(buffer).record(), losses_before)
 
 
+def exchange_by_nccl(
+    call: CollectiveCall,
+    group: Group,
+    sends: Sequence[tuple[Any, int]],
+    receives: Sequence[tuple[Any, int]],
+) -> None:
+    """Enqueue (device array, peer) messages on the current stream, at most one for each peer.
+
+    Collective, also for ranks without a message. Requires `goes_by_nccl(call.buffer, group)`.
+    """
+    collectives: Any = group.connect_devices(call.buffer).by_nccl
+    losses_before = losses.count()
+    with group.queueing(call):
+        collectives.communicator.exchange(sends, receives)
+    if losses.survivable():
+        _wait_or_raise(current_stream(call.buffer).record(), losses_before)
+
+
 def _is_pending(event: Any) -> bool:
     if type(event) is TensorEvent:
         return not event.done

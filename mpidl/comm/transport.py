@@ -164,7 +164,7 @@ def host_view(buffer: Any, aware: bool = False) -> Iterator[Any]:
         settle(buffer)
         yield buffer
         return
-    host = _pinned_like(buffer)
+    host = empty_pinned_like(buffer)
     buffer.get(out=host)
     yield host
     buffer.set(host)
@@ -186,7 +186,7 @@ def in_chunks(buffer: Any, work: Callable[[NDArray[Any]], None], chunk: int = CH
     stream = _new_stream(buffer)
     step = max(1, chunk // buffer.dtype.itemsize)
     pieces = [buffer[offset : offset + step] for offset in range(0, buffer.size, step)]
-    turns = _pinned_like(buffer[:step]), _pinned_like(buffer[:step])
+    turns = empty_pinned_like(buffer[:step]), empty_pinned_like(buffer[:step])
     hosts = [turn[: piece.size] for turn, piece in zip(cycle(turns), pieces, strict=False)]
     try:
         arrived = [_fetch(pieces[0], hosts[0], stream)]
@@ -206,7 +206,7 @@ def _fetch(piece: Any, host: NDArray[Any], stream: Any) -> Any:
     return stream.record()
 
 
-def _pinned_like(buffer: Any) -> NDArray[Any]:
+def empty_pinned_like(buffer: Any) -> NDArray[Any]:
     """Allocate a host array like `buffer` from a thread-safe pinned memory pool."""
     if type(buffer) is TensorArray:
         return tensor_module(buffer.device).empty_pinned(buffer.shape, buffer.dtype)

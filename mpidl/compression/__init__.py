@@ -13,6 +13,8 @@ from typing import Annotated, Any, ClassVar
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group
+from mpidl.collectives.dispatch import goes_by_nccl
+from mpidl.comm.transport import is_device
 from mpidl.compat import provide_former_names
 from mpidl.optim import RunState
 from mpidl.options import OneOf, Place, Section
@@ -47,6 +49,13 @@ class Compressor(ABC):
 
     on_device = True
     any_order = False
+    # Whether `reduce` keeps a CuPy array or a `TensorArray` on its GPU if the group uses NCCL
+    _uses_nccl = False
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if not cls.__module__.startswith("mpidl."):  # its methods may expect host packets
+            cls._uses_nccl = False
 
     def __init__(self, options: Any = None, *, seed: int = 0) -> None:
         self.options = options or self.Options()
@@ -63,6 +72,19 @@ class Compressor(ABC):
             key: Identifier of the bucket, the same in every step.
             layout: Tensors of the buffer, for compressors that use their shapes.
         """
+
+    def _enqueue(self, values: Any, group: Group, key: str, layout: Layout = ()) -> None:
+        """Run `reduce`, but leave checks that would wait for the GPU to `_check_enqueued`."""
+        self.reduce(values, group, key, layout)
+
+    def _check_enqueued(self, group: Group) -> None:
+        """Raise the errors of the buckets that `_enqueue` has reduced. Collective."""
+
+    def _stays_on_device(self, values: Any, group: Group) -> bool:
+        """Return whether a bucket is compressed on its GPU and sent by NCCL."""
+        if not self._uses_nccl or not is_device(values):
+            return False
+        return group.size == 1 or goes_by_nccl(values, group)
 
     def state(self) -> RunState:
         """Return a host copy of the compressor's state: residuals, factors and counters.

@@ -17,6 +17,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.backend import ops_for
 from mpidl.comm.transport import array_module, is_device
 from mpidl.compression import Compressor
 from mpidl.optim import RunState
@@ -78,6 +79,9 @@ def take_arrays(state: RunState, kind: str) -> dict[str, NDArray[Any]]:
 
 def drop_nonfinite(residual: NDArray[Any]) -> None:
     """Zero the non-finite elements, which would otherwise stay in the residual forever."""
+    if is_device(residual):  # without waiting for it
+        ops_for(residual).launch("zero_nonfinite", residual, residual.size)
+        return
     finite = np.isfinite(residual)
     if not finite.all():
         residual[~finite] = 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 from mpidl.backend import ops_for
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.schedule import all_reduce_bytes
+from mpidl.comm.transport import array_module, is_device
 from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite, take_arrays
 from mpidl.optim import RunState
@@ -28,6 +30,7 @@ class PowerSGD(Compressor):
 
     on_device = False
     any_order = True
+    _uses_nccl = True
 
     class Options(Compressor.Options, frozen=True):
         """Options of powersgd.
@@ -55,31 +58,33 @@ class PowerSGD(Compressor):
         matrices, vectors = _split(values, layout)
         local_vectors = [vector.copy() for vector in vectors]
         factors = self._factors(key, matrices)
-        left: Arrays = [m @ factor for m, factor in zip(matrices, factors, strict=True)]
+        left: Arrays = [_matmul(m, factor) for m, factor in zip(matrices, factors, strict=True)]
         left, summed = self._sum(left, vectors, group, key)
-        left = [np.linalg.qr(factor)[0].astype(np.float32) for factor in left]
-        local_right = [matrix.T @ factor for matrix, factor in zip(matrices, left, strict=True)]
+        left = list(map(_orthonormalize, left))
+        local_right = [_matmul(m.T, factor) for m, factor in zip(matrices, left, strict=True)]
         right, _ = self._sum(local_right, [], group, key)
-        if all(np.isfinite(factor).all() for factor in right):
+        if is_device(values):
+            self._right[key] = list(map(_keep_usable_columns, right, factors))
+        elif all(np.isfinite(factor).all() for factor in right):
             self._right[key] = right
         else:  # all ranks discard the factors, which would make every later factor non-finite
             self._right.pop(key, None)
         _join(values, layout, left, right, summed)
         if residual is not None:
             # the others got the projections of this rank's matrices, and its vectors
-            sent = np.zeros_like(residual)
+            sent = array_module(residual).zeros_like(residual)
             _join(sent, layout, left, local_right, local_vectors)
             residual -= sent
             drop_nonfinite(residual)  # may also come from another rank's non-finite values
 
     def _factors(self, key: str, matrices: Arrays) -> Arrays:
         """Return the right factors of the previous step, or random factors in the first step."""
-        previous = self._right.get(key)
-        if previous is not None:
-            return previous
-        generator = np.random.default_rng(self.seed)
-        shapes = [(m.shape[1], min(self.options.rank, *m.shape)) for m in matrices]
-        return [generator.standard_normal(shape).astype(np.float32) for shape in shapes]
+        factors = self._right.get(key)
+        if factors is None:
+            generator = np.random.default_rng(self.seed)
+            shapes = [(m.shape[1], min(self.options.rank, *m.shape)) for m in matrices]
+            factors = [generator.standard_normal(shape).astype(np.float32) for shape in shapes]
+        return [array_module(m).asarray(f) for m, f in zip(matrices, factors, strict=True)]
 
     def _sum(
         self, matrices: Arrays, vectors: Arrays, group: Group, key: str
@@ -87,10 +92,10 @@ class PowerSGD(Compressor):
         """All-reduce the matrices and vectors in one message."""
         parts = [*matrices, *vectors]
         rows = [part.reshape(-1) for part in parts]
-        flat = np.concatenate(rows) if rows else np.zeros(0, np.float32)
+        flat = array_module(rows[0]).concatenate(rows) if rows else np.zeros(0, np.float32)
         all_reduce(flat, comm=group, name=key)
         self.sent += all_reduce_bytes(flat.nbytes, group.size)
-        ends = np.cumsum([part.size for part in parts])
+        ends = accumulate(part.size for part in parts)
         back = [
             flat[end - part.size : end].reshape(part.shape)
             for end, part in zip(ends, parts, strict=True)
@@ -102,7 +107,7 @@ class PowerSGD(Compressor):
         state = RunState()
         self.residuals.save(state)
         state.shared = {
-            f"factor:{key}:{index}": factor.copy()
+            f"factor:{key}:{index}": ops_for(factor).to_host(factor).copy()
             for key, right in self._right.items()
             for index, factor in enumerate(right)
         }
@@ -122,11 +127,36 @@ class PowerSGD(Compressor):
         self._right.update(factors)
 
 
+def _matmul(a: Any, b: Any, out: Any = None) -> Any:
+    """Return a @ b of host or device matrices, in `out` if that is given."""
+    if not is_device(a):
+        return np.matmul(a, b, out=out)
+    if out is None:
+        out = array_module(a).empty((a.shape[0], b.shape[1]), a.dtype)
+    ops_for(a).matmul(a, b, out)
+    return out
+
+
+def _orthonormalize(factor: Any) -> Any:
+    """Return orthonormal columns that span those of `factor`, which a GPU overwrites."""
+    if not is_device(factor):
+        return np.linalg.qr(factor)[0].astype(np.float32)
+    ops_for(factor).launch("orthonormalize", factor, *factor.shape)
+    return factor
+
+
+def _keep_usable_columns(factor: Any, previous: Any) -> Any:
+    """Replace the zero or non-finite columns of a factor, which would persist in later steps."""
+    xp = array_module(factor)
+    norms = abs(factor).sum(axis=0)
+    return xp.where(xp.isfinite(norms) & (norms > 0), factor, previous)
+
+
 def _split(values: NDArray[Any], layout: Layout) -> tuple[Arrays, Arrays]:
     """Return views of a bucket's matrices and vectors, or a padded copy if there is no layout."""
     if not layout:
         columns = max(1, int(np.sqrt(values.size)))
-        flat = np.zeros(-(-values.size // columns) * columns, np.float32)
+        flat = array_module(values).zeros(-(-values.size // columns) * columns, np.float32)
         flat[: values.size] = values
         return [flat.reshape(-1, columns)], []
     tensors = [(values[start:stop], shape) for start, stop, shape in layout]
@@ -139,7 +169,7 @@ def _join(
 ) -> None:
     """Reconstruct a bucket from its factors and vectors; the inverse of `_split`."""
     if not layout:
-        values[...] = (left[0] @ right[0].T).reshape(-1)[: values.size]
+        values[...] = _matmul(left[0], right[0].T).reshape(-1)[: values.size]
         return
     factors, rest = iter(zip(left, right, strict=True)), iter(vectors)
     for start, stop, shape in layout:
@@ -147,6 +177,6 @@ def _join(
         if len(shape) > 1:
             p, q = next(factors)
             # no temporary: fresh pages for it took longer than the product
-            np.matmul(p, q.T, out=part.reshape(-1, shape[-1]))
+            _matmul(p, q.T, part.reshape(-1, shape[-1]))
         else:
             part[...] = next(rest)

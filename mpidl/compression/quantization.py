@@ -18,11 +18,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import ops_for
-from mpidl.collectives import Group, checks, ring, run_rounds
+from mpidl.collectives import Group, all_gather, checks, ring, run_rounds
 from mpidl.collectives.algorithms import exchange_pairs
+from mpidl.collectives.dispatch import exchange_by_nccl
 from mpidl.collectives.reduction import BFLOAT16, FLOAT16
 from mpidl.collectives.schedule import NOTHING, Exchange, Round
-from mpidl.comm.transport import array_module
+from mpidl.comm.activity import CollectiveCall
+from mpidl.comm.transport import array_module, is_device
 from mpidl.compression import Compressor, Layout
 from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.optim import RunState
@@ -42,6 +44,7 @@ class Quantized(Compressor):
 
     bits: ClassVar[int]
     block: ClassVar[int] = 1024
+    _uses_nccl = True
 
     options: Compressor.Options
 
@@ -50,7 +53,7 @@ class Quantized(Compressor):
         self.residuals = Residuals("residual")  # of this rank's parts, (P, part)
         self.owner_residuals = Residuals("owner")  # of the sum of its own part, (part,)
         self._calls = 0
-        self._scratch: dict[tuple[str, int], NDArray[Any]] = {}
+        self._scratch: dict[tuple[str, int, type], NDArray[Any]] = {}
 
     def packet_bytes(self, count: int) -> int:
         """Return the size of a packet of `count` elements, a multiple of `block`."""
@@ -79,31 +82,37 @@ class Quantized(Compressor):
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
         """All-reduce in place, sending 2 (P - 1) / P of the packed size per rank.
 
-        Packing and unpacking overlap with communication.
+        With NCCL, the packets stay on the GPU. Otherwise they are host arrays, and packing and
+        unpacking overlap with communication.
         """
         size, self._calls = group.size, self._calls + 1
         each = -(-values.size // (size * self.block)) * self.block
         nbytes = self.packet_bytes(each)
         whole = self._padded(values, size * each)
-        parts = list(whole.reshape(size, each))
-        both = self._borrow("packets", 2 * size * nbytes, np.uint8)
-        packets = list(both.reshape(2 * size, nbytes))  # to the ranks, then from the ranks
+        parts = _rows(whole, size)
+        on_device = self._stays_on_device(values, group)
+        both = self._borrow("packets", 2 * size * nbytes, np.uint8, values if on_device else None)
+        packets = _rows(both, 2 * size)  # to the ranks, then from the ranks
         total = self.owner_residuals.of(key, (each,), values)
-        run_rounds(
-            self._scatter(parts, packets, total, self._sender_residual(key, parts), group),
-            both,
-            comm=group,
-            what="compressed reduce-scatter",
-            name=key,
-        )
+        residuals = self._sender_residual(key, parts)
+        if on_device:
+            self._scatter_by_nccl(parts, packets, total, residuals, group, key)
+        else:
+            rounds = self._scatter(parts, packets, total, residuals, group)
+            run_rounds(rounds, both, comm=group, what="compressed reduce-scatter", name=key)
         self._pack_total(total, packets[size + group.rank], parts[group.rank], group)
-        run_rounds(
-            self._gather(parts, packets[size:], group),
-            both[size * nbytes :],
-            comm=group,
-            what="compressed all-gather",
-            name=key,
-        )
+        if on_device:
+            all_gather(both[size * nbytes :], comm=group, name=key)
+            for rank in _others(group):
+                self.unpack(packets[size + rank], parts[rank])
+        else:
+            run_rounds(
+                self._gather(parts, packets[size:], group),
+                both[size * nbytes :],
+                comm=group,
+                what="compressed all-gather",
+                name=key,
+            )
         self.sent += 2 * (size - 1) * nbytes
         if whole is not values:
             values[...] = whole[: values.size]
@@ -120,7 +129,7 @@ class Quantized(Compressor):
     def _sender_residual(self, key: str, parts: Parts) -> Parts | None:
         if not self.options.error_feedback:
             return None
-        return list(self.residuals.of(key, (len(parts), parts[0].size), parts[0]))
+        return _rows(self.residuals.of(key, (len(parts), parts[0].size), parts[0]), len(parts))
 
     def _scatter(
         self,
@@ -151,6 +160,29 @@ class Quantized(Compressor):
         if arrived is not None:
             self.unpack(packets[arrived], total, 1)
 
+    def _scatter_by_nccl(
+        self,
+        parts: Parts,
+        packets: Parts,
+        total: NDArray[Any],
+        residuals: Parts | None,
+        group: Group,
+        key: str,
+    ) -> None:
+        """Enqueue the work of `_scatter` on the GPU, with its sums in the same order."""
+        total += parts[group.rank]
+        others = _others(group)
+        for dest in others:
+            residual = residuals[dest] if residuals is not None else None
+            seed = self._packet_seed(group.rank, dest)
+            self._pack_part(parts[dest], packets[dest], residual, seed)
+        receives = [(packets[group.size + source], source) for source in others]
+        if others:
+            call = CollectiveCall("compressed reduce-scatter", packets[0], "", key)
+            exchange_by_nccl(call, group, [(packets[dest], dest) for dest in others], receives)
+        for packet, _ in receives:
+            self.unpack(packet, total, 1)
+
     def _pack_part(
         self, part: NDArray[Any], packet: NDArray[Any], residual: NDArray[Any] | None, seed: int
     ) -> None:
@@ -175,7 +207,7 @@ class Quantized(Compressor):
 
     def _drop_nonfinite(self, packet: NDArray[Any], residual: NDArray[Any]) -> None:
         """Zero the non-finite elements of `residual`, if the packet has a non-finite scale."""
-        if not np.isfinite(self.scales(packet)).all():
+        if is_device(packet) or not np.isfinite(self.scales(packet)).all():
             drop_nonfinite(residual)
 
     def _gather(self, parts: Parts, packets: Parts, group: Group) -> Iterator[Round]:
@@ -216,10 +248,21 @@ class Quantized(Compressor):
 
     def _borrow(self, name: str, count: int, dtype: Any, like: Any = None) -> NDArray[Any]:
         """Return a cached scratch array on the same device as `like`."""
-        array = self._scratch.get((name, count))
-        if array is None:
-            array = self._scratch[name, count] = array_module(like).empty(count, dtype)
-        return array
+        key = name, count, type(like)
+        if key not in self._scratch:
+            self._scratch[key] = array_module(like).empty(count, dtype)
+        return self._scratch[key]
+
+
+def _rows(array: NDArray[Any], count: int) -> Parts:
+    """Return views of `count` equal parts of a contiguous array."""
+    matrix = array.reshape(count, array.size // count)
+    return [matrix[row] for row in range(count)]
+
+
+def _others(group: Group) -> list[int]:
+    """Return the other ranks in the order in which `exchange_pairs` receives from them."""
+    return [(group.rank - distance) % group.size for distance in range(1, group.size)]
 
 
 class Int8(Quantized):
@@ -269,17 +312,30 @@ class Float16(Quantized):
     block = 32
     dtype: ClassVar[np.dtype[Any]] = FLOAT16
 
+    def __init__(self, options: Compressor.Options | None = None, *, seed: int = 0) -> None:
+        super().__init__(options, seed=seed)
+        self._unchecked: list[tuple[Any, Any, str]] = []  # sum, largest input magnitude, key
+
     def reduce(self, values: NDArray[Any], group: Group, key: str, layout: Layout = ()) -> None:
         """All-reduce in place, sending float16 values and summing in float32.
 
         Raises:
             CollectiveError: The sum is beyond the largest float16; on every rank.
         """
-        checked = self.dtype == FLOAT16 and values.size
-        peak = float(max(values.max(), -values.min())) if checked else 0.0
+        self._enqueue(values, group, key, layout)
+        self._check_enqueued(group)
+
+    def _enqueue(self, values: Any, group: Group, key: str, layout: Layout = ()) -> None:
+        is_checked = self.dtype == FLOAT16 and values.size
+        peak = array_module(values).maximum(values.max(), -values.min()) if is_checked else None
         super().reduce(values, group, key, layout)
-        if checked:
-            checks.refuse_overflowed(values, peak, "sum", group, key)
+        if is_checked:
+            self._unchecked.append((values, peak, key))
+
+    def _check_enqueued(self, group: Group) -> None:
+        unchecked, self._unchecked = self._unchecked, []
+        for values, peak, key in unchecked:
+            checks.refuse_overflowed(values, float(peak), "sum", group, key)
 
     def packet_bytes(self, count: int) -> int:
         return 2 * count

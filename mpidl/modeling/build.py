@@ -464,16 +464,25 @@ def localize_batch_norm(model: Model, sync: SyncConfig, ranks: int) -> None:
     )
 
 
-def note_synchronized_batch_norm(config: ModelConfig, model: Model, ranks: int) -> None:
-    """Log what synchronized batch norm costs on several GPUs, and how to turn it off."""
+def note_synchronized_batch_norm(config: ModelConfig, model: Model, strategy: AnyStrategy) -> None:
+    """Log what synchronized batch norm costs on GPUs or with local steps, and the remedy."""
     kinds = {
         each.kind for each in model.walk() if each.has_batch_statistics and each.needs_collective
     }
-    if kinds and ranks > 1 and model.ops.memory:
+    if not kinds or strategy.run.ranks <= 1:
+        return
+    has_setting = TORCH in kinds or not is_code(config.name)
+    has_setting = has_setting and hasattr(config.options, "synchronized")
+    setting = "model.synchronized = false" if has_setting else "BatchNorm(synchronized=False)"
+    if strategy.averages_locally:
+        if strategy.context.is_root:
+            logger.notice(
+                "synchronized batch norm communicates in every step, with 2 all-reduces per layer "
+                f"and micro-batch, which local SGD and gossip are meant to avoid; {setting} uses "
+                "the statistics of each rank"
+            )
+    elif model.ops.memory:
         delay = ", and delays the gradients until the backward pass ends" if TORCH in kinds else ""
-        has_setting = TORCH in kinds or not is_code(config.name)
-        has_setting = has_setting and hasattr(config.options, "synchronized")
-        setting = "model.synchronized = false" if has_setting else "BatchNorm(synchronized=False)"
         logger.info(
             f"synchronized batch norm costs 2 collectives per layer and micro-batch{delay}; "
             f"{setting} uses the statistics of each GPU, as PyTorch's DDP does"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import starmap
 from typing import Protocol
 
@@ -19,16 +20,20 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.errors import UNDECODABLE, CheckpointError, is_out_of_memory
+from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
 from mpidl.nn.losses.base import RegressionLoss
+from mpidl.nn.model import release_activations
 from mpidl.optim import RunState
 from mpidl.options import Rate
 from mpidl.step import EPOCH_MEAN
 from mpidl.task import Evaluation, Task
+from mpidl.task.device import score_outputs
+from mpidl.task.metrics import Sums
 
 EVALUATION = -1  # in place of the step, in the key of random numbers
 TermSums = Mapping[str, tuple[float, float]]  # the sum and the count of each term
@@ -166,6 +171,57 @@ def _read_pieces(samples: CheckedSamples, pieces: Ranges) -> Iterator[Arrays]:
     return starmap(samples.read, pieces)
 
 
+@dataclass
+class _EvaluationPasses:
+    """Runs the forward passes of an evaluation, and accumulates their loss and metrics.
+
+    Attributes:
+        max_samples: The largest batch of a pass.
+        may_split: Whether to halve `max_samples` if the GPU runs out of memory, which requires
+            that the passes do not communicate.
+    """
+
+    model: Model
+    through: Forward
+    loss: Loss
+    inputs: Inputs
+    max_samples: int
+    may_split: bool
+
+    def add(self, sums: Sums, arrays: Arrays, start: int, stop: int) -> None:
+        """Add the samples [start, stop) of the dataset, which `arrays` holds, to `sums`."""
+        done = 0
+        while done < stop - start:
+            count = min(self.max_samples, stop - start - done)
+            batch = arrays
+            if count < stop - start:
+                batch = {name: array[done : done + count] for name, array in arrays.items()}
+            try:
+                sums[...] = self._run(sums.copy(), batch, start + done)
+                done += count
+                continue
+            except Exception as error:
+                if not (self.may_split and count > 1 and is_out_of_memory(error)):
+                    raise
+            self.max_samples = count // 2
+            self.release_memory()  # after the handler, whose traceback holds arrays
+            logger.info(f"out of GPU memory: evaluating {self.max_samples} sample(s) at a time")
+
+    def _run(self, sums: Sums, arrays: Arrays, start: int) -> Sums:
+        task = self.inputs.task
+        self.model.runtime.key = 0, EVALUATION, start
+        outputs, _ = self.through.forward(self.inputs.features(arrays))
+        result = self.loss(outputs, self.inputs.targets(arrays), 1)
+        task.add(sums, score_outputs(task, self.model.ops, outputs, result, arrays))
+        return sums
+
+    def release_memory(self) -> None:
+        """Free the activations, which the next pass allocates for its own batch size."""
+        release_activations(self.model)
+        self.loss.workspace.release()
+        self.model.ops.trim_memory()
+
+
 def evaluate(
     model: Model,
     loss: Loss,
@@ -200,22 +256,25 @@ def evaluate(
         if isinstance(data, Reader)
         else data
     )
+    is_lockstep = model.parameters.gathers_in_passes or model.always_collective
+    may_split = bool(model.ops.memory) and division is None and not is_lockstep
+    passes = _EvaluationPasses(model, through, loss, inputs, batch, may_split)
+    allocations = model.ops.allocations
     serving = model.parameters.storage.serving("evaluating")
     with context.fail_together("evaluating"), serving, _preserving_key(model.runtime, loss):
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         if only is not None:
             pieces = [list(contiguous_batches(len(samples), 0, 1, batch))[only]]
         for piece, arrays in zip(pieces, _read_pieces(samples, pieces), strict=True):
-            model.runtime.key = 0, EVALUATION, piece[0]
-            outputs, _ = through.forward(inputs.features(arrays))
-            result = loss(outputs, inputs.targets(arrays), 1)
-            task.add(sums, task.scored(model.ops.to_host(outputs), result, arrays))
-        if model.parameters.gathers_in_passes or model.always_collective:
+            passes.add(sums, arrays, *piece)
+        if is_lockstep:
             # The passes contain collectives, so ranks with fewer batches run dummy passes.
             every = sum(1 for _ in contiguous_batches(len(samples), 0, 1, batch))
             most = math.ceil(every / context.size)
             for _ in range(most - len(pieces)):
                 through.forward(inputs.features(samples.read(0, 1)))
+    if model.ops.allocations != allocations and model.ops.is_memory_tight():
+        passes.release_memory()  # the workspaces have outgrown those of training
     if only is not None:
         return Evaluation(math.nan, 0, {}, math.nan)
     if rows is not None:

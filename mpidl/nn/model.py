@@ -459,6 +459,12 @@ def constant_weights(model: Model, *, unchanged: bool = False) -> AbstractContex
     return nullcontext() if model._packed is None else model._packed.selected()
 
 
+def release_activations(model: Model) -> None:
+    """Free the activation memory that no training pass holds. The next pass allocates it again."""
+    for activations in model._passes.free:
+        activations.release()
+
+
 def _is_pure(layer: Layer) -> bool:
     """Return whether a layer is known to only read its weights, and to be safe to run twice."""
     return type(layer).__module__.startswith("mpidl.nn.layers.")

@@ -63,6 +63,13 @@ class Activations:
             workspace = self._workspaces[name] = self.ops.workspace()
         return workspace.transient if self.is_transient else workspace
 
+    def release(self) -> None:
+        """Drop the arrays of all layers."""
+        self.uses += 1
+        self.activated = None
+        for workspace in self._workspaces.values():
+            workspace.release()
+
     def offer_fusion(self, output: Array, kind: str, kept: Array) -> Activated:
         """Allow the next layer to fuse an activation function's backward; see `Activated`."""
         self.activated = Activated(output, kind, kept)

@@ -17,6 +17,8 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.backend import accumulator
+from mpidl.comm.transport import is_device
 from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
@@ -296,7 +298,16 @@ class Task(ABC):
         Args:
             outputs: (n, ...) model outputs on the host.
         """
-        return Scored(outputs.astype(np.float64), self.targets(arrays), result, arrays)
+        return Scored(self._restore_outputs(outputs), self._metric_targets(arrays), result, arrays)
+
+    def _restore_outputs(self, outputs: Any) -> Any:
+        """Convert host or device outputs to the units of the targets, without losing precision."""
+        dtype = accumulator(outputs.dtype) if is_device(outputs) else np.float64
+        return outputs.astype(dtype, copy=not is_device(outputs))
+
+    def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
+        """Return the targets of a batch as the metrics compare them."""
+        return self.targets(arrays)
 
     @property
     def sums(self) -> int:

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.comm.transport import array_module, is_device
 from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays
 from mpidl.nn import LossResult
@@ -73,6 +74,16 @@ class Scored:
     def count(self) -> int:
         """Return the number of samples."""
         return len(self.outputs)
+
+    def resident(self) -> tuple[Any, Any]:
+        """Return the outputs and targets on the device that holds the outputs, for sums there."""
+        return self.outputs, self.targets
+
+
+def to_host(array: Any) -> NDArray[Any]:
+    """Return a host array unchanged, and copy a device array."""
+    host: NDArray[Any] = array.get() if is_device(array) else array
+    return host
 
 
 @dataclass(frozen=True)
@@ -206,9 +217,11 @@ class TopKAccuracy(Metric):
         self.k = k
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        outputs, targets = scored.outputs, scored.targets.reshape(-1, 1)
-        true_logit = np.take_along_axis(outputs, targets, axis=1)
-        before = (outputs == true_logit) & (np.arange(outputs.shape[1]) < targets)
+        outputs, targets = scored.resident()
+        xp = array_module(outputs)
+        targets = targets.reshape(-1, 1)
+        true_logit = outputs[xp.arange(len(outputs)).reshape(-1, 1), targets]
+        before = (outputs == true_logit) & (xp.arange(outputs.shape[1]) < targets)
         ahead = before | ~(outputs <= true_logit)  # also true if either is NaN
         sums += float((ahead.sum(axis=1) < self.k).sum()), len(targets)
 
@@ -229,11 +242,14 @@ class ConfusionMatrix(Metric):
         self.size = classes * classes + 1  # the last sum counts all targets, even ignored ones
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        true = scored.targets.reshape(-1)
-        predicted = scored.outputs.argmax(axis=-1).reshape(-1)
-        known = true >= 0
-        pairs = true[known] * self.classes + predicted[known]
-        sums[:-1] += np.bincount(pairs, minlength=self.size - 1)
+        outputs, targets = scored.resident()
+        xp = array_module(outputs)
+        true = targets.reshape(-1)
+        pairs = true * self.classes + outputs.argmax(axis=-1).reshape(-1)
+        pairs = xp.where(true >= 0, pairs, self.size - 1)  # a spare bin for ignored targets
+        if is_device(pairs) and pairs.size < self.size:  # the pairs are the smaller copy
+            xp, pairs = np, to_host(pairs)
+        sums[:-1] += to_host(xp.bincount(pairs, minlength=self.size))[:-1]
         sums[-1] += true.size
 
     def present(self, sums: Sums) -> float:
@@ -277,13 +293,13 @@ class MultilabelF1(Metric):
         self.size = 3 * labels + 2
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        predicted = scored.outputs.reshape(-1, self.labels) > self.threshold
-        true = scored.targets.reshape(-1, self.labels) > 0.5
+        outputs, targets = scored.resident()
+        predicted = outputs.reshape(-1, self.labels).astype(np.float64, copy=False) > self.threshold
+        true = targets.reshape(-1, self.labels) > 0.5
         counts = sums[:-2].reshape(3, self.labels)
-        counts[0] += (predicted & true).sum(axis=0)
-        counts[1] += predicted.sum(axis=0)
-        counts[2] += true.sum(axis=0)
-        sums[-2] += (predicted == true).all(axis=1).sum()
+        for count, mask in zip(counts, (predicted & true, predicted, true), strict=True):
+            count += to_host(mask.sum(axis=0))
+        sums[-2] += int(((predicted != true).sum(axis=1) == 0).sum())
         sums[-1] += len(true)
 
     def values(self, sums: Sums) -> dict[str, float]:
@@ -316,21 +332,23 @@ class RegressionErrors(Metric):
         self.size = 5 * channels + 3
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        true = scored.targets.reshape(scored.count, -1, self.channels)
-        error = scored.outputs.reshape(true.shape) - true
-        shifted = true - self.center
-        missing = np.isnan(true)
+        outputs, targets = scored.resident()
+        xp = array_module(outputs)
+        true = targets.reshape(scored.count, -1, self.channels)
+        error = outputs.reshape(true.shape) - true
+        shifted = true - xp.asarray(self.center)
+        missing = xp.isnan(true)
         if missing.any():  # exclude them from all sums
-            error, true, shifted = (np.where(missing, 0, each) for each in (error, true, shifted))
+            error, true, shifted = (xp.where(missing, 0.0, each) for each in (error, true, shifted))
         parts = sums[:-3].reshape(5, self.channels)
-        parts[0] += (error * error).sum(axis=(0, 1))
-        parts[1] += np.abs(error).sum(axis=(0, 1))
-        parts[2] += shifted.sum(axis=(0, 1))
-        parts[3] += (shifted * shifted).sum(axis=(0, 1))
-        parts[4] += (~missing).sum(axis=(0, 1))
+        parts[0] += to_host((error * error).sum(axis=(0, 1)))
+        parts[1] += to_host(abs(error).sum(axis=(0, 1)))
+        parts[2] += to_host(shifted.sum(axis=(0, 1)))
+        parts[3] += to_host((shifted * shifted).sum(axis=(0, 1)))
+        parts[4] += to_host((~missing).sum(axis=(0, 1)))
         sums[-3] += missing.size
         squares = [(each * each).sum(axis=(1, 2)) for each in (error, true)]
-        joined = np.concatenate([*squares, (~missing).sum(axis=(1, 2), dtype=np.float64)])
+        joined = to_host(xp.concatenate([*squares, (~missing).sum(axis=(1, 2), dtype=np.float64)]))
         self.join(joined)
         size, norm, count = joined.reshape(3, -1)
         sums[-2] += ratio(np.sqrt(size), np.sqrt(norm)).sum()

@@ -12,14 +12,15 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from mpidl.comm.transport import array_module
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
-from mpidl.nn import Loss, LossResult
+from mpidl.nn import Loss
 from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.options import Section
-from mpidl.task.base import Scored, Task, TaskData
+from mpidl.task.base import Task, TaskData
 from mpidl.task.classification import is_real
 from mpidl.task.distill import SoftValues
 from mpidl.task.metrics import Metric, RegressionErrors
@@ -182,10 +183,10 @@ class Regression(Task):
         scaled = (stored - mean) / std if self.shape else (stored - mean[0]) / std[0]
         return scaled.astype(self.dtype)
 
-    def _restored(self, outputs: NDArray[Any]) -> NDArray[np.float64]:
-        """Return the outputs converted back to the units of the data, (n, *shape)."""
+    def _restore_outputs(self, outputs: Any) -> Any:
+        """Return the outputs converted back to the units of the data, (n, *shape) float64."""
         values = outputs.astype(np.float64).reshape(len(outputs), *self.shape)
-        mean, std = self.scales
+        mean, std = map(array_module(outputs).asarray, self.scales)
         return values * std + mean if self.shape else values * std[0] + mean[0]
 
     def make_metrics(self) -> list[Metric]:
@@ -196,10 +197,10 @@ class Regression(Task):
             names = [field.name for field in fields]
         return [RegressionErrors(self.channels, center, names)]
 
-    def scored(self, outputs: NDArray[Any], result: LossResult, arrays: Arrays) -> Scored:
-        return Scored(self._restored(outputs), self._stored(arrays, np.float64), result, arrays)
+    def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
+        return self._stored(arrays, np.float64)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        values = self._restored(outputs).astype(self.dtype)
+        values = self._restore_outputs(outputs).astype(self.dtype)
         fields = self.spec.target.fields
         return {"value": fields[0].from_model(values) if len(fields) == 1 else values}

@@ -15,15 +15,16 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend.plain.basic import philox_words
+from mpidl.comm.transport import array_module
 from mpidl.data.frames import FrameChoice
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import AxisNames
 from mpidl.errors import ConfigError, DataError
-from mpidl.nn import Forward, FrameLoss, Loss, LossResult, Model, Unrolled
+from mpidl.nn import Forward, FrameLoss, Loss, Model, Unrolled
 from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
-from mpidl.task.metrics import Metric, Sums, ratio
+from mpidl.task.metrics import Metric, Sums, ratio, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
 
 AUTO = -1
@@ -185,10 +186,11 @@ class RolloutErrors(Metric):
 
     def add(self, sums: Sums, scored: Scored) -> None:
         rows = sums.reshape(len(self.variables), -1)
+        outputs, targets = scored.resident()
         for row, channels in zip(rows, self.variables.values(), strict=True):
-            true = scored.targets[..., channels].reshape(scored.count, self.frames, -1)
-            error = scored.outputs[..., channels].reshape(true.shape) - true
-            squares, norms = (error * error).sum(axis=2), (true * true).sum(axis=2)
+            true = targets[..., channels].reshape(scored.count, self.frames, -1)
+            error = outputs[..., channels].reshape(true.shape) - true
+            squares, norms = (to_host((each * each).sum(axis=2)) for each in (error, true))
             row[: self.frames] += squares.sum(axis=0)
             row[self.frames : -2] += ratio(np.sqrt(squares), np.sqrt(norms)).sum(axis=0)
             row[-2:] += scored.count * true.shape[2], scored.count
@@ -501,16 +503,15 @@ class Rollout(Task):
     def make_metrics(self) -> list[Metric]:
         return [RolloutErrors(self.ahead, self._channels)]
 
-    def _restored(self, outputs: NDArray[Any]) -> NDArray[np.float64]:
-        mean, std = self.scales
+    def _restore_outputs(self, outputs: Any) -> Any:
+        mean, std = map(array_module(outputs).asarray, self.scales)
         return outputs.astype(np.float64) * std + mean
 
-    def scored(self, outputs: NDArray[Any], result: LossResult, arrays: Arrays) -> Scored:
-        true = self._following(arrays).astype(np.float64)
-        return Scored(self._restored(outputs), true, result, arrays)
+    def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
+        return self._following(arrays).astype(np.float64)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        frames, arrays = self._restored(outputs).astype(self.dtype), {}
+        frames, arrays = self._restore_outputs(outputs).astype(self.dtype), {}
         for variable in self._variables:
             spec = variable.spec
             key = "value" if len(self._variables) == 1 else f"value_{spec.name}"

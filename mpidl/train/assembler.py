@@ -65,7 +65,7 @@ class Assembler:
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, self._saved_micro_batches)
         if not self._has_built:
-            note_synchronized_batch_norm(config.model, parts.model, parts.strategy.run.ranks)
+            note_synchronized_batch_norm(config.model, parts.model, parts.strategy)
         self._has_built = True
         return parts.plan.config, parts
 

@@ -56,6 +56,7 @@ from mpidl.train.observers.events import (
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.step.asynchronous import AsynchronousEpoch
+from mpidl.train.step.engine import make_room
 from mpidl.train.step.guard import EARLY_STEP, ReplicaGuard
 from mpidl.train.step.parts.results import PendingSteps
 from mpidl.train.torch_flags import torch_flags
@@ -510,6 +511,7 @@ class Trainer:
         """Evaluate the model. `state` is the run state from before the ranks synchronized."""
         parts, step = self.parts, self.position.step
         phases.enter("evaluate")
+        make_room(parts.step)
         self._synchronize()
         if parts.evaluator is None:
             self.callbacks.end_epoch(step, self._average.seen)
@@ -555,6 +557,7 @@ class Trainer:
     def _save(self, state: RunState | None = None) -> None:
         """Write a checkpoint. `state` is the run state from before the ranks synchronized."""
         phases.enter("checkpoint")
+        make_room(self.parts.step)
         state = state or self.saver.state()
         self.parts.data.wait_checked()  # never save weights that were trained on corrupt data
         self._synchronize()

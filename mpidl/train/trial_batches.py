@@ -12,12 +12,11 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from mpidl.errors import MpidlError, NumericsError
+from mpidl.errors import MpidlError, NumericsError, is_out_of_memory
 from mpidl.modeling.python_state import modules_of
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.step.engine import passes_of
-from mpidl.train.step.full_memory import is_out_of_memory
 from mpidl.usercode.python_state import PythonState
 
 Attempt = Callable[[int], object]  # runs the first (0) or the last (-1) batch; collective

@@ -31,7 +31,7 @@ _UFUNCS = (
 _QUEUED = (
     "where concatenate stack argsort argmax argmin sum mean max min prod any all std var cumsum "
     "take_along_axis take repeat tile clip sort count_nonzero einsum dot tensordot flatnonzero "
-    "nonzero unique isclose allclose array_equal roll pad diff triu tril outer nan_to_num"
+    "nonzero unique bincount isclose allclose array_equal roll pad diff triu tril outer nan_to_num"
 )
 _VIEWS = "broadcast_to moveaxis swapaxes expand_dims squeeze transpose atleast_1d flip"
 

@@ -18,7 +18,7 @@ _METHODS = (
     "take dot trace conj conjugate nonzero"
 )
 METHODS = frozenset(_METHODS.split())
-_WAITING = {np.nonzero, np.flatnonzero, np.argwhere, np.unique, np.ndarray.nonzero}
+_WAITING = {np.nonzero, np.flatnonzero, np.argwhere, np.unique, np.bincount, np.ndarray.nonzero}
 _PRODUCTS = {np.matmul, np.dot, np.einsum, np.tensordot, np.ndarray.dot}
 _TRANSFORMS = {np.fft.rfft, np.fft.irfft, np.fft.rfftn, np.fft.irfftn}
 _CUBLAS = "calling cuBLAS API during stream capture is currently unsupported"

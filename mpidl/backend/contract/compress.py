@@ -1,9 +1,9 @@
 """Gradient compression: packing gradients into compressed buffers ("packets") and unpacking them.
 
-Uncompressed arrays (n,) are float32 and are stored on the backend's device. Packets and the top-k
-indices and values are host arrays, so a GPU copies only compressed data to the host. All backends
-produce bitwise identical packets, except that the NumPy fallback uses different random numbers and
-breaks ties differently.
+Uncompressed arrays (n,) are float32 and are stored on the backend's device. Quantized packets may
+be on the host or on that device; top-k indices, values and packets are host arrays. All backends
+produce the same packets, except that the NumPy fallback uses different random numbers and breaks
+ties differently.
 """
 
 from __future__ import annotations
@@ -120,17 +120,22 @@ class CompressOps(Launcher):
 
     def half_pack(self, x: Array, out: HostArray) -> None:
         """Round x to `out` (n,), float16 or bfloat16. Overflow gives infinity."""
-        self.launch("half_pack", x, out.view(np.uint16), x.size, int(out.dtype == BFLOAT16))
+        is_bfloat16 = int(out.dtype == BFLOAT16)
+        self._pack(
+            lambda bits: self.launch("half_pack", x, bits, x.size, is_bfloat16), out.view(np.uint16)
+        )
 
     def half_unpack(self, half: HostArray, y: Array, sign: int = 0) -> None:
         """Convert `half` (n,) to float32: y = half if sign is 0, otherwise y += sign * half."""
         is_bfloat16 = int(half.dtype == BFLOAT16)
-        self.launch("half_unpack", half.view(np.uint16), y, y.size, is_bfloat16, sign)
+        self.launch(
+            "half_unpack", *self._unpack(half.view(np.uint16)), y, y.size, is_bfloat16, sign
+        )
 
-    def _pack(self, kernel: Callable[[Array, Array], None], *packet: HostArray) -> None:
-        """Call `kernel` to fill the two host arrays that make up a compressed packet."""
+    def _pack(self, kernel: Callable[..., None], *packet: Array) -> None:
+        """Call `kernel` to fill the arrays that make up a compressed packet."""
         kernel(*packet)
 
-    def _unpack(self, *packet: HostArray) -> tuple[Array, ...]:
-        """Return the host arrays of a compressed gradient as arrays that the kernels can read."""
+    def _unpack(self, *packet: Array) -> tuple[Array, ...]:
+        """Return the parts of a compressed packet as arrays that the kernels can read."""
         return packet

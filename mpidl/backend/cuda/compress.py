@@ -1,4 +1,4 @@
-"""Gradient compression on a GPU. Only the compressed packets are copied to the host."""
+"""Gradient compression on a GPU, with packets on the GPU (for NCCL) or on the host (for MPI)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BINS = 1 << 16  # histogram bins: the upper 16 bits of a magnitude
 
 
 class DeviceCompressOps(CompressOps):
-    """Gradient compression of GPU arrays. The compressed data is in host arrays."""
+    """Gradient compression of GPU arrays. Packets in host memory are copied."""
 
     @abstractmethod
     def to_device(self, host: NDArray[Any]) -> Array: ...
@@ -25,14 +25,17 @@ class DeviceCompressOps(CompressOps):
     @abstractmethod
     def to_host(self, array: Array) -> NDArray[Any]: ...
 
-    def _pack(self, kernel: Callable[[Array, Array], None], *packet: HostArray) -> None:
-        scales, codes = (self.xp.empty(part.shape, part.dtype) for part in packet)
-        kernel(scales, codes)
-        for part, device in zip(packet, (scales, codes), strict=True):
+    def _pack(self, kernel: Callable[..., None], *packet: Array) -> None:
+        if not isinstance(packet[0], np.ndarray):
+            kernel(*packet)
+            return
+        copies = [self.xp.empty(part.shape, part.dtype) for part in packet]
+        kernel(*copies)
+        for part, device in zip(packet, copies, strict=True):
             part[...] = self.to_host(device)
 
-    def _unpack(self, *packet: HostArray) -> tuple[Array, ...]:
-        return tuple(self.to_device(part) for part in packet)
+    def _unpack(self, *packet: Array) -> tuple[Array, ...]:
+        return tuple(self.to_device(p) if isinstance(p, np.ndarray) else p for p in packet)
 
     def topk(self, x: Array, k: int) -> tuple[HostArray, HostArray]:
         """Return the indices and values of the `k` largest magnitudes, found with a histogram."""
@@ -63,14 +66,3 @@ class DeviceCompressOps(CompressOps):
         pairs = self.to_device(index), self.to_device(value)
         self.launch("scatter_add", *pairs, y, index.size, y.size, sign)
         return finite
-
-    def half_pack(self, x: Array, out: HostArray) -> None:
-        with np.errstate(over="ignore"):
-            out[...] = self.to_host(x.astype(out.dtype))
-
-    def half_unpack(self, half: HostArray, y: Array, sign: int = 0) -> None:
-        values = self.to_device(half).astype(np.float32)
-        if sign:
-            y += sign * values
-        else:
-            y[...] = values

@@ -14,6 +14,12 @@ from mpidl.environment import nccl_abort
 from mpidl.log import logger
 
 Work = Callable[[], None]
+_launch_streams: dict[int, int] = {}  # for each capturing stream, the stream that was current
+
+
+def executing_stream(stream: int) -> int:
+    """Return the stream that will execute the work of `stream`, which differs during a capture."""
+    return _launch_streams.get(stream, stream)
 
 
 def _allocate(size: int) -> Any:
@@ -44,22 +50,34 @@ class Graphs:
         self._live = 0  # graphs that exist or are being captured
         self.failed = False
 
+    @property
+    def nbytes(self) -> int:
+        """The size of the memory pool of the graphs."""
+        return int(self._pool.total_bytes())
+
     def capture(self, work: Work) -> Work:
         """Run `work` and return a function that replays it; see `Ops.capture`."""
         work()  # compiles kernels and selects algorithms, which is not allowed during capture
         if self.failed:
             return work
+        try:
+            return self.capture_only(work)
+        except Exception as error:
+            self.failed = True
+            logger.notice(f"no CUDA graphs ({type(error).__name__}: {error}): kernels run eagerly")
+            return work
+
+    def capture_only(self, work: Work) -> Work:
+        """Capture `work` without running it; see `Ops.capture_only`."""
         self._live += 1
         if self._live == 1:
             cp.get_default_memory_pool().free_all_blocks()  # the temporaries of the eager run
             self._pool.set_limit(size=0)  # at a limit, the pool would also free blocks
         try:
             graph = self._record(work)
-        except Exception as error:
-            self.failed = True
+        except BaseException:
             self._release()
-            logger.notice(f"no CUDA graphs ({type(error).__name__}: {error}): kernels run eagerly")
-            return work
+            raise
 
         def launch() -> None:
             graph.launch()
@@ -70,19 +88,27 @@ class Graphs:
     def _record(self, work: Work) -> Any:
         """Capture the launches of `work` into a graph without executing them."""
         stream = self._stream
-        with stream, cp.cuda.using_allocator(self._pool.malloc), _without_gc():
-            stream.begin_capture()
-            try:
-                work()
-            except BaseException:
-                with suppress(Exception):  # ending an invalidated capture raises again
-                    stream.end_capture()
-                raise
-            return stream.end_capture()
+        _launch_streams[stream.ptr] = cp.cuda.get_current_stream().ptr
+        try:
+            with stream, cp.cuda.using_allocator(self._pool.malloc), _without_gc():
+                stream.begin_capture()
+                try:
+                    work()
+                except BaseException:
+                    with suppress(Exception):  # ending an invalidated capture raises again
+                        stream.end_capture()
+                    raise
+                return stream.end_capture()
+        finally:
+            del _launch_streams[stream.ptr]
 
     def _release(self) -> None:
         """Record that a graph was destroyed; after the last graph, free unused memory."""
         self._live -= 1
+        self.trim()
+
+    def trim(self) -> None:
+        """Free the unused memory of the pool, if no graph refers to it."""
         if not self._live and not nccl_abort.is_set():
             with self._device:
                 self._pool.free_all_blocks()

@@ -279,6 +279,16 @@ def widened(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [code, x, *rest, m % 3 - 1]
 
 
+def partly_finite(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    return [g.choice(np.array([np.nan, np.inf, -np.inf, -1.5, 3e38], np.float32), n * m), n * m]
+
+
+def thin_matrix(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    x = normal(g, 2 * k + 5 * n, k).astype(np.float32)
+    x[:, : m % 2] = 0
+    return [x, *x.shape]
+
+
 def residual(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     values, kept = (normal(g, n * m).astype(np.float32) for _ in range(2))
     return [values, kept, values.size]
@@ -445,6 +455,8 @@ CASES: dict[str, Case] = {
     "topk_unpack": unpacked,
     "half_pack": half,
     "half_unpack": widened,
+    "zero_nonfinite": partly_finite,
+    "orthonormalize": thin_matrix,
 }
 
 

@@ -106,3 +106,16 @@ def half_pack(x: NDArr, out: NDArr, n: int, bfloat16: int) -> None:
 
 def half_unpack(x: NDArr, y: NDArr, n: int, bfloat16: int, sign: int) -> None:
     _put(x.view(BFLOAT16 if bfloat16 else np.float16).astype(np.float32), y, sign)
+
+
+def zero_nonfinite(x: NDArr, n: int) -> None:
+    x[~np.isfinite(x)] = 0
+
+
+def orthonormalize(x: NDArr, rows: int, cols: int) -> None:
+    for col in range(cols):
+        for least in (0.0, 0.5):
+            column, earlier = x[:, col].astype(np.float64), x[:, :col]
+            column -= earlier @ (column @ earlier)
+            norm = np.linalg.norm(column)
+            x[:, col] = 0 if norm <= least else column / norm

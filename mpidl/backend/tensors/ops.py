@@ -21,6 +21,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.backend.ops import Ops
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
+from mpidl.backend.tensors.compress import COMPRESSION
 from mpidl.backend.tensors.fused import FusedStep
 from mpidl.backend.tensors.kernels import TORCH, join_short, views_of
 from mpidl.log import logger
@@ -66,6 +67,8 @@ class TorchOps(DeviceOptimOps, Ops):
         kernel = KERNELS[name]
         if name in TORCH:
             TORCH[name](*map(_tensor, args))
+        elif name in COMPRESSION and self._cupy_ops is None:  # a CUDA kernel needs fewer passes
+            COMPRESSION[name](*map(_tensor, args))
         elif (CUDA in kernel.backends or kernel.passes) and self._cupy_ops is not None:
             call_cupy(self.xp, name, self._cupy_ops.launch, name, *args)
         else:

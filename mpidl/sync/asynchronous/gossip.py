@@ -11,6 +11,7 @@ from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.options import Positive, Section
 from mpidl.sync.asynchronous.memory import ADD, GET, MemoryAccess, open_parameter_memory
+from mpidl.sync.asynchronous.mirror import HostMirror
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer, run_local
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import UPDATES, Tickets
@@ -31,6 +32,7 @@ class AsyncGossip(AsynchronousStrategy):
 
     uses_windows = True
     updates_in_step = True
+    host_only = False
 
     class Options(Section, frozen=True):
         """Options of async_gossip.
@@ -59,16 +61,17 @@ class AsyncGossip(AsynchronousStrategy):
         self._tickets = Tickets(self._engine, everywhere=True)
         self._averaging: RunningTransfer[None] | None = None
         self._rounds = 0
-        self._before = np.empty_like(parameters.values)  # the parameters of the current pass
+        self._mirror = HostMirror(parameters)
+        self._before = np.empty_like(self._mirror.values)  # the parameters of the current pass
         self._local = np.empty_like(self._before) if self._engine.is_threaded else self._before
-        self._other = np.empty_like(parameters.values)
+        self._other = np.empty_like(self._before)
         self._rng = np.random.default_rng([self.run.seed, context.rank])
         self._steps = 0
         self._seen = 0
 
     def load_values(self, whole: Any) -> None:
-        self.parameters.values[...] = whole
-        self._put_own(whole)
+        self._mirror.assign(whole)
+        self._put_own(self._mirror.values)
 
     def _put_own(self, values: Any) -> None:
         """Overwrite this rank's exposed parameters. Collective."""
@@ -92,13 +95,12 @@ class AsyncGossip(AsynchronousStrategy):
             return None
         self._seen = self._tickets.updates(self.context.rank)
         self._access_own(GET)
-        self.parameters.values[...] = self._before
+        self._mirror.assign(self._before)
         return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
         update(lr * self._corrections.rate_factor(self.optimizer))
-        values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
-        np.subtract(values, self._before, out=self._before)
+        np.subtract(self._mirror.download(), self._before, out=self._before)
         self._access_own(ADD)
         self.staleness[self._tickets.updates(self.context.rank) - self._seen] += 1
         self._steps += 1
@@ -135,9 +137,10 @@ class AsyncGossip(AsynchronousStrategy):
         self._engine.finish()
         self.context.barrier()
         self._access_own(GET)
-        values = self.parameters.values
+        values = self._mirror.values
         values[...] = self._before
         all_reduce(values, comm=self.group, op="mean", name="parameters")
+        self._mirror.upload()
         self._put_own(values)
         self.average_optimizers()
         return StepScalars()

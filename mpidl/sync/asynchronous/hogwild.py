@@ -11,10 +11,12 @@ from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.api import Window
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
+from mpidl.comm.transport import is_device
 from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.nn.rows import TableRows
 from mpidl.optim import SGD
 from mpidl.options import Positive, Section
+from mpidl.sync.asynchronous.mirror import HostMirror
 from mpidl.sync.asynchronous.node_average import average_nodes, repeat_when_due
 from mpidl.sync.asynchronous.node_rows import ChangedRows
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
@@ -34,10 +36,14 @@ class Hogwild(AsynchronousStrategy):
 
     Each rank has a local optimizer state. The learning rate is divided by the mean number of ranks
     per node, because the steps of a node's ranks add up, whereas nodes are averaged.
+
+    A rank with a GPU reads the shared parameters before each step, updates its copy on the GPU,
+    and adds the change to the shared parameters.
     """
 
     uses_windows = True
     updates_in_step = True
+    host_only = False
 
     class Options(Section, frozen=True):
         """Options of hogwild.
@@ -81,11 +87,15 @@ class Hogwild(AsynchronousStrategy):
         self._sharers: int = self._tickets.comm.Get_size()  # ranks that claim from one budget
         count = parameters.length if self.leads else 0
         self._memory = Window(self.node, count, parameters.dtype, shared=True)
-        shared = self._memory.shared_memory(0)
+        self._shared: NDArray[Any] = self._memory.shared_memory(0)
+        self._mirror = HostMirror(parameters)
         if self.leads:
-            shared[...] = parameters.values
+            self._shared[...] = self._mirror.download()
         self.node.Barrier()
-        parameters.use(WholeStorage(shared, parameters.message))
+        # The parameters that the GPU's current step has started from
+        self._before = self._shared.copy() if self._mirror.is_copy else None
+        if self._before is None:
+            parameters.use(WholeStorage(self._shared, parameters.message))
         has_remote_rows = parameters.tables and self.group.node_count > 1
         self._changed = ChangedRows(parameters, self.node) if has_remote_rows else None
         self._rounds = 0  # blocking averages in this epoch
@@ -94,14 +104,33 @@ class Hogwild(AsynchronousStrategy):
         self._seen = 0
 
     def start(self) -> None:
-        start = self.parameters.values.copy()
+        start = self._mirror.download().copy()
         broadcast(start, comm=self.group, name="parameters")
         self.load_values(start)
 
     def load_values(self, whole: Any) -> None:
         if self.leads:
-            self.parameters.values[...] = whole
+            self._shared[...] = self._to_host(whole)
         self.node.Barrier()
+        self._read_shared()
+
+    def _to_host(self, array: Any) -> Any:
+        return self.parameters.ops.to_host(array) if is_device(array) else array
+
+    def _read_shared(self) -> None:
+        """Copy the shared parameters to this rank's GPU, if it has one."""
+        if self._before is not None:
+            self._before[...] = self._shared
+            self._mirror.assign(self._before)
+
+    def _write_shared(self) -> None:
+        """Add the change of this rank's GPU to the shared parameters, without locking."""
+        if self._before is None:
+            return
+        values = self._mirror.download()
+        change = np.subtract(values, self._before, out=self._before)
+        np.add(self._shared, change, out=self._shared, where=not self.options.sparse or change != 0)
+        self._before[...] = values
 
     def begin_epoch(self, budget: int) -> None:
         self._tickets.open(budget * self._sharers // self.workers)
@@ -127,6 +156,7 @@ class Hogwild(AsynchronousStrategy):
         if number >= self._tickets.budget:
             return None
         self._seen = self._node_counters.updates()
+        self._read_shared()
         return number * self.workers // self._sharers
 
     def apply_gradients(self, lr: float, update: Update) -> None:
@@ -137,6 +167,7 @@ class Hogwild(AsynchronousStrategy):
         else:
             self.parameters.tables.rate_divisor = lr / rate if rate else 1.0
             update(rate)
+        self._write_shared()
         if self._changed is not None:
             self._changed.mark()
         self.staleness[self._node_counters.count_update() - self._seen] += 1
@@ -156,7 +187,7 @@ class Hogwild(AsynchronousStrategy):
 
         This is the paper's sparse update, for custom training loops. It does not count as a step.
         """
-        self.parameters.values[indices] += values
+        self._shared[self._to_host(indices)] += self._to_host(values)
 
     def end_epoch(self) -> None:
         """End the epoch. Between nodes, also complete the averages that other nodes expect."""
@@ -175,7 +206,7 @@ class Hogwild(AsynchronousStrategy):
 
     def _average_nodes(self) -> Transfer[None]:
         assert self.leaders is not None
-        values = self.parameters.ops.to_host(self.parameters.values)  # the same memory
+        values = self._shared
         for start, stop in self.parameters.tables.dense_ranges:
             yield from average_nodes(values[start:stop], self.leaders)
             self.count_all_reduce(values[start:stop], self.leaders)
@@ -194,8 +225,8 @@ class Hogwild(AsynchronousStrategy):
         self.context.barrier()
         if self.leaders is not None:
             self._engine.run(self._average_rows(self.leaders), "the rows of other nodes")
-            values = self.parameters.values
-            all_reduce(values, comm=self.leaders, op="mean", name="parameters of nodes")
+            all_reduce(self._shared, comm=self.leaders, op="mean", name="parameters of nodes")
         self.average_optimizers()
         self.context.barrier()
+        self._read_shared()
         return StepScalars()

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
+from mpidl.collectives.dispatch import exchange_by_nccl, goes_by_nccl
 from mpidl.collectives.transfer import transfer_all
+from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.context import Context
-from mpidl.comm.transport import host_view
+from mpidl.comm.transport import array_module, host_view
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.averaging import ParameterAveraging
 from mpidl.sync.synchronous.strategy import Update
-from mpidl.sync.topology import GraphOptions
+from mpidl.sync.topology import GraphOptions, MixingWeights
 
 TAG = 1  # of messages
 MEET = 16  # steps between checks of whether a rank has failed
+Messages = Sequence[tuple[Any, int]]  # (array, peer)
 
 
 class Gossip(ParameterAveraging):
@@ -66,7 +69,7 @@ class Gossip(ParameterAveraging):
         self.count = 0
         self.exchanges = 0
         self.weight = 1.0
-        self._inbox = np.empty((0, 0), parameters.dtype)
+        self._inbox: Any = np.empty((0, 0), parameters.dtype)
 
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         self.count += 1
@@ -82,38 +85,46 @@ class Gossip(ParameterAveraging):
         mixing = self.graph.mixing(self.group.rank, self.exchanges)
         values = self.parameters.values
         self.exchanges += 1
-        if not mixing.sends and not mixing.receives:
-            return
-        if len(self._inbox) < len(mixing.receives):
-            self._inbox = np.empty((len(mixing.receives), values.size + 1), values.dtype)
-        with self.group.during("gossip", values, "mean", "parameters"), host_view(values) as host:
-            self._exchange(host, mixing.sends, mixing.receives, mixing.own)
+        if self.group.size > 1 and goes_by_nccl(values, self.group):
+            call = CollectiveCall("gossip", values, "mean", "parameters")
+            self._exchange(values, mixing, partial(exchange_by_nccl, call, self.group))
+        elif mixing.sends or mixing.receives:
+            with (
+                self.group.during("gossip", values, "mean", "parameters"),
+                host_view(values) as host,
+            ):
+                self._exchange(host, mixing, self._transfer)
         self.sent += len(mixing.sends) * (values.nbytes + values.itemsize)
 
+    def _transfer(self, sends: Messages, receives: Messages) -> None:
+        transfer_all(self.group, receives, sends, TAG)
+
     def _exchange(
-        self,
-        host: NDArray[Any],
-        sends: Sequence[tuple[int, float]],
-        receives: Sequence[int],
-        self_weight: float,
+        self, values: Any, mixing: MixingWeights, transfer: Callable[[Messages, Messages], None]
     ) -> None:
-        """Mix `host` in place with the neighbors' parameters.
+        """Mix the host or device array `values` in place with the neighbors' parameters.
 
         With w = edge weight * push-sum weight, each message holds (w * parameters, w).
         """
-        boxes, outgoing = self._inbox[: len(receives)], []
-        for dest, weight in sends:
-            message = np.empty(host.size + 1, host.dtype)
-            np.multiply(host, host.dtype.type(weight * self.weight), out=message[:-1])
-            message[-1] = weight * self.weight
-            outgoing.append((message, dest))
-        transfer_all(self.group, zip(boxes, receives, strict=True), outgoing, TAG)
-        host *= host.dtype.type(self_weight * self.weight)
-        total = self_weight * self.weight
-        for box in boxes:
-            host += box[:-1]
-            total += float(box[-1])
-        host *= host.dtype.type(1 / total)
+        xp = array_module(values)
+        if len(self._inbox) < len(mixing.receives):
+            self._inbox = xp.empty((len(mixing.receives), values.size + 1), values.dtype)
+        receives = [(self._inbox[index], peer) for index, peer in enumerate(mixing.receives)]
+        sends = []
+        for dest, weight in mixing.sends:
+            message = xp.empty(values.size + 1, values.dtype)
+            xp.multiply(values, values.dtype.type(weight * self.weight), out=message[:-1])
+            message[-1:] = weight * self.weight
+            sends.append((message, dest))
+        transfer(sends, receives)
+        if not sends and not receives:
+            return
+        total = mixing.own * self.weight
+        values *= values.dtype.type(total)
+        for message, _ in receives:
+            values += message[:-1]
+            total += float(message[-1])  # on a GPU, the only number that the host reads
+        values *= values.dtype.type(1 / total)
         self.weight = total if self.options.push_sum else 1.0
 
     def combine(self) -> None:

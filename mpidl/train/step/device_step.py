@@ -6,7 +6,7 @@ scalars of a step while the device computes the next one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,9 +19,9 @@ from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
 from mpidl.train.step.components import MicroBatch, PendingResult, StepBatch, StepOptions
 from mpidl.train.step.device_update import SCALARS, DeviceOptimizerStep
+from mpidl.train.step.graphs import GraphCache, find_capture_obstacle, located
 from mpidl.train.step.parts.batch_passes import BatchPasses, ModelPasses
 from mpidl.train.step.parts.results import StepResults
-from mpidl.train.step.passes import GraphCache, located
 
 _COMPUTED = slice(2), slice(SCALARS - 1, SCALARS)  # scalars of the passes: loss, correct; present
 Staged = Sequence[MicroBatch | None]
@@ -66,9 +66,11 @@ class QueuedModelResults(QueuedResults):
     def __init__(self, passes: ModelPasses, options: StepOptions) -> None:
         super().__init__(passes, options)
         model = self.step.model
-        is_capturable = model.ops.captures and model.capturable and self.step.loss.capturable
-        self._captures = options.graphs != "off" and is_capturable and self.step.through is model
-        self._graphs = GraphCache(model)
+        obstacle = find_capture_obstacle(model, self.step.loss, self.step.through)
+        if obstacle:
+            passes.explain_eager(options, obstacle)
+        elif options.graphs != "off" and model.ops.captures:
+            passes.graphs = GraphCache(model, self._strategy.group)
         self._space = model.ops.workspace()
         # Running sum of the scalars, if the strategy reduces each micro-batch separately.
         self._total = None
@@ -87,6 +89,7 @@ class QueuedModelResults(QueuedResults):
         phases.enter("forward")
         try:
             if staged is None:
+                self._skip_graphs()
                 device.enqueue()
             else:
                 self._launch(staged, divisor)
@@ -134,43 +137,41 @@ class QueuedModelResults(QueuedResults):
         return kept
 
     # --- the work of a step ---
-    def _launch(self, staged: Staged, divisor: int) -> None:
-        """Run the step: eagerly the first time, captured the second time, then as a graph."""
-        work = partial(self._work, staged, divisor)
-        if not self._captures:
-            self._observed(work, staged)
-            return
-        addresses = tuple(None if pair is None else tuple(map(located, pair)) for pair in staged)
-        # A graph contains buffer addresses, shapes, the divisor and the loss scale.
-        key = (addresses, divisor, self.step.scaler.scale)
-        is_new = key not in self._graphs
-        graph = self._graphs.find(key)
-        if is_new:
-            self._observed(work, staged)
-        elif graph is not None:
-            self._strategy.sent += graph.result
-            self._observed(graph.launch, staged)
-            self._strategy.group.launched("training step")
-        else:
-            is_first = not any(self._graphs.values())
-            before = self._strategy.report_sent()
-            graph = self._graphs.capture(key, work)
-            # The bytes sent in a step; they were counted when it ran and when it was captured.
-            graph.result = (self._strategy.report_sent() - before) // 2
-            self._strategy.sent -= graph.result
-            if is_first:
-                self._strategy.group.captured(self._graphs.clear)
+    def _skip_graphs(self) -> None:
+        if self.passes.graphs is not None:
+            self.passes.graphs.skip()
 
-    def _observed(self, work: Callable[[], None], staged: Staged) -> None:
-        for observer in self.step.observers:
-            observer.pass_started()
-        work()
+    def _launch(self, staged: Staged, divisor: int) -> None:
+        """Run the step: eagerly the first time, and as a graph from the second time on."""
+        try:
+            for observer in self.step.observers:
+                observer.pass_started()
+        except Exception:
+            self._skip_graphs()
+            raise
+        if self.passes.graphs is None:
+            self._work(staged, divisor)
+        else:
+            addresses = tuple(pair and tuple(map(located, pair)) for pair in staged)
+            # A graph contains buffer addresses, shapes, the divisor and the loss scale.
+            key = (addresses, divisor, self.step.scaler.scale)
+            before = self._strategy.report_sent()
+            sent = self.passes.graphs.run(key, partial(self._count_sent, staged, divisor))
+            # A replay does not count its bytes, and a failed capture has counted too many.
+            self._strategy.sent += before + sent - self._strategy.report_sent()
         count = sum(len(pair[1]) for pair in staged if pair is not None)
         for observer in self.step.observers:
             observer.pass_finished(StepScalars(count=count))
 
+    def _count_sent(self, staged: Staged, divisor: int) -> int:
+        """Run `_work`, and return the number of bytes that it sends."""
+        before = self._strategy.report_sent()
+        self._work(staged, divisor)
+        return self._strategy.report_sent() - before
+
     def _work(self, staged: Staged, divisor: int) -> None:
         """Enqueue the passes of all micro-batches, the all-reduce and the update."""
+        self._device.is_updating = False  # a capture may have failed in the update
         runtime = self.step.model.runtime
         accumulator = self.passes.accumulator
         accumulator.reset()

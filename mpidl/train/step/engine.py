@@ -213,3 +213,9 @@ class TrainingStep:
 def passes_of(step: TrainingStep) -> BatchPasses:
     """Return the part of a step that runs its passes, which is not a public member."""
     return step._passes
+
+
+def make_room(step: TrainingStep) -> None:
+    """Return the memory of a step's CUDA graphs before other work on the GPU. Collective."""
+    if step._passes.graphs is not None:
+        step._passes.graphs.make_room()

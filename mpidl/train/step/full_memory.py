@@ -24,13 +24,6 @@ def fitting_samples(model: Model, states: int, memory: int) -> int:
     return max(0, int((USABLE * memory - fixed) / max(sample, 1)))
 
 
-def is_out_of_memory(error: BaseException | None) -> bool:
-    """Return whether `error` is an out-of-memory error, or was caused by one."""
-    while error is not None and not is_memory_error(error):
-        error = error.__cause__ or error.__context__
-    return error is not None
-
-
 def explain_memory(error: Exception | None, model: Model, states: int) -> Exception | None:
     """Return an error with advice if `error` is an out-of-memory error, else `error` itself.
 

@@ -7,59 +7,15 @@ kernel calls are recorded once and replayed in the same way.
 from __future__ import annotations
 
 import weakref
-from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
 from mpidl.nn.parameters import Storage
 from mpidl.nn.runtime import Activations
-
-KEPT = 8  # graphs: of a full batch, the last one of an epoch, and a few loss scales
-
-
-@dataclass
-class CapturedGraph:
-    """A CUDA graph.
-
-    Attributes:
-        allocations: The backend's allocation counter at capture time. A later allocation may
-            invalidate the addresses in the graph.
-        activations: The memory that every launch overwrites.
-        result: What the owner of the cache keeps with the graph.
-    """
-
-    replay: Callable[[], None]
-    allocations: int
-    activations: Activations
-    result: Any = None
-
-    def launch(self) -> None:
-        self.activations.uses += 1  # invalidates a pending backward pass in the same memory
-        self.replay()
-
-
-class GraphCache(dict[Hashable, CapturedGraph | None]):
-    """A model's CUDA graphs by key. The value is None if a key was seen but not yet captured."""
-
-    def __init__(self, model: Model) -> None:
-        self._model = model
-
-    def find(self, key: Hashable) -> CapturedGraph | None:
-        """Return the graph for `key` if it is still valid, else None. Record `key` as seen."""
-        if key not in self and len(self) >= KEPT:
-            self.clear()
-        graph = self.setdefault(key, None)
-        return graph if graph and graph.allocations == self._model.ops.allocations else None
-
-    def capture(self, key: Hashable, work: Callable[[], None]) -> CapturedGraph:
-        """Run `work` once, and capture it as the graph of a key."""
-        ops, runtime = self._model.ops, self._model.runtime
-        self[key] = graph = CapturedGraph(ops.capture(work), ops.allocations, runtime.activations)
-        return graph
+from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
 
 
 @dataclass(frozen=True)
@@ -81,11 +37,6 @@ class _Recorded:
     arrays: tuple[Array, Array]
 
 
-def located(array: Any) -> tuple[int, tuple[int, ...]]:
-    """Return the device address and shape of an array; a CUDA graph is valid only for these."""
-    return array.data.ptr, array.shape
-
-
 class TrainingPasses:
     """Run the forward and backward pass of a micro-batch, eagerly or by replay.
 
@@ -97,6 +48,9 @@ class TrainingPasses:
         model: The model. Its gradients are written to its flat buffer.
         graphs: Capture or record the passes if the backend and all layers support it.
         through: A wrapper to call instead of the model. It disables graphs.
+
+    Attributes:
+        obstacle: Why a CUDA graph cannot capture the passes, or "".
     """
 
     def __init__(
@@ -107,10 +61,15 @@ class TrainingPasses:
         self.loss = loss
         # Sharded gradients are written to different buffers in each pass.
         whole = model.parameters.gradients.size == model.parameters.length
+        self.obstacle = find_capture_obstacle(model, loss, self.through)
+        if model.needs_collective:
+            self.obstacle = "the layers communicate, and the strategy needs the host in each step"
+        elif not whole:
+            self.obstacle = "the gradients are sharded, and the step needs the host"
+        self.graphs = graphs and model.ops.captures and not self.obstacle
         graphs &= self.through is model and not model.needs_collective and whole
-        self.graphs = graphs and model.ops.captures and model.capturable and loss.capturable
         self.records = graphs and model.ops.records and model.recordable and loss.recordable
-        self._captured = GraphCache(model)
+        self.cache = GraphCache(model)
         self._recorded: dict[tuple[object, ...], _Recorded] = {}
         self._last: weakref.ref[Array] | None = None  # inputs of the last unrecorded pass
 
@@ -160,7 +119,7 @@ class TrainingPasses:
         if self._last is None or self._last() is not x or not self._reads(x, targets):
             self._last = weakref.ref(x)
             return self._eager(x, targets, count, None)
-        if len(self._recorded) >= KEPT:
+        if len(self._recorded) >= MAX_GRAPHS:
             self._recorded.clear()
         results: list[LossResult] = []
         repeat = self.model.ops.record(lambda: results.append(self._eager(x, targets, count, None)))
@@ -179,15 +138,4 @@ class TrainingPasses:
         ops = self.model.ops
         self.model.runtime.rng_key(ops)  # random numbers are the only thing in a graph that changes
         key = (located(x), located(targets), count, self.loss.gradient_scale)
-        graph = self._captured.find(key)
-        if graph is not None:
-            graph.launch()
-            result: LossResult = graph.result[-1]
-            return result
-        # the result of the pass that runs now, and the one that every launch overwrites
-        results: deque[LossResult] = deque(maxlen=2)
-        graph = self._captured.capture(
-            key, lambda: results.append(self._eager(x, targets, count, None))
-        )
-        graph.result = results
-        return results[0]
+        return self.cache.run(key, lambda: self._eager(x, targets, count, None))

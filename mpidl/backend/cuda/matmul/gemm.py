@@ -19,6 +19,7 @@ from cupy.cuda import cublas
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator
+from mpidl.backend.cuda.graphs import executing_stream
 from mpidl.backend.cuda.matmul.cublaslt import Compute, CublasLt, DataType, Epilogue
 from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, WORKSPACE, Problem, ProductPlan, Side
 from mpidl.errors import BackendError
@@ -195,9 +196,11 @@ class Products:
         return start
 
     def _space(self, stream: int) -> Any:
-        """Allocate a cuBLASLt workspace. Streams run concurrently, so each needs one."""
-        workspace = self._spaces[stream] = cp.get_default_memory_pool().malloc(WORKSPACE)
-        return workspace
+        """Return a cuBLASLt workspace. Streams run concurrently, so each needs one."""
+        stream = executing_stream(stream)
+        if stream not in self._spaces:
+            self._spaces[stream] = cp.get_default_memory_pool().malloc(WORKSPACE)
+        return self._spaces[stream]
 
     def is_worth_copying(self, x: Any, count: int) -> bool:
         """Return whether copying `x` to aligned rows pays off for `count` multiply-adds."""

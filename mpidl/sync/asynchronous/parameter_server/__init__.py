@@ -17,6 +17,7 @@ from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import NotNegative, NotNegativeNumber, Place, Positive, Section
 from mpidl.sync.asynchronous.memory import GET, open_parameter_memory
+from mpidl.sync.asynchronous.mirror import HostMirror
 from mpidl.sync.asynchronous.parameter_server.layout import (
     ServerLayout,
     narrow_optimizer,
@@ -72,6 +73,7 @@ class ServerStrategy(AsynchronousStrategy):
     """
 
     options: ServerOptions
+    host_only = False
 
     @classmethod
     def training_ranks(cls, options: Any, ranks: int) -> int:
@@ -136,7 +138,6 @@ class ParameterServer(ServerStrategy):
         delay_compensation: NotNegativeNumber = 0.0
 
     options: Options
-    host_only = False
 
     @classmethod
     def _features(cls, options: Any) -> ActiveFeatures:
@@ -327,8 +328,9 @@ class OneSidedParameterServer(ServerStrategy):
         start, stop = self.own
         self._memory = open_parameter_memory(self._engine, stop - start, parameters.dtype)
         self.tickets = Tickets(self._engine, self.workers, workers=self.workers)
+        self._mirror = HostMirror(parameters)
         self._worker = OneSidedWorker(
-            parameters.ops.to_host(parameters.values),  # the same memory
+            self._mirror.values,
             self._engine,
             self._memory,
             self.tickets,
@@ -339,10 +341,10 @@ class OneSidedParameterServer(ServerStrategy):
         )
 
     def load_values(self, whole: Any) -> None:
-        self.parameters.values[...] = whole
+        self._mirror.assign(whole)
         self.context.barrier()
         if self.serves:
-            self._memory.fill(whole[slice(*self.own)])
+            self._memory.fill(self._mirror.values[slice(*self.own)])
         self.context.barrier()
 
     # --- an epoch ---
@@ -360,13 +362,18 @@ class OneSidedParameterServer(ServerStrategy):
     def end_epoch(self) -> None:
         if not self.serves:
             self._worker.end_epoch()
+            self._mirror.upload()
         self._engine.finish()
 
     def next_step(self) -> int | None:
-        return None if self.serves else self._worker.next_step()
+        number = None if self.serves else self._worker.next_step()
+        if number is not None:
+            self._mirror.upload()
+        return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
         update(lr * self._corrections.rate_factor(self.optimizer) / self.workers)
+        self._mirror.download()
         self._worker.push(self._corrections.look_ahead(self.optimizer))
         self.sent += 2 * self.parameters.values.nbytes
 
@@ -378,11 +385,12 @@ class OneSidedParameterServer(ServerStrategy):
             run_local(self._memory.access(GET, self.context.rank, values[slice(*self.own)]))
         for root, (start, stop) in enumerate(self.ranges, self.workers):
             broadcast(values[start:stop], comm=self.group, root=root, name="parameters")
+        self._mirror.upload()
         return StepScalars()
 
     def gather_full(self, array: Array) -> Array:
         """Return the mean of an optimizer buffer over the workers."""
-        full = np.zeros(self.parameters.length, self.parameters.dtype)
+        full: Array = self.parameters.ops.xp.zeros(self.parameters.length, self.parameters.dtype)
         if not self.serves:
             full += array / self.workers
         all_reduce(full, comm=self.group, name="optimizer state")
@@ -392,7 +400,7 @@ class OneSidedParameterServer(ServerStrategy):
 
     def load_shard(self, whole: Any, array: Array) -> None:
         if not self.serves:
-            array[...] = whole
+            super().load_shard(whole, array)
 
 
 __all__ = ["OneSidedParameterServer", "ParameterServer"]

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate, pairwise
@@ -86,6 +86,8 @@ class BucketExchange:
             self.thread.drain()
         elif self._side is not None:
             self._side.join()
+        if self.compressor is not None:
+            self.compressor._check_enqueued(self.group)
 
     def _sum(self, bucket: Bucket) -> None:
         part = self.parameters.message[bucket.start : bucket.stop]
@@ -99,21 +101,24 @@ class BucketExchange:
 
     def _sum_compressed(self, part: Array, bucket: Bucket, compressor: Compressor) -> None:
         layouts = bucket.layouts(self.parameters)
-        with _view_for(compressor, part) as values:
+        on_device = compressor._stays_on_device(part, self.group)
+        reduce = compressor._enqueue if on_device else compressor.reduce
+        with nullcontext(part) if on_device else _view_for(compressor, part) as values:
             if len(layouts) > 1:
                 for among, layout in layouts.items():
-                    self._sum_tensors(values, layout, f"{bucket.name}, part {among}", compressor)
+                    self._sum_tensors(values, layout, f"{bucket.name}, part {among}", reduce)
                 return
             layout = next(iter(layouts.values()), [])
-            compressor.reduce(values, self.group, bucket.name, layout)
+            reduce(values, self.group, bucket.name, layout)
             end = 0
             # padding is zero by contract, but a compressor without a zero (sign) has filled it
             for start, stop, _ in [*layout, (len(values), len(values), ())]:
-                values[end:start] = 0
+                if end < start:
+                    values[end:start] = 0
                 end = stop
 
     def _sum_tensors(
-        self, values: Any, layout: Sequence[Tensor], name: str, compressor: Compressor
+        self, values: Any, layout: Sequence[Tensor], name: str, reduce: Callable[..., None]
     ) -> None:
         """Compress and reduce a subset of a bucket's tensors separately.
 
@@ -125,7 +130,7 @@ class BucketExchange:
         places = [
             (*edges, shape) for edges, (_, _, shape) in zip(pairwise(ends), layout, strict=True)
         ]
-        compressor.reduce(packed, self.group, name, places)
+        reduce(packed, self.group, name, places)
         for (start, stop, _), (low, high, _) in zip(layout, places, strict=True):
             values[start:stop] = packed[low:high]
 
@@ -151,7 +156,7 @@ def choose_overlap(
         wanted: "thread", "layers", "off", or "auto" (a thread across nodes or with GPUs). With
             NCCL, all but "off" become "stream".
         on_host: Whether the gradients are in host memory.
-        packed: Whether the gradients are compressed, and thus sent by the host.
+        packed: Whether the gradients are compressed into packets that the host sends.
 
     Raises:
         ConfigError: "thread" is requested, but the MPI library does not support threads.

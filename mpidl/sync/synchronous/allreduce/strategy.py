@@ -138,10 +138,15 @@ class AllReduce(SynchronousStrategy):
             from mpidl.sync.synchronous.allreduce.masked import MaskedSum
 
             self.compressor = MaskedSum(self.group)
-        self.overlap = choose_overlap(
-            *(chosen.overlap, self.group, context, on_host), packed=self.compressor is not None
+        self._packs_on_host = self.compressor is not None and not (
+            self.compressor._stays_on_device(parameters.spare, self.group)
         )
-        self.overlaps = self.overlap in ("thread", "layers") and context.size > 1
+        self.overlap = choose_overlap(
+            chosen.overlap, self.group, context, on_host, packed=self._packs_on_host
+        )
+        # A step with a compressor is not queued, so the host enqueues each of its buckets.
+        is_eager = self.overlap == "stream" and self.compressor is not None
+        self.overlaps = (self.overlap in ("thread", "layers") or is_eager) and context.size > 1
         # NCCL requires one order of calls on all ranks. The buckets of a module may be complete at
         # different points between the collectives of its batch norms, so they wait for the last.
         has_gpu_module = parameters.ops.name == "torch" and bool(parameters.ops.memory)
@@ -184,7 +189,8 @@ class AllReduce(SynchronousStrategy):
     def _choose_bucket_bytes(self) -> int:
         nbytes = bucket_bytes(self.options.bucket_mib)
         is_queued = self.overlap == "stream" and self.parameters.ops.name == "torch"
-        if is_queued and not self.options.bucket_mib:
+        # A compressor keeps its buckets, whose residuals a checkpoint stores, on all backends.
+        if is_queued and not self.options.bucket_mib and self.compressor is None:
             return TORCH_BUCKET
         # A named algorithm keeps the order of its sums, and a compressor its buckets, everywhere.
         is_free = self._cuts_freely or (self.options.algorithm == "auto" and not self.compressor)
@@ -213,8 +219,8 @@ class AllReduce(SynchronousStrategy):
     def _agree_on_order(self) -> None:
         """In some steps, adopt the order in which the gradients were ready on all ranks."""
         self._exchanges = count = self._exchanges + 1
-        # A rank that replays a step as a CUDA graph does not get here, and would miss the call.
-        may_replay = self.overlap == "stream" and self.parameters.ops.captures
+        # A step that is captured as a CUDA graph must keep its buckets.
+        may_replay = self.queues and self.overlap == "stream" and self.parameters.ops.captures
         is_due = count == 1 if may_replay else count & (count - 1) == 0 or count % AGREE_EVERY == 0
         may_reorder = self.sends_early and (self.compressor is None or self.compressor.any_order)
         if is_due and may_reorder and len(self.dispatcher.buckets) > 1:
@@ -264,8 +270,8 @@ class AllReduce(SynchronousStrategy):
 
     @property
     def way(self) -> str:
-        """Return the transport between GPUs; compressed gradients go through the host."""
-        packed = super().way and self.compressor is not None
+        """Return the transport between GPUs, and whether the host sends compressed packets."""
+        packed = super().way and self._packs_on_host
         return "packed, through host memory" if packed else super().way
 
     def queue_exchange(self) -> None:

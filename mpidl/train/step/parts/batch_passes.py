@@ -15,11 +15,14 @@ from mpidl.nn.model import constant_weights
 from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
+from mpidl.train.step.graphs import GraphCache, log_eager
 from mpidl.train.step.parts.failures import StepFailures
 from mpidl.train.step.passes import TrainingPasses
 
 if TYPE_CHECKING:
     from mpidl.privacy.passes import ClippedPasses, PassSums
+
+_OVERLAPS = 'the host sends gradients during the backward pass; backend.graphs = "on" overrides'
 
 
 class SkippedStep(BaseException):
@@ -37,6 +40,7 @@ class BatchPasses(ABC):
         may_skip: Whether the module may return no loss for a whole global batch.
         reuses_batch: Whether the same batch is run several times.
         is_skipped: Whether the module returned no loss for the last batch.
+        graphs: The CUDA graphs of the passes or of the whole step, if they are captured.
     """
 
     def __init__(self, step: StepComponents, options: StepOptions) -> None:
@@ -55,6 +59,7 @@ class BatchPasses(ABC):
         self.may_skip = False
         self.reuses_batch = False
         self.is_skipped = False
+        self.graphs: GraphCache | None = None
 
     @property
     def has_collectives(self) -> bool:
@@ -146,10 +151,21 @@ class ModelPasses(BatchPasses):
     def _make_runner(self, options: StepOptions) -> TrainingPasses | ClippedPasses:
         step = self.step
         if options.private:
+            self.explain_eager(options, "differential privacy clips each sample on its own")
             return options.private.passes(step.model, step.loss, options.through)
         graphs = options.graphs == "on" or (options.graphs == "auto" and not step.strategy.overlaps)
         graphs = graphs and not step.is_queued  # a queued step is captured as a whole
-        return TrainingPasses(step.model, step.loss, graphs=graphs, through=options.through)
+        runner = TrainingPasses(step.model, step.loss, graphs=graphs, through=options.through)
+        if runner.graphs:
+            self.graphs = runner.cache
+        elif not step.is_queued:
+            self.explain_eager(options, runner.obstacle or _OVERLAPS)
+        return runner
+
+    def explain_eager(self, options: StepOptions, reason: str) -> None:
+        """Log why the step is not captured, if it could be on this backend."""
+        if options.graphs != "off" and self.step.model.ops.captures and self.step.context.is_root:
+            log_eager(reason)
 
     def run_passes(self, batch: StepBatch, step: int) -> StepScalars:
         divisor = self.divisor(batch)
