@@ -99,7 +99,7 @@ def tensor_table() -> str:
         "| --- | --- | --- | --- | --- | --- |",
     ]
     for family in kernels.cuda_families():
-        if kernels.TENSOR_HEADER not in kernels.cuda_source(family):
+        if not kernels.uses_tensor_cores(family):
             continue
         for real in kernels.element_types(family):
             stacked = ["-DWARPS=4"] * (family == "flash" and real != "float")  # as launched
@@ -120,7 +120,7 @@ def table() -> str:
         "| --- | --- | --- | --- | --- |",
     ]
     for family in kernels.cuda_families():
-        if kernels.TENSOR_HEADER in kernels.cuda_source(family):
+        if kernels.uses_tensor_cores(family):
             continue
         old, new = (report(family, "float", architecture)[2] for architecture in ("sm_80", "sm_90"))
         for name in sorted(new):

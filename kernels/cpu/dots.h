@@ -65,5 +65,5 @@ typedef struct {
 #define TILE_DOT_BYTES(c, a, b) __asm__ volatile("tdpbusd %%tmm" #b ", %%tmm" #a ", %%tmm" #c::)
 
 #elif defined(MPIDL_MODEL)
-#include "model.h"
+#include "emulation.h"
 #endif

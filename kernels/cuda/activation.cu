@@ -1,11 +1,13 @@
-// Activations and their gradients, and dropout; see strips.cuh.
+// Activations and their gradients, and dropout.
+#include "strips.cuh"
+
 #define SQRT_2_PI ACC(0.79788456080286536)
 #define CUBIC ACC(0.044715)
 
 __device__ inline ACC sigmoid(ACC x) {
     return ACC(1) / (ACC(1) + exp(-x));
 }
-__device__ inline ACC normal_share(ACC x) {
+__device__ inline ACC normal_cdf(ACC x) {
     return ACC(0.5) * (ACC(1) + erf(x * ACC(0.70710678118654752)));
 }
 
@@ -17,7 +19,7 @@ __device__ inline ACC hard_sigmoid(ACC x) {
 __device__ inline ACC activate(ACC v, int kind) {
     switch (kind) {
     case ACT_RELU: return v < ACC(0) ? ACC(0) : v;
-    case ACT_GELU: return v * normal_share(v);
+    case ACT_GELU: return v * normal_cdf(v);
     case ACT_GELU_TANH: return ACC(0.5) * v * (ACC(1) + tanh(SQRT_2_PI * (v + CUBIC * v * v * v)));
     case ACT_SILU: return v * sigmoid(v);
     case ACT_TANH: return tanh(v);
@@ -31,7 +33,7 @@ __device__ inline ACC activate(ACC v, int kind) {
 __device__ inline ACC slope(ACC v, ACC w, int kind) {
     if (kind == ACT_RELU) return w > ACC(0) ? ACC(1) : ACC(0);
     if (kind == ACT_GELU)
-        return normal_share(v) + v * ACC(0.39894228040143268) * exp(ACC(-0.5) * v * v);
+        return normal_cdf(v) + v * ACC(0.39894228040143268) * exp(ACC(-0.5) * v * v);
     if (kind == ACT_GELU_TANH) {
         const ACC t = tanh(SQRT_2_PI * (v + CUBIC * v * v * v));
         return ACC(0.5) * (ACC(1) + t) +

@@ -5,6 +5,8 @@
 // gradients) pass through shared memory in tiles that all warps use. Each lane computes the score
 // of one tile row, so dot products need no shuffles. The head dimension is at most 256, or 8
 // elements per lane.
+#include "common.cuh"
+
 #define MAX_EACH 8
 #define WARPS 8
 #define TILE (16000 / (int)sizeof(ACC))
@@ -63,13 +65,13 @@ extern "C" __global__ void attention_forward(const REAL *q, const REAL *k, const
             const bool seen = lane < count && j + lane < wanted;
             const ACC s = seen ? row_product(keys + lane * (dim | 1), query, dim) : ACC(0);
             const bool any = (j < wanted), before = (total > ACC(0));
-            const ACC highest = warp_top(seen ? s : ACC(-1e30)), newer = !any ? top
+            const ACC highest = warp_max(seen ? s : ACC(-1e30)), newer = !any ? top
                                                                          : before && top > highest
                                                                              ? top
                                                                              : highest;
             const ACC weight = seen ? exp(s - newer) : ACC(0),
                       shrink = before ? exp(top - newer) : ACC(1);
-            total = total * shrink + all_lanes(weight);
+            total = total * shrink + warp_all_sum(weight);
             for (int e = 0; e < MAX_EACH; e++) sum[e] *= shrink;
             for (int r = 0; r < count; r++) {
                 const ACC w = __shfl_sync(FULL, weight, r);
@@ -117,7 +119,7 @@ extern "C" __global__ void attention_backward_q(const REAL *dout, const REAL *q,
             }
             shift = lse[(b * heads + h) * tq + t];
         }
-        along = all_lanes(along);
+        along = warp_all_sum(along);
         for (idx j = 0; j < all; j += tile) {
             const int count = (int)(all - j < tile ? all - j : tile);
             __syncthreads();
@@ -177,7 +179,7 @@ extern "C" __global__ void attention_backward_kv(const REAL *dout, const REAL *q
                 ACC part = ACC(0);
                 FOR_MINE(e, c, dim)
                     part += all_grads[(t + r) * wide + c] * all_outs[(t + r) * wide + c];
-                part = all_lanes(part);
+                part = warp_all_sum(part);
                 if (lane == 0) along[r] = part;
             }
             __syncthreads();

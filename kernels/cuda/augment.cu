@@ -1,5 +1,7 @@
 // Batch augmentation. A sample's random numbers depend only on (seed, epoch, sample index), through
 // Philox4x32-10, as in kernels/cpu/augment_impl.h.
+#include "common.cuh"
+
 enum { DRAW_MOVE = 0x41550000, DRAW_MIRROR, DRAW_CUTOUT, DRAW_JITTER, DRAW_MIX, DRAW_RESIZE };
 #define DRAW_NOISE 0x80000000u // combined with the element index / 4
 
@@ -225,7 +227,7 @@ extern "C" __global__ void augment_jitter(REAL *x, const i64 *samples, i64 seed,
                   vivid = factor(words[2], saturation);
         ACC sum = ACC(0);
         for (idx i = threadIdx.x; i < pixels; i += WARP) sum += gray_of(image + i * (idx)c, c);
-        const ACC mean = black + bright * (all_lanes(sum) / ACC(pixels) - black);
+        const ACC mean = black + bright * (warp_all_sum(sum) / ACC(pixels) - black);
         const ACC scale = bright * harsh,
                   shift = harsh * black * (ACC(1) - bright) + (ACC(1) - harsh) * mean;
         for (idx i = threadIdx.x; i < pixels; i += WARP) {

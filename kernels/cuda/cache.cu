@@ -1,6 +1,8 @@
 // Attention of single tokens over a paged KV cache. Each thread block handles PART tokens of a
 // sequence, and a second kernel merges the partial results (flash decoding; Dao et al., 2023). The
 // split depends only on token positions, so results do not depend on the rest of the batch.
+#include "common.cuh"
+
 #define PART 256 // tokens and threads per block
 #define TEAM 8   // threads per key
 

@@ -1,9 +1,13 @@
-// Prepended to every CUDA source (see mpidl.backend.kernels.cuda_source).
+// Types and helpers of every CUDA source.
 //
 // Each source is compiled once per element type: -DREAL=float, double, f16 or bf16. Large arrays
 // are stored as REAL. Sums, statistics, parameter vectors and all arithmetic use ACC, which is
 // float for the 16-bit types and otherwise REAL. Sizes are passed as long long but used as idx,
 // because a 64-bit division takes about 100 instructions. Kernels work with 1-D grids of any size.
+#pragma once
+#include "../codes.h"
+#include "../geometry.h"
+
 #ifndef REAL
 #define REAL float
 #endif
@@ -120,12 +124,12 @@ __device__ inline ACC warp_sum(ACC value) {
 }
 
 // Sum and maximum over a warp. All lanes get the result.
-__device__ inline ACC all_lanes(ACC value) {
+__device__ inline ACC warp_all_sum(ACC value) {
     for (int offset = WARP / 2; offset > 0; offset /= 2)
         value += __shfl_xor_sync(FULL, value, offset);
     return value;
 }
-__device__ inline ACC warp_top(ACC value) {
+__device__ inline ACC warp_max(ACC value) {
     for (int offset = WARP / 2; offset > 0; offset /= 2) {
         const ACC other = __shfl_xor_sync(FULL, value, offset);
         value = other > value || other != other ? other : value;

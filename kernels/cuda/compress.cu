@@ -1,4 +1,5 @@
 // Gradient quantization and top-k selection. Produces the same packets as kernels/cpu/compress.c.
+#include "common.cuh"
 
 __device__ inline unsigned hashed(unsigned seed,
                                   unsigned i) { // lowbias32 of Wellons (2018) over a Weyl sequence
@@ -94,7 +95,7 @@ extern "C" __global__ void sign_pack(const float *x, float *scales, u8 *bits, i6
             }
             bits[i / 8] = (u8)byte;
         }
-        sum = all_lanes(sum);
+        sum = warp_all_sum(sum);
         if (threadIdx.x == 0) scales[b] = sum / ACC(stop - start);
     }
 }
@@ -113,7 +114,8 @@ extern "C" __global__ void half_pack(const float *x, unsigned short *out, i64 n,
     FOR_EACH(i, n) {
         const float value = x[i];
         const unsigned bits = to_bits(value);
-        const unsigned rounded = value != value ? bits | 0x400000u : bits + 0x7fffu + (bits >> 16 & 1);
+        const unsigned rounded =
+            value != value ? bits | 0x400000u : bits + 0x7fffu + (bits >> 16 & 1);
         out[i] = bfloat16 ? (unsigned short)(rounded >> 16) : f16_bits(value);
     }
 }
@@ -136,7 +138,8 @@ extern "C" __global__ void zero_nonfinite(float *x, i64 n) {
 __device__ inline double column_dot(const float *x, idx rows, idx cols, idx a, idx b) {
     __shared__ double total;
     double sum = 0;
-    for (idx r = threadIdx.x; r < rows; r += BLOCK) sum += (double)x[r * cols + a] * x[r * cols + b];
+    for (idx r = threadIdx.x; r < rows; r += BLOCK)
+        sum += (double)x[r * cols + a] * x[r * cols + b];
     sum = block_sum(sum);
     if (threadIdx.x == 0) total = sum;
     __syncthreads();
@@ -151,7 +154,8 @@ extern "C" __global__ void orthonormalize(float *x, i64 rows, i64 cols) {
             for (idx earlier = 0; earlier < col; earlier++) {
                 const double overlap = column_dot(x, rows, cols, earlier, col);
                 for (idx r = threadIdx.x; r < rows; r += BLOCK)
-                    x[r * cols + col] = (float)(x[r * cols + col] - overlap * x[r * cols + earlier]);
+                    x[r * cols + col] =
+                        (float)(x[r * cols + col] - overlap * x[r * cols + earlier]);
             }
             const double norm = sqrt(column_dot(x, rows, cols, col, col));
             const double scale = norm <= 0.5 * pass ? 0 : 1 / norm;

@@ -1,6 +1,6 @@
-// Implicit-GEMM convolutions in one to three dimensions on tensor cores (mma.cuh, tiles.cuh,
-// conv.cuh). The left operand is loaded directly from each pixel's window (counter.cuh,
-// window.cuh), without an im2col buffer.
+// Implicit-GEMM convolutions in one to three dimensions on tensor cores. The left operand is
+// loaded directly from each pixel's window, without an im2col buffer.
+#include "conv.cuh"
 
 // out (pixels, outputs) = windows of x (pixels, taps * c) times w (taps * c, outputs).
 extern "C" __global__ void __launch_bounds__(THREADS, 2)

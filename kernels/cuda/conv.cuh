@@ -3,6 +3,9 @@
 // A matmul is partitioned by tiles of 128 rows x COLS columns, by groups, by `splits` parts of the
 // reduction dimension (split-K), and by stride phases (see gradient_axis). Split-K sums go to
 // `parts` (splits, elements of the result), which conv_sum adds in order.
+#pragma once
+#include "tiles.cuh"
+#include "window.cuh"
 
 // WHOLE promises that each group's channels fill 16-byte packs and that all arrays are aligned.
 // Otherwise this is checked at run time, and the rest is copied element by element.

@@ -1,5 +1,5 @@
-// Gradients of conv.cu, also as implicit GEMMs (mma.cuh, tiles.cuh, conv.cuh, counter.cuh,
-// window.cuh).
+// Gradients of conv.cu, also as implicit GEMMs.
+#include "conv.cuh"
 
 // dx (pixels, c) = windows of dy (pixels, taps * outputs) times w (taps * outputs, c).
 extern "C" __global__ void __launch_bounds__(THREADS, 2)

@@ -1,5 +1,7 @@
 // The final pass of split-K convolutions (conv.cu): add the partial sums in order, then apply bias
 // and ReLU.
+#include "common.cuh"
+
 extern "C" __global__ void conv_sum(const ACC *parts, const ACC *bias, REAL *out, i64 n, i64 cols,
                                     i64 splits, int relu) {
     const idx size = n, width = cols;

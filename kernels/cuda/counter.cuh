@@ -1,5 +1,8 @@
 // A mixed-radix counter, with digits (x, y, z, unbounded) or (channel, x, y, z), that advances
 // without divisions.
+#pragma once
+#include "common.cuh"
+
 struct Counter {
     int at[4];
 

@@ -1,4 +1,5 @@
 // Embedding lookup and its gradient.
+#include "common.cuh"
 
 extern "C" __global__ void embedding_forward(const REAL *table, const i64 *ids, REAL *y, i64 count,
                                              i64 width) {

@@ -1,24 +1,27 @@
-// Shared code of flash attention (flash.cu, flash_back.cu). A block owns 128 rows (queries or keys)
-// of one head, 16 or 32 per warp. The other operand streams through shared memory in
+// Shared code of flash attention (flash.cu, flash_backward.cu). A block owns 128 rows (queries or
+// keys) of one head, 16 or 32 per warp. The other operand streams through shared memory in
 // double-buffered tiles. Compiled for head dimension HEAD, a multiple of 16.
+#pragma once
+#include "fragments.cuh"
+
 #ifndef HEAD
 #define HEAD 64
 #endif
 #define TILE_ROWS (HEAD * (int)sizeof(REAL) <= 128 ? 64 : HEAD * (int)sizeof(REAL) <= 256 ? 32 : 16)
 #define CHUNK (TILE_ROWS < 32 ? TILE_ROWS : 32) // rows of a tile that are worked on at once
-#define LENGTH (HEAD + PACK) // row stride of a tile, padded to avoid bank conflicts
+#define TILE_STRIDE (HEAD + PACK) // row stride of a tile, padded to avoid bank conflicts
 #define STEPS (HEAD / STEP)
 #ifndef WARPS
 #define WARPS 8 // or 4 in the forward pass, where 32 rows then share each load from shared memory
 #endif
-#define OWN (128 / WARPS) // rows of a warp
-#define STACK (OWN / 16)  // fragments of 16 rows
+#define WARP_ROWS (128 / WARPS)     // rows of a warp
+#define WARP_TILES (WARP_ROWS / 16) // fragments of 16 rows
 // Blocks that share a multiprocessor
 #define RESIDENT (WARPS == 4 || (HEAD * (int)sizeof(REAL) <= 128 && !EXACT) ? 2 : 1)
 #define LOG2E 1.4426950408889634f
-#define NOTHING -1e30f // score of masked positions
+#define MASKED_SCORE -1e30f // score of masked positions
 
-typedef REAL Tile[TILE_ROWS * LENGTH];
+typedef REAL Tile[TILE_ROWS * TILE_STRIDE];
 
 // The rows of a thread block.
 struct Rows {
@@ -29,8 +32,8 @@ struct Rows {
 // Schedule later blocks first if they have more work.
 __device__ inline Rows block_rows(const attention_geometry &g, idx rows, bool later_first) {
     const int pairs = (int)(g.n * g.heads), block = blockIdx.x / pairs,
-              last = (int)((rows + WARPS * OWN - 1) / (WARPS * OWN)) - 1;
-    return {(int)(blockIdx.x % pairs), (later_first ? last - block : block) * WARPS * OWN};
+              last = (int)((rows + WARPS * WARP_ROWS - 1) / (WARPS * WARP_ROWS)) - 1;
+    return {(int)(blockIdx.x % pairs), (later_first ? last - block : block) * WARPS * WARP_ROWS};
 }
 
 // The first element of a head in an array (n, tokens, heads, dim) whose tokens are `stride` apart.
@@ -47,7 +50,8 @@ __device__ inline void load_tile(REAL *tile, const REAL *from, int stride, int c
                   at = mine % (HEAD / PACK) * PACK;
         const bool valid = row < count;
         if (mine < TILE_ROWS * (HEAD / PACK))
-            copy_async(tile + row * LENGTH + at, valid ? from + row * stride + at : from, valid);
+            copy_async(tile + row * TILE_STRIDE + at, valid ? from + row * stride + at : from,
+                       valid);
     }
 }
 
@@ -62,16 +66,17 @@ struct WarpRows {
         from = rows, stride = row_stride, count = row_count;
 #pragma unroll
         for (int step = 0; step < STEPS && !EXACT; step++)
-            load_factor(kept[step], from, stride, count, step);
+            load_fragment_a(kept[step], from, stride, count, step);
     }
     // 16 x 16 sums += one step of these rows times b.
-    __device__ void multiply(float (&low)[4], float (&high)[4], int step, const Right &b) const {
+    __device__ void multiply(float (&low)[4], float (&high)[4], int step,
+                             const FragmentB &b) const {
         if constexpr (EXACT) {
             unsigned a[4];
-            load_factor(a, from, stride, count, step);
-            times(low, high, a, b);
+            load_fragment_a(a, from, stride, count, step);
+            mma_16x16(low, high, a, b);
         } else {
-            times(low, high, kept[step], b);
+            mma_16x16(low, high, kept[step], b);
         }
     }
 };

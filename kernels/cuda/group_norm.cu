@@ -1,5 +1,6 @@
 // Computes the per-channel vectors of group norm from the partial sums (strips, samples, cols) of
 // segments.cu. There are `count` warps, one per sample and channel group.
+#include "common.cuh"
 
 // The channels of a group of one sample.
 struct Group {

@@ -4,6 +4,8 @@
 // A block owns a "slab" of consecutive 16-byte packs of channels, and every `parts`-th tile of
 // tile_h x tile_w pixels. A thread owns one pack of the slab. Strides within an image are powers of
 // two. mpidl/backend/cuda/grouped.py chooses the sizes so that everything fits in shared memory.
+#include "common.cuh"
+
 #ifndef GROUP
 #define GROUP 1
 #endif

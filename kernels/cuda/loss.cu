@@ -1,13 +1,15 @@
-// Softmax and cross-entropy, fused; see rows.cuh and strips.cuh.
+// Softmax and cross-entropy, fused.
+#include "rows.cuh"
 
-extern "C" __global__ void softmax_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
-                                                 REAL *dlogits, u8 *hit, i64 rows, i64 classes,
-                                                 ACC scale, ACC smoothing) {
+// Rows are `stride` elements apart. dlogits may be logits.
+__device__ inline void cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
+                                     REAL *dlogits, u8 *hit, i64 rows, i64 classes, idx stride,
+                                     ACC scale, ACC smoothing) {
     const ACC spread = smoothing / ACC(classes);
     FOR_ROWS(row, rows) {
-        const REAL *z = logits + row * (idx)classes;
-        REAL *d = dlogits + row * (idx)classes;
-        const Row<1> own(classes, alike(z, d, d), z);
+        const REAL *z = logits + row * stride;
+        REAL *d = dlogits + row * stride;
+        const Row<1> own(classes, same_alignment(z, d, d), z);
         const idx label = labels[row];
         const ACC chosen = label < 0 ? ACC(0) : ACC(z[label]);
         const Top top = largest(own);
@@ -32,6 +34,48 @@ extern "C" __global__ void softmax_cross_entropy(const REAL *logits, const i64 *
     }
 }
 
+extern "C" __global__ void softmax_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
+                                                 REAL *dlogits, u8 *hit, i64 rows, i64 classes,
+                                                 ACC scale, ACC smoothing) {
+    cross_entropy(logits, labels, loss, dlogits, hit, rows, classes, classes, scale, smoothing);
+}
+
+// For logits whose rows are padded, so that the matmuls before and after use tensor cores.
+extern "C" __global__ void padded_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
+                                                REAL *dlogits, u8 *hit, i64 rows, i64 classes,
+                                                ACC scale, ACC smoothing, i64 stride) {
+    cross_entropy(logits, labels, loss, dlogits, hit, rows, classes, stride, scale, smoothing);
+}
+
+// One thread per row, for a few classes at many pixels. dlogits may be logits.
+extern "C" __global__ void narrow_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
+                                                REAL *dlogits, u8 *hit, i64 rows, i64 classes,
+                                                ACC scale, ACC smoothing) {
+    const ACC spread = smoothing / ACC(classes);
+    FOR_EACH(row, rows) {
+        const REAL *z = logits + row * (idx)classes;
+        const idx label = labels[row];
+        const ACC chosen = label < 0 ? ACC(0) : ACC(z[label]);
+        ACC top = z[0], sum = ACC(0), shifted_sum = ACC(0);
+        idx argmax = 0;
+        for (idx c = 1; c < classes; c++) update_argmax(top, argmax, z[c], c);
+        for (idx c = 0; c < classes; c++) {
+            sum += exp(z[c] - top);
+            shifted_sum += z[c] - top;
+        }
+        const ACC factor = label < 0 ? ACC(0) : scale, inverse = ACC(1) / sum;
+        for (idx c = 0; c < classes; c++) {
+            const ACC target = spread + (c == label ? ACC(1) - smoothing : ACC(0));
+            dlogits[row * (idx)classes + c] = (exp(z[c] - top) * inverse - target) * factor;
+        }
+        // `shifted_sum` is -inf if a class is masked
+        const ACC smoothed = spread > ACC(0) ? spread * shifted_sum : ACC(0);
+        loss[row] =
+            label < 0 ? ACC(0) : log(sum) - (ACC(1) - smoothing) * (chosen - top) - smoothed;
+        hit[row] = argmax == label && top == top;
+    }
+}
+
 // Cross-entropy with soft targets.
 extern "C" __global__ void softmax_cross_entropy_shares(const REAL *logits, const ACC *shares,
                                                         ACC *loss, REAL *dlogits, u8 *hit, i64 rows,
@@ -40,7 +84,7 @@ extern "C" __global__ void softmax_cross_entropy_shares(const REAL *logits, cons
         const REAL *z = logits + row * (idx)classes;
         const ACC *t = shares + row * (idx)classes;
         REAL *d = dlogits + row * (idx)classes;
-        const Row<1> own(classes, alike(z, d, d), z);
+        const Row<1> own(classes, same_alignment(z, d, d), z);
         const Top top = largest(own);
         ACC sum = ACC(0), all = ACC(0), weight = ACC(0), along = ACC(0), most = t[0];
         idx place = 0;
@@ -50,13 +94,13 @@ extern "C" __global__ void softmax_cross_entropy_shares(const REAL *logits, cons
             all += v;
             weight += part;
             along += part * v;
-            rise(most, place, part, c);
+            update_argmax(most, place, part, c);
         });
         sum = row_sum(sum);
         all = row_sum(all);
         weight = row_sum(weight);
         along = row_sum(along);
-        const Top wanted = row_top(most, place);
+        const Top wanted = row_argmax(most, place);
         const ACC spread = weight * smoothing / ACC(classes), full = ACC(1) - smoothing,
                   share = weight / sum;
         own.write(d, [&](idx c, const Place &at) {

@@ -1,5 +1,5 @@
-// Tensor cores, for compute capability 8.0 and above: put in front of each source that names
-// mma.cuh. The threads of a warp hold a matrix together, each a fragment of it, laid out as the PTX
+// Tensor cores, for compute capability 8.0 and above.
+// The threads of a warp hold a matrix together, each a fragment of it, laid out as the PTX
 // ISA has it ("Matrix Fragments for mma.m16n8k16 with floating point type", "... mma.m16n8k8",
 // "Warp-level matrix load instruction: ldmatrix"). With group = lane / 4 and place = lane % 4:
 //
@@ -10,6 +10,9 @@
 //            b (8 x 8):   b[i] is at row place + 4 i, column group
 //
 // All threads of a warp call these functions together, but for copy_*.
+#pragma once
+#include "common.cuh"
+
 #ifdef __CUDACC_RTC__
 __device__ inline unsigned shared_address(const void *p) {
     return (unsigned)__cvta_generic_to_shared(p);

@@ -1,5 +1,6 @@
 // Normalization of rows (layer norm with center, RMS norm without) and of segments (batch, group,
-// instance norm), whose statistics are in segments.cu; see strips.cuh and rows.cuh.
+// instance norm), whose statistics are in segments.cu.
+#include "rows.cuh"
 
 extern "C" __global__ void row_norm_forward(const REAL *x, const ACC *gamma, const ACC *beta,
                                             REAL *y, ACC *mean, ACC *rstd, i64 rows, i64 cols,
@@ -21,12 +22,13 @@ extern "C" __global__ void row_norm_forward(const REAL *x, const ACC *gamma, con
     }
 }
 
-extern "C" __global__ void row_norm_backward(const REAL *dy, const REAL *x, const ACC *gamma,
-                                             const ACC *mean, const ACC *rstd, REAL *dx, i64 rows,
-                                             i64 cols, int center) {
-    const bool packed = cols % PACK == 0 && packable(dy, x, gamma, dx);
+__device__ inline void row_gradient(const REAL *dy, const REAL *x, const ACC *gamma,
+                                    const ACC *mean, const ACC *rstd, const REAL *addend, REAL *dx,
+                                    i64 rows, i64 cols, int center) {
+    const bool packed = cols % PACK == 0 && packable(dy, x, gamma, dx) && packable(addend);
     FOR_ROWS(r, rows) {
-        const Row<2> own(cols, packed, x + r * (idx)cols, dy + r * (idx)cols, gamma);
+        Row<2> own(cols, packed, x + r * (idx)cols, dy + r * (idx)cols, gamma);
+        if (addend) own.addend = addend + r * (idx)cols;
         const ACC m = mean[r], s = rstd[r];
         ACC plain = ACC(0), along = ACC(0);
         own.each([&](idx, const Place &at) {
@@ -41,8 +43,22 @@ extern "C" __global__ void row_norm_backward(const REAL *dy, const REAL *x, cons
     }
 }
 
+extern "C" __global__ void row_norm_backward(const REAL *dy, const REAL *x, const ACC *gamma,
+                                             const ACC *mean, const ACC *rstd, REAL *dx, i64 rows,
+                                             i64 cols, int center) {
+    row_gradient(dy, x, gamma, mean, rstd, nullptr, dx, rows, cols, center);
+}
+
+// The same, plus the gradient of a residual connection.
+extern "C" __global__ void row_norm_backward_add(const REAL *dy, const REAL *x, const ACC *gamma,
+                                                 const ACC *mean, const ACC *rstd,
+                                                 const REAL *addend, REAL *dx, i64 rows, i64 cols,
+                                                 int center) {
+    row_gradient(dy, x, gamma, mean, rstd, addend, dx, rows, cols, center);
+}
+
 // Gradients of gamma and beta, summed per strip of rows. With several strips, the last block adds
-// up parts (2, strips, cols); see comes_last.
+// up parts (2, strips, cols); see is_last_block.
 template <int SIZE>
 __device__ inline void parameters(const REAL *dy, const REAL *x, const ACC *mean, const ACC *rstd,
                                   ACC *parts, ACC *dgamma, ACC *dbeta, unsigned *tickets, idx rows,
@@ -67,7 +83,7 @@ __device__ inline void parameters(const REAL *dy, const REAL *x, const ACC *mean
             first[own.col + k] = along[k];
             if (dbeta) second[own.col + k] = plain[k];
         }
-        if (!parts || !comes_last<SIZE>(tickets, strips, own)) return;
+        if (!parts || !is_last_block<SIZE>(tickets, strips, own)) return;
         add_parts<SIZE>(parts, dgamma, strips, cols, own);
         if (dbeta) add_parts<SIZE>(parts + strips * cols, dbeta, strips, cols, own);
     });

@@ -1,4 +1,5 @@
 // Optimizer steps, one fused pass over the flat buffers.
+#include "common.cuh"
 
 #define FOUR 4
 struct alignas(16) Four {

@@ -1,5 +1,6 @@
-// Element-wise passes: bias, ReLU and its gradient, input normalization; sums over rows (see
-// strips.cuh) and of whole arrays.
+// Element-wise passes: bias, ReLU and its gradient, input normalization; sums over rows and of
+// whole arrays; residual additions, copies and casts.
+#include "strips.cuh"
 
 template <int SIZE>
 __device__ inline void add_bias(REAL *y, const ACC *bias, idx rows, idx cols, int relu) {
@@ -46,7 +47,7 @@ extern "C" __global__ void scale_u8(const u8 *x, REAL *y, i64 n, ACC scale, ACC 
     FOR_EACH(i, n - packs * PACK) y[packs * PACK + i] = ACC(x[packs * PACK + i]) * scale + shift;
 }
 
-// Sum each strip of rows. With several strips, the last block adds them up; see comes_last.
+// Sum each strip of rows. With several strips, the last block adds them up; see is_last_block.
 template <int SIZE>
 __device__ inline void sums(const REAL *x, ACC *parts, ACC *out, unsigned *tickets, idx rows,
                             idx cols, idx strips) {
@@ -61,7 +62,7 @@ __device__ inline void sums(const REAL *x, ACC *parts, ACC *out, unsigned *ticke
         ACC *place = parts ? parts + own.strip * cols : out;
         for (int k = 0; k < SIZE && own.is_first() && own.col < cols; k++)
             place[own.col + k] = sum[k];
-        if (parts && comes_last<SIZE>(tickets, strips, own))
+        if (parts && is_last_block<SIZE>(tickets, strips, own))
             add_parts<SIZE>(parts, out, strips, cols, own);
     });
 }
@@ -137,4 +138,45 @@ extern "C" __global__ void round_copy(const ACC *x, REAL *y, i64 n) {
         ((Pack *)y)[p] = out;
     }
     FOR_EACH(i, n - packs * PACK) y[packs * PACK + i] = x[packs * PACK + i];
+}
+
+// Convert 16-bit activations to the accumulation type.
+extern "C" __global__ void widen_copy(const REAL *x, ACC *y, i64 n) {
+    const idx packs = packable(x, y) ? n / PACK : 0;
+    FOR_EACH(p, packs) {
+        const Pack in = ((const Pack *)x)[p];
+        Run<ACC, PACK> out;
+        for (int k = 0; k < PACK; k++) out.v[k] = in.v[k];
+        ((Run<ACC, PACK> *)y)[p] = out;
+    }
+    FOR_EACH(i, n - packs * PACK) y[packs * PACK + i] = x[packs * PACK + i];
+}
+
+extern "C" __global__ void add(const REAL *a, const REAL *b, REAL *out, i64 n, int relu) {
+    map2(a, b, out, n, [=](idx, ACC x, ACC y) { return relu && x + y < ACC(0) ? ACC(0) : x + y; });
+}
+
+template <int SIZE>
+__device__ inline void copy_strided(const REAL *x, const REAL *addend, REAL *out, idx rows,
+                                    idx cols, idx x_stride, idx out_stride) {
+    each_part<SIZE>(1, rows, cols, 0, [=](const Part &part) {
+        for (idx r = part.row; r < part.last && part.col < cols; r += part.step) {
+            Run<REAL, SIZE> values = run<SIZE>(x + r * x_stride + part.col);
+            if (addend) {
+                const Run<REAL, SIZE> other = run<SIZE>(addend + r * cols + part.col);
+                for (int k = 0; k < SIZE; k++) values.v[k] = ACC(values.v[k]) + ACC(other.v[k]);
+            }
+            *(Run<REAL, SIZE> *)(out + r * out_stride + part.col) = values;
+        }
+    });
+}
+
+// out = x, or x + addend, for matrices whose rows are a stride apart: a concatenation or its
+// gradient. addend is contiguous, and may be out.
+extern "C" __global__ void copy_rows(const REAL *x, const REAL *addend, REAL *out, i64 rows,
+                                     i64 cols, i64 x_stride, i64 out_stride) {
+    if ((cols | x_stride | out_stride) % PACK == 0 && packable(x, addend, out))
+        copy_strided<PACK>(x, addend, out, rows, cols, x_stride, out_stride);
+    else
+        copy_strided<1>(x, addend, out, rows, cols, x_stride, out_stride);
 }

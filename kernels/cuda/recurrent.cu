@@ -1,5 +1,7 @@
 // The element-wise part of recurrent cells, after the matmuls. Gates are concatenated in the order
 // i, f, g, o (LSTM) and r, z, n (GRU).
+#include "common.cuh"
+
 __device__ inline ACC sigmoid(ACC x) {
     return ACC(1) / (ACC(1) + exp(-x));
 }

@@ -1,6 +1,7 @@
-// Helpers for kernels that process a whole row with blockDim.x threads (a warp or a block). Must
-// follow strips.cuh. Each thread caches up to HELD 16-byte packs of the row in registers and
-// rereads only the rest.
+// Helpers for kernels that process a whole row with blockDim.x threads (a warp or a block). Each
+// thread caches up to HELD 16-byte packs of the row in registers and rereads only the rest.
+#pragma once
+#include "strips.cuh"
 
 // The values at one column: from the one or two row arrays, and from two vectors that all rows
 // share.
@@ -15,6 +16,7 @@ struct Row {
     static const int HELD = 8 / N;
     const REAL *x, *y;
     const ACC *slope, *level;
+    const REAL *addend = nullptr; // a third row, which `write` adds to its results
     idx cols, lead, packs;
     Run<REAL, PACK> held[HELD][N];
 
@@ -43,9 +45,13 @@ struct Row {
         Run<ACC, SIZE> first, second;
         if (slope) first = run<SIZE>(slope + c);
         if (level) second = run<SIZE>(level + c);
-        for (int k = 0; k < SIZE; k++)
-            result.v[k] = f(c + k, Place{in[0].v[k], in[N - 1].v[k], slope ? first.v[k] : ACC(0),
-                                         level ? second.v[k] : ACC(0)});
+        if (out && addend) result = run<SIZE>(addend + c);
+        for (int k = 0; k < SIZE; k++) {
+            const ACC value =
+                f(c + k, Place{in[0].v[k], in[N - 1].v[k], slope ? first.v[k] : ACC(0),
+                               level ? second.v[k] : ACC(0)});
+            result.v[k] = out && addend ? value + ACC(result.v[k]) : value;
+        }
         if (out) *(Run<REAL, SIZE> *)(out + c) = result;
     }
     template <class F>
@@ -75,14 +81,14 @@ struct Row {
 };
 
 // Return whether the addresses are equal modulo 16.
-__device__ inline bool alike(const void *a, const void *b, const void *c) {
+__device__ inline bool same_alignment(const void *a, const void *b, const void *c) {
     const unsigned long long first = (unsigned long long)a;
     return (((first ^ (unsigned long long)b) | (first ^ (unsigned long long)c)) & 15) == 0;
 }
 
 // Reduce with f over the threads of a row, within and then across warps. All get the result.
 template <class T, class F>
-__device__ inline T over_row(T value, F f) {
+__device__ inline T row_reduce(T value, F f) {
     for (int offset = WARP / 2; offset > 0; offset /= 2)
         value = f(value, __shfl_xor_sync(FULL, value, offset));
     if (blockDim.x == WARP) return value;
@@ -95,7 +101,7 @@ __device__ inline T over_row(T value, F f) {
     return value;
 }
 __device__ inline ACC row_sum(ACC value) {
-    return over_row(value, [](ACC a, ACC b) { return a + b; });
+    return row_reduce(value, [](ACC a, ACC b) { return a + b; });
 }
 
 // The maximum and its first index.
@@ -103,21 +109,21 @@ struct Top {
     ACC value;
     int place;
 };
-__device__ inline void rise(ACC &top, idx &place, ACC value, idx c) {
+__device__ inline void update_argmax(ACC &top, idx &place, ACC value, idx c) {
     if (value > top || (value == top && c < place)) {
         top = value;
         place = c;
     }
 }
-__device__ inline Top row_top(ACC value, idx place) {
+__device__ inline Top row_argmax(ACC value, idx place) {
     const auto higher = [](ACC a, ACC b) { return b > a || b != b ? b : a; };
-    const ACC top = over_row(value, higher);
+    const ACC top = row_reduce(value, higher);
     const int mine = value == top ? (int)place : 0x7fffffff;
-    return Top{top, over_row(mine, [](int a, int b) { return b < a ? b : a; })};
+    return Top{top, row_reduce(mine, [](int a, int b) { return b < a ? b : a; })};
 }
 __device__ inline Top largest(const Row<1> &row) {
     ACC top = row.x[0];
     idx place = 0;
-    row.each([&](idx c, const Place &at) { rise(top, place, at.x, c); });
-    return row_top(top, place);
+    row.each([&](idx c, const Place &at) { update_argmax(top, place, at.x, c); });
+    return row_argmax(top, place);
 }

@@ -1,4 +1,5 @@
-// Statistics of segments, and batch norm; see segments.cuh and strips.cuh.
+// Statistics of segments, and batch norm.
+#include "segments.cuh"
 
 extern "C" __global__ void strip_moments(const REAL *x, ACC *mean, ACC *m2, i64 segments, i64 rows,
                                          i64 cols, i64 strips) {
@@ -82,11 +83,13 @@ extern "C" __global__ void batch_norm_scale(const REAL *weight, const REAL *bias
 // If scale and shift are given, dy is first masked by the ReLU of x * scale + shift.
 extern "C" __global__ void batch_norm_dots(REAL *dy, const REAL *x, const ACC *scale,
                                            const ACC *shift, const ACC *center, ACC *sum_dy,
-                                           ACC *sum_dyx, i64 rows, i64 cols, i64 strips) {
+                                           ACC *sum_dyx, i64 parts, i64 rows, i64 cols,
+                                           i64 strips) {
     if (cols % PACK == 0 && packable(dy, x, scale, shift) && packable(center))
-        dots<PACK>(dy, x, nullptr, scale, shift, center, sum_dy, sum_dyx, 1, rows, cols, strips);
+        dots<PACK>(dy, x, nullptr, scale, shift, center, sum_dy, sum_dyx, parts, rows, cols,
+                   strips);
     else
-        dots<1>(dy, x, nullptr, scale, shift, center, sum_dy, sum_dyx, 1, rows, cols, strips);
+        dots<1>(dy, x, nullptr, scale, shift, center, sum_dy, sum_dyx, parts, rows, cols, strips);
 }
 
 // Compute a, b and c for dx = a * dy + b * x + c, from this rank's strips or from all-reduced
@@ -128,14 +131,16 @@ extern "C" __global__ void batch_norm_slopes(REAL *dweight, REAL *dbias, const R
 template <int SIZE>
 __device__ inline void input_gradient(const REAL *dy, const REAL *x, const ACC *scale,
                                       const ACC *shift, const ACC *a, const ACC *b, const ACC *c,
-                                      REAL *out, idx rows, idx cols) {
-    each_part<SIZE>(1, rows, cols, 0, [=](const Part &own) {
+                                      REAL *out, idx parts, idx rows, idx cols) {
+    each_part<SIZE>(parts, rows, cols, 0, [=](const Part &own) {
         if (own.col >= cols) return;
-        const auto vector = [&](const ACC *v) { return run<SIZE>(v + own.col); };
+        const auto vector = [&](const ACC *v) {
+            return run<SIZE>(v + own.segment * cols + own.col);
+        };
         const Run<ACC, SIZE> slope = vector(a), tilt = vector(b), level = vector(c),
                              up = vector(scale ? scale : a), over = vector(shift ? shift : a);
         for (idx r = own.row; r < own.last; r += own.step) {
-            const idx i = r * cols + own.col;
+            const idx i = (own.segment * rows + r) * cols + own.col;
             Run<REAL, SIZE> g = run<SIZE>(dy + i);
             const Run<REAL, SIZE> in = run<SIZE>(x + i);
             for (int k = 0; k < SIZE; k++) {
@@ -150,9 +155,9 @@ __device__ inline void input_gradient(const REAL *dy, const REAL *x, const ACC *
 
 extern "C" __global__ void batch_norm_dx(const REAL *dy, const REAL *x, const ACC *scale,
                                          const ACC *shift, const ACC *a, const ACC *b, const ACC *c,
-                                         REAL *out, i64 rows, i64 cols) {
+                                         REAL *out, i64 parts, i64 rows, i64 cols) {
     if (cols % PACK == 0 && packable(dy, x, scale, shift) && packable(a, b, c, out))
-        input_gradient<PACK>(dy, x, scale, shift, a, b, c, out, rows, cols);
+        input_gradient<PACK>(dy, x, scale, shift, a, b, c, out, parts, rows, cols);
     else
-        input_gradient<1>(dy, x, scale, shift, a, b, c, out, rows, cols);
+        input_gradient<1>(dy, x, scale, shift, a, b, c, out, parts, rows, cols);
 }

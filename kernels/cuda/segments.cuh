@@ -1,5 +1,7 @@
 // Sums over the rows of segments; see strips.cuh. The first pass sums strips of rows across the
 // whole device, and the second adds the strips in a fixed order.
+#pragma once
+#include "strips.cuh"
 
 template <int SIZE>
 __device__ inline void moments(const REAL *x, ACC *mean, ACC *m2, idx segments, idx rows, idx cols,

@@ -1,14 +1,15 @@
-// Row-wise softmax and regression losses; see rows.cuh and strips.cuh.
+// Row-wise softmax and regression losses.
+#include "rows.cuh"
 
 extern "C" __global__ void softmax_forward(const REAL *x, REAL *y, i64 rows, i64 cols,
                                            int logarithm) {
     FOR_ROWS(r, rows) {
         const REAL *in = x + r * (idx)cols;
         REAL *out = y + r * (idx)cols;
-        const Row<1> own(cols, alike(in, out, out), in);
+        const Row<1> own(cols, same_alignment(in, out, out), in);
         ACC top = in[0], sum = ACC(0);
         own.each([&](idx, const Place &at) { top = at.x > top ? at.x : top; });
-        top = row_top(top, 0).value;
+        top = row_argmax(top, 0).value;
         own.each([&](idx, const Place &at) { sum += exp(at.x - top); });
         sum = row_sum(sum);
         const ACC shift = top + log(sum), share = ACC(1) / sum;
@@ -23,7 +24,7 @@ extern "C" __global__ void softmax_backward(const REAL *dy, const REAL *y, REAL 
     FOR_ROWS(r, rows) {
         const REAL *of = y + r * (idx)cols, *g = dy + r * (idx)cols;
         REAL *out = dx + r * (idx)cols;
-        const Row<2> own(cols, alike(of, g, out), of, g);
+        const Row<2> own(cols, same_alignment(of, g, out), of, g);
         ACC sum = ACC(0);
         own.each([&](idx, const Place &at) { sum += logarithm ? at.y : at.y * at.x; });
         sum = row_sum(sum);

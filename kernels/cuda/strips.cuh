@@ -1,7 +1,9 @@
-// Helpers that split a tall matrix into strips of rows, which blocks process in parallel. Prepended
-// to every source that mentions this file. x is (segments, rows, cols): `segments` consecutive
-// matrices.
-#define TALL 512 // maximum threads per block
+// Helpers that split a tall matrix into strips of rows, which blocks process in parallel.
+// x is (segments, rows, cols): `segments` consecutive matrices.
+#pragma once
+#include "common.cuh"
+
+#define MAX_THREADS 512 // maximum threads per block
 
 // SIZE consecutive elements, read with a single load if aligned.
 template <class T, int SIZE>
@@ -43,7 +45,7 @@ __device__ inline void each_part(idx segments, idx rows, idx cols, idx strips, F
 // Sum over the threads of a block that share columns, in a fixed order. All get the result.
 template <class T, int SIZE>
 __device__ inline void column_totals(T (&value)[SIZE], idx width) {
-    __shared__ Run<T, SIZE> held[TALL];
+    __shared__ Run<T, SIZE> held[MAX_THREADS];
     const idx t = threadIdx.x;
     __syncthreads(); // the last sums have been read
     for (int k = 0; k < SIZE; k++) held[t].v[k] = value[k];
@@ -59,7 +61,7 @@ __device__ inline void column_totals(T (&value)[SIZE], idx width) {
 // Return whether this block is the last to finish its columns, in which case the other blocks'
 // writes are visible to it. tickets: one counter per column group, 0 between kernels.
 template <int SIZE>
-__device__ inline bool comes_last(unsigned *tickets, idx strips, const Part &own) {
+__device__ inline bool is_last_block(unsigned *tickets, idx strips, const Part &own) {
     __shared__ bool last;
     __threadfence();
     __syncthreads();

@@ -5,8 +5,11 @@
 // An operand is stored in 16-byte packs, in one of two layouts. "Narrow" has one line per result
 // row (or column), running along K. "Wide" has one line per step of K, running along the rows (or
 // columns). Packs are swizzled within a line to avoid bank conflicts.
+#pragma once
+#include "mma.cuh"
+
 #ifndef COLS
-#define COLS 128 // or 64
+#define COLS 128 // or 64 or 32
 #endif
 #ifndef EXACT
 #define EXACT 0
@@ -22,6 +25,7 @@ __device__ inline int narrow_at(int line, int pack) {
 }
 template <int WIDTH>
 __device__ inline int wide_at(int line, int pack) {
+    if constexpr (WIDTH / PACK == 4) return narrow_at(line, pack);
     return line * (WIDTH / PACK) + (pack ^ (sizeof(REAL) == 2 ? line % 8 : line % 4 * 2));
 }
 

@@ -1,5 +1,7 @@
 // Maps convolution outputs to the inputs that they read, without divisions in loops (counter.cuh).
 // A tap is one position of the convolution kernel.
+#pragma once
+#include "counter.cuh"
 
 // Along one axis, tap j of output i reads input i * stride + first + j * step.
 struct Axis {

@@ -22,9 +22,10 @@ from mpidl.backend.array import Array
 from mpidl.backend.cuda import sequence
 from mpidl.backend.cuda.checks.fast_paths import enabled_fast_paths
 from mpidl.backend.cuda.compress import DeviceCompressOps
-from mpidl.backend.cuda.conv import DeviceConvOps
+from mpidl.backend.cuda.conv import POOLING, DeviceConvOps
+from mpidl.backend.cuda.glue import DeviceGlueOps
 from mpidl.backend.cuda.graphs import Graphs
-from mpidl.backend.cuda.launch import KernelLauncher
+from mpidl.backend.cuda.launch import KernelLauncher, count_sms
 from mpidl.backend.cuda.matmul import strips
 from mpidl.backend.cuda.matmul.dense import DeviceDenseOps, make_products
 from mpidl.backend.cuda.matmul.stacks import StackedProducts
@@ -36,7 +37,7 @@ from mpidl.backend.cuda.staging import Numbers, PinnedStaging
 from mpidl.backend.ops import Ops
 from mpidl.errors import BackendError
 
-_MULTI_PASS = strips.DIVIDED | sequence.DIVIDED  # operations made of several kernels
+_MULTI_PASS = strips.DIVIDED | sequence.DIVIDED | POOLING  # operations made of other kernels
 SMALL_GRAPHS = 1 / 16  # of the memory in use: graphs up to this size survive eager work
 
 
@@ -67,6 +68,7 @@ class CupyOps(
     DeviceConvOps,
     DeviceCompressOps,
     DeviceDenseOps,
+    DeviceGlueOps,
     DeviceSumOps,
     DeviceBatchNormOps,
     DeviceGroupNormOps,
@@ -85,6 +87,7 @@ class CupyOps(
     column_bytes = 256 << 20
     captures = True
     pools = True
+    fuses_glue = True
     pass_samples = 1024
     largest_head = 256  # attention.cu keeps a head in the registers of a warp
 
@@ -95,6 +98,7 @@ class CupyOps(
         self.memory = int(cp.cuda.runtime.memGetInfo()[1])
         self.pass_bytes = (8 if self.memory >= 32 << 30 else 1) << 30
         self.capability = divmod(int(cp.cuda.Device(self.device).compute_capability), 10)
+        self.sms = count_sms()
         self.half_types = half_types(self.capability)
         self._launcher = KernelLauncher()
         self.fast_paths = enabled_fast_paths(self.device)

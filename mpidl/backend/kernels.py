@@ -19,6 +19,7 @@ from mpidl import environment
 
 _ENUMERATOR = re.compile(r"\b([A-Z][A-Z0-9_]*)\s*=\s*(\d+)")
 _STRUCT = re.compile(r"typedef struct \{(.*?)\}\s*(\w+);", re.S)
+_INCLUDE = re.compile(r'^#include "([\w./]+)"$', re.M)
 _FIELDS = re.compile(r"long long ([\w, ]+);")
 
 
@@ -32,12 +33,6 @@ def kernel_folder() -> Path:
     except ImportError:
         return Path(__file__).parents[2] / "kernels"
     return Path(installed.__path__[0])
-
-
-def shared_headers() -> str:
-    """Return the text of codes.h and geometry.h."""
-    folder = kernel_folder()
-    return (folder / "codes.h").read_text() + (folder / "geometry.h").read_text()
 
 
 @cache
@@ -71,21 +66,6 @@ LEVELS: dict[str, frozenset[str]] = {
     "v2": frozenset({"sse4_2", "ssse3", "popcnt", "cx16"}),
     "generic": frozenset(),
 }
-
-TENSOR_HEADER = "mma.cuh"  # needs compute capability 8.0
-# Optional CUDA headers, in dependency order
-HEADERS = (
-    TENSOR_HEADER,
-    "counter.cuh",
-    "tiles.cuh",
-    "window.cuh",
-    "conv.cuh",
-    "strips.cuh",
-    "segments.cuh",
-    "rows.cuh",
-    "fragments.cuh",
-    "flash.cuh",
-)
 
 
 def cpu_flags() -> frozenset[str]:
@@ -140,19 +120,38 @@ def load_library() -> tuple[ctypes.CDLL, str] | None:
 
 
 def cuda_source(family: str) -> str:
-    """Return the CUDA source of one kernel family, including the headers that it needs."""
-    return with_headers((kernel_folder() / "cuda" / f"{family}.cu").read_text())
+    """Return the CUDA source of one kernel family, with its headers expanded."""
+    return expand_includes(_read_cuda(f"{family}.cu"))
 
 
-def with_headers(text: str) -> str:
-    """Prepend the required headers to CUDA source text.
+def _read_cuda(name: str) -> str:
+    return (kernel_folder() / "cuda" / name).read_text().replace("#pragma once\n", "")
 
-    A header in `HEADERS` is required if the text mentions its file name, usually in a comment.
-    `#include` is not used because CuPy's cache does not detect changes to included files.
+
+def expand_includes(text: str, included: set[str] | None = None) -> str:
+    """Replace each `#include "NAME"` of CUDA source text with that header, once for each header.
+
+    NVRTC could do this itself, but CuPy's cache would not detect changes to the headers.
+
+    Args:
+        included: Receives the names of the headers.
     """
-    headers = ["common.cuh", *(name for name in HEADERS if name in text)]
-    folder = kernel_folder() / "cuda"
-    return shared_headers() + "".join((folder / name).read_text() for name in headers) + text
+    names = set() if included is None else included
+
+    def expand(match: re.Match[str]) -> str:
+        if match[1] in names:
+            return ""
+        names.add(match[1])
+        return expand_includes(_read_cuda(match[1]), names)
+
+    return _INCLUDE.sub(expand, text)
+
+
+def uses_tensor_cores(family: str) -> bool:
+    """Return whether a CUDA source includes mma.cuh, which needs compute capability 8.0."""
+    included: set[str] = set()
+    expand_includes(_read_cuda(f"{family}.cu"), included)
+    return "mma.cuh" in included
 
 
 def element_types(family: str) -> tuple[str, ...]:
@@ -161,7 +160,7 @@ def element_types(family: str) -> tuple[str, ...]:
     Tensor-core kernels do not support double.
     """
     short = ("float", "f16", "bf16")
-    return short if TENSOR_HEADER in cuda_source(family) else (*short, "double")
+    return short if uses_tensor_cores(family) else (*short, "double")
 
 
 def cuda_families() -> list[str]:

@@ -28,14 +28,21 @@ _FLASH = (("HEAD", "g.dim"), ("EXACT", "exact"))
 _POOL_IN = "real(g.n*g.h*g.w*g.c)"
 _POOL_OUT = "real(g.n*g.oh*g.ow*g.c)"
 
+
+def _pooling(family: str, signature: str) -> Kernel:
+    """Return the entry of a 2-D max pooling kernel, which a GPU runs as `max_pool`."""
+    general = "max_pool_backward" if signature.startswith("dy") else "max_pool"
+    return Kernel(family, signature, None, (PLAIN, C), passes=(general,))
+
+
 CONVOLUTIONS: dict[str, Kernel] = {
     "im2col": Kernel(
-        "columns",
+        "im2col",
         f"x:{_IMAGE} columns:{_COLUMN} g:conv_geometry",
         packs("g.n", "g.od", "g.oh", "g.ow", "g.c"),
     ),
     "col2im": Kernel(
-        "columns",
+        "im2col",
         f"columns:{_COLUMN} out:{_IMAGE} g:conv_geometry",
         packs("g.n", "g.d", "g.h", "g.w", "g.c"),
     ),
@@ -111,25 +118,29 @@ CONVOLUTIONS: dict[str, Kernel] = {
     "maxpool_nd_backward": Kernel(
         "pooling", f"dy:{_PIXELS} x:{_IMAGE} y:{_PIXELS} out:{_IMAGE} g:conv_geometry", None, (C,)
     ),
-    "maxpool2d_forward": Kernel(
-        "pool2d",
-        f"x:{_POOL_IN} out:{_POOL_OUT} g:pool_geometry",
-        packs("g.n", "g.oh", "g.ow", "g.c"),
-    ),
-    "maxpool2d_backward": Kernel(
+    "maxpool2d_forward": _pooling("pool2d", f"x:{_POOL_IN} out:{_POOL_OUT} g:pool_geometry"),
+    "maxpool2d_backward": _pooling(
         "pool2d",
         f"dy:{_POOL_OUT} x:{_POOL_IN} y:{_POOL_OUT} out:{_POOL_IN} g:pool_geometry relu:code",
-        packs("g.n", "g.h", "g.w", "g.c"),
     ),
-    "maxpool_forward": Kernel(
-        "pooling",
-        f"x:{_POOL_IN} out:{_POOL_OUT} place:int64(g.n*g.oh*g.ow*g.c) g:pool_geometry",
-        packs("g.n", "g.oh", "g.ow", "g.c"),
+    "maxpool_forward": _pooling(
+        "pooling", f"x:{_POOL_IN} out:{_POOL_OUT} place:int64(g.n*g.oh*g.ow*g.c) g:pool_geometry"
     ),
-    "maxpool_backward": Kernel(
+    "maxpool_backward": _pooling(
+        "pooling", f"dy:{_POOL_OUT} place:int64(g.n*g.oh*g.ow*g.c) out:{_POOL_IN} g:pool_geometry"
+    ),
+    "max_pool": Kernel(
         "pooling",
-        f"dy:{_POOL_OUT} place:int64(g.n*g.oh*g.ow*g.c) out:{_POOL_IN} g:pool_geometry",
-        packs("g.n", "g.h", "g.w", "g.c"),
+        f"x:{_IMAGE} out:{_PIXELS} argmax:int64?({_OUTPUTS}) g:conv_geometry",
+        packs("g.n", "g.od", "g.oh", "g.ow", "g.channels"),
+        (PLAIN, CUDA),
+    ),
+    "max_pool_backward": Kernel(
+        "pooling",
+        f"dy:{_PIXELS} x:real?(g.n*g.d*g.h*g.w*g.channels) y:real?({_OUTPUTS}) "
+        f"argmax:int64?({_OUTPUTS}) out:{_IMAGE} g:conv_geometry relu:code",
+        packs("g.n", "g.d", "g.h", "g.w", "g.channels"),
+        (PLAIN, CUDA),
     ),
     "avgpool_forward": Kernel(
         "pooling",
@@ -156,7 +167,8 @@ CONVOLUTIONS: dict[str, Kernel] = {
 
 _INPUT = "real(parts*rows*cols)"
 _STRIPS = "acc(strips*parts*cols)"
-_ROWS = "real(rows*cols)"
+_PER_PART = "acc(parts*cols)"
+_RELU_LINE = "scale:acc?(parts*cols) shift:acc?(parts*cols)"  # the ReLU mask is x scale + shift > 0
 _VECTOR = "real(cols)"
 _SUMS = "real?(strips*cols)"
 _PARAMETERS = f"weight:{_VECTOR} bias:{_VECTOR}"
@@ -194,9 +206,9 @@ SEGMENTS: dict[str, Kernel] = {
     ),
     "batch_norm_dots": Kernel(
         "segments",
-        f"dy:{_ROWS} x:{_ROWS} scale:acc?(cols) shift:acc?(cols) center:acc(cols) "
-        "sum_dy:acc(strips*cols) sum_dyx:acc(strips*cols) rows:size cols:size strips:size",
-        strips("cols", "strips"),
+        f"dy:{_INPUT} x:{_INPUT} {_RELU_LINE} center:{_PER_PART} sum_dy:{_STRIPS} "
+        f"sum_dyx:{_STRIPS} parts:size rows:size cols:size strips:size",
+        strips("cols", "strips", "parts"),
         (CUDA,),
     ),
     "batch_norm_slopes": Kernel(
@@ -209,9 +221,9 @@ SEGMENTS: dict[str, Kernel] = {
     ),
     "batch_norm_dx": Kernel(
         "segments",
-        f"dy:{_ROWS} x:{_ROWS} scale:acc?(cols) shift:acc?(cols) a:acc(cols) b:acc(cols) "
-        f"c:acc(cols) out:{_ROWS} rows:size cols:size",
-        packs("rows", "cols"),
+        f"dy:{_INPUT} x:{_INPUT} {_RELU_LINE} a:{_PER_PART} b:{_PER_PART} c:{_PER_PART} "
+        f"out:{_INPUT} parts:size rows:size cols:size",
+        packs("parts", "rows", "cols"),
         (CUDA,),
     ),
     "group_norm_vectors": Kernel(
@@ -328,14 +340,14 @@ SEQUENCES: dict[str, Kernel] = {
         constants=(*_FLASH, ("WARPS", "warps")),
     ),
     "attention_flash_q": Kernel(
-        "flash_back",
+        "flash_backward",
         f"{_ATTENTION} along:{_LSE} dq:view {_HEADS} exact:code",
         groups("g.n", "g.heads", "g.tq", items=128),
         (CUDA,),
         constants=_FLASH,
     ),
     "attention_flash_kv": Kernel(
-        "flash_back",
+        "flash_backward",
         f"dout:{_QUERIES} q:view k:view v:view lse:{_LSE} along:{_LSE} dk:view dv:view {_HEADS} "
         "exact:code",
         groups("g.n", "g.heads", "g.tk", items=128),
@@ -366,7 +378,7 @@ SEQUENCES: dict[str, Kernel] = {
         (CUDA,),
     ),
     "draw_tokens": Kernel(
-        "draw",
+        "sampling",
         "logits:real(rows*cols) how:int64(rows*5) out:int64(rows) rows:size cols:size",
         blocks("rows"),
         (CUDA,),

@@ -221,7 +221,7 @@ KERNELS: dict[str, Kernel] = {
     "scale_u8": Kernel(
         "pointwise", "x:uint8(n) out:real(n) n:size scale:number shift:number", each("n")
     ),
-    "round_copy": Kernel("pointwise", "x:acc(n) out:real(n) n:size", each("n"), (CUDA,)),
+    "round_copy": Kernel("pointwise", "x:acc(n) out:real(n) n:size", packs("n"), (CUDA,)),
     "act_forward": Kernel("activation", "x:real(n) out:real(n) n:size kind:code", each("n")),
     "act_backward": Kernel(
         "activation", "dy:real(n) x:real(n) y:real(n) out:real(n) n:size kind:code", each("n")
@@ -230,7 +230,14 @@ KERNELS: dict[str, Kernel] = {
     "ramp_backward": Kernel(
         "activation", f"dy:real(n) x:real(n) out:real(n) n:size {_RAMP}", None, (C,)
     ),
-    "add": Kernel("pointwise", "a:real(n) b:real(n) out:real(n) n:size relu:code", None, (C,)),
+    "add": Kernel("pointwise", "a:real(n) b:real(n) out:real(n) n:size relu:code", packs("n")),
+    "widen_copy": Kernel("pointwise", "x:real(n) out:acc(n) n:size", packs("n"), (PLAIN, CUDA)),
+    "copy_rows": Kernel(
+        "pointwise",
+        "x:view addend:real?(rows*cols) out:view rows:size cols:size x_stride:size out_stride:size",
+        packs("rows", "cols"),
+        (PLAIN, CUDA),
+    ),
     "sparse_along": Kernel(
         "pointwise",
         "x:real(before*size*after) out:real(before*count*after) starts:int64(bounds) "
@@ -255,6 +262,13 @@ KERNELS: dict[str, Kernel] = {
         f"dy:{_ROWS} x:{_ROWS} gamma:acc(cols) mean:acc(rows) rstd:acc(rows) out:{_ROWS} "
         "rows:size cols:size center:code",
         rows("rows", "cols", held=4),
+    ),
+    "row_norm_backward_add": Kernel(
+        "norm",
+        f"dy:{_ROWS} x:{_ROWS} gamma:acc(cols) mean:acc(rows) rstd:acc(rows) addend:{_ROWS} "
+        f"out:{_ROWS} rows:size cols:size center:code",
+        rows("rows", "cols", held=4),
+        (PLAIN, CUDA),
     ),
     "row_norm_parameters": Kernel(
         "norm",
@@ -364,6 +378,20 @@ KERNELS: dict[str, Kernel] = {
         "logits:real(rows*classes) labels:int64(rows) loss:acc(rows) dlogits:real(rows*classes) "
         "hit:uint8(rows) rows:size classes:size scale:number smoothing:number",
         rows("rows", "classes"),
+    ),
+    "padded_cross_entropy": Kernel(
+        "loss",
+        "logits:view labels:int64(rows) loss:acc(rows) dlogits:view hit:uint8(rows) rows:size "
+        "classes:size scale:number smoothing:number stride:size",
+        rows("rows", "classes"),
+        (PLAIN, CUDA),
+    ),
+    "narrow_cross_entropy": Kernel(
+        "loss",
+        "logits:real(rows*classes) labels:int64(rows) loss:acc(rows) dlogits:real(rows*classes) "
+        "hit:uint8(rows) rows:size classes:size scale:number smoothing:number",
+        each("rows"),
+        (PLAIN, CUDA),
     ),
     "softmax_cross_entropy_shares": Kernel(
         "loss",

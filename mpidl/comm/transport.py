@@ -128,7 +128,10 @@ def _new_stream(like: Any) -> Any:
         return TensorStream(like.device, new=True)
     from cupy.cuda import Stream
 
-    return Stream(non_blocking=True)
+    try:  # communication should not wait for the queued blocks of a large kernel
+        return Stream(non_blocking=True, priority=-1)
+    except TypeError:  # before CuPy 14
+        return Stream(non_blocking=True)
 
 
 def device_selector(like: Any) -> Callable[[], None]:

@@ -26,6 +26,7 @@ from mpidl.modeling.inputs import Inputs
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
+from mpidl.nn.logits import padded_logits
 from mpidl.nn.losses.base import RegressionLoss
 from mpidl.nn.model import release_activations
 from mpidl.optim import RunState
@@ -210,8 +211,10 @@ class _EvaluationPasses:
     def _run(self, sums: Sums, arrays: Arrays, start: int) -> Sums:
         task = self.inputs.task
         self.model.runtime.key = 0, EVALUATION, start
-        outputs, _ = self.through.forward(self.inputs.features(arrays))
-        result = self.loss(outputs, self.inputs.targets(arrays), 1)
+        features, targets = self.inputs.features(arrays), self.inputs.targets(arrays)
+        with padded_logits(self.through, self.loss, targets, overwrite=False):
+            outputs, _ = self.through.forward(features)
+            result = self.loss(outputs, targets, 1)
         task.add(sums, score_outputs(task, self.model.ops, outputs, result, arrays))
         return sums
 

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import zip_longest
 from types import MappingProxyType
-from typing import Any
+from typing import Any, TypeVar
 
 from mpidl.backend import Array, Ops, Workspace
 from mpidl.backend.contract.basic import Nonlinearity
@@ -26,6 +26,7 @@ from mpidl.nn.specs import Shape as Shape
 # Takes the gradient of the output, which it may overwrite; writes parameter gradients into the flat
 # buffer; returns the gradient of the input, or None if it is not needed.
 Backward = Callable[[Array], "Array | None"]
+T = TypeVar("T")
 
 
 @with_former_names
@@ -102,6 +103,10 @@ class Layer(ABC):
     capturable = False
     recordable = False
     autocasts = False
+    # Residual additions, which `Residual` offers to built-in layers during one of their passes. A
+    # layer that adds the array to its output or to its input gradient resets the attribute.
+    _output_addend: Array | None = None
+    _gradient_addend: Array | None = None
 
     def __init_subclass__(cls, *, base: bool = False, **kwargs: Any) -> None:
         """Check that the class defines `kind`, unless it is only a base class (`base=True`)."""
@@ -220,6 +225,23 @@ class Layer(ABC):
         """
         return None
 
+    @property
+    def _overwrites_gradient(self) -> bool:
+        """Whether the backward pass may overwrite or return the gradient that it receives."""
+        return True
+
+    def _take_output_addend(self, shape: Shape) -> Array | None:
+        if (addend := self._output_addend) is None:
+            return None
+        self._output_addend = None
+        return addend.reshape(shape)
+
+    def _take_gradient_addend(self, shape: Shape) -> Array | None:
+        if (addend := self._gradient_addend) is None:
+            return None
+        self._gradient_addend = None
+        return addend.reshape(shape)
+
     def value(self, name: str) -> Array:
         """Return a view of the parameter `name` in the compute dtype."""
         return self.parameters.compute_value(f"{self.name}.{name}")
@@ -270,6 +292,29 @@ class ShapePreserving(Layer, base=True):
 
     def output_shape(self, shape: Shape) -> Shape:
         return shape
+
+
+def is_builtin(layer: Layer) -> bool:
+    """Return whether a layer is mpidl's own, and neither a user's subclass nor model-parallel."""
+    return type(layer).__module__.startswith("mpidl.nn.layers.")
+
+
+def offer_addend(
+    layer: Layer, attribute: str, addend: Array | None, run: Callable[[], T]
+) -> tuple[T, bool]:
+    """Call `run`, in which `layer` may add `addend` to a result. Also return whether it did.
+
+    Args:
+        attribute: "_output_addend" or "_gradient_addend"; see `Layer`.
+    """
+    is_possible = layer.ops.fuses_glue and is_builtin(layer)
+    if addend is None or not (is_possible and addend.flags.c_contiguous):
+        return run(), False
+    setattr(layer, attribute, addend)
+    try:
+        return run(), getattr(layer, attribute) is None
+    finally:
+        setattr(layer, attribute, None)
 
 
 def run_layers(

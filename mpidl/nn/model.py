@@ -17,7 +17,7 @@ from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ShapeError
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
-from mpidl.nn.layer import Backward, Layer, Shape, number_layers, run_layers
+from mpidl.nn.layer import Backward, Layer, Shape, is_builtin, number_layers, run_layers
 from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import ActivationPool, Runtime
@@ -214,7 +214,8 @@ class Model:
         )
         self.capturable = all(layer.capturable for layer in self.walk())
         self.recordable = all(layer.recordable for layer in self.walk())
-        self._is_pure = part is None and all(map(_is_pure, self.walk()))
+        # Built-in layers only read their weights, and are safe to run twice.
+        self._is_pure = part is None and all(map(is_builtin, self.walk()))
         self._packed: PackedWeights | None = None
 
     def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
@@ -463,11 +464,6 @@ def release_activations(model: Model) -> None:
     """Free the activation memory that no training pass holds. The next pass allocates it again."""
     for activations in model._passes.free:
         activations.release()
-
-
-def _is_pure(layer: Layer) -> bool:
-    """Return whether a layer is known to only read its weights, and to be safe to run twice."""
-    return type(layer).__module__.startswith("mpidl.nn.layers.")
 
 
 def declare_layers(

@@ -18,14 +18,15 @@ from tests.softgpu.memory import heap
 ARCHITECTURE, DEVICES = map(int, os.environ.get("MPIDL_SOFTGPU", "80,1").split(","))
 MEMORY = 8 << 30
 MAJOR, MINOR = divmod(ARCHITECTURE, 10)
+SMS = {70: 80, 80: 108}.get(ARCHITECTURE, 132)  # of a V100, an A100 and an H100
 _PROPERTIES = {
     "name": b"PTX interpreter",
     "major": MAJOR,
     "minor": MINOR,
     "totalGlobalMem": MEMORY,
-    "multiProcessorCount": 132,
+    "multiProcessorCount": SMS,
 }
-_ATTRIBUTES = {1: 1024, 8: 48 << 10, 10: 32, 16: 132, 75: MAJOR, 76: MINOR}  # cudaDeviceAttr
+_ATTRIBUTES = {1: 1024, 8: 48 << 10, 10: 32, 16: SMS, 75: MAJOR, 76: MINOR}  # cudaDeviceAttr
 # cudaError
 INVALID_VALUE, OUT_OF_MEMORY, INVALID_CONFIGURATION, INVALID_DEVICE = 1, 2, 9, 101
 UNSUPPORTED, INVALIDATED, UNJOINED, ISOLATION, CAPTURED_EVENT = 900, 901, 904, 905, 907

@@ -178,10 +178,10 @@ class Library:
         key, alignment = (ctypes.c_uint64 * 2).from_address(algorithm)
         _require(key == hash(problem.key) & (1 << 62) - 1)
         _require(all(address and address % alignment == 0 for address in (a, b, c, d)))
-        _require(c == d and c_layout == d_layout and space and space % 256 == 0 and size >= 4 << 20)
+        _require(c_layout == d_layout and space and space % 256 == 0 and size >= 4 << 20)
         counters.products += 1
         device.submit(
-            problem.work(_number(alpha, problem), _number(beta, problem), a, b, d), stream
+            problem.work(_number(alpha, problem), _number(beta, problem), a, b, c, d), stream
         )
 
 
@@ -212,7 +212,7 @@ class Bits:
 
 
 class _Problem:
-    """A product of given descriptors: D = alpha * op(A) @ op(B) + beta * D, by columns."""
+    """A product of given descriptors: D = alpha * op(A) @ op(B) + beta * C, by columns."""
 
     def __init__(self, product: Made, a: Made, b: Made, d: Made) -> None:
         self.product, self.layouts = product, (a, b, d)
@@ -271,7 +271,7 @@ class _Problem:
             else stack(address, *form, count, layout.get(6))
         )
 
-    def work(self, alpha: float, beta: float, a: int, b: int, d: int) -> Callable[[], None]:
+    def work(self, alpha: float, beta: float, a: int, b: int, c: int, d: int) -> Callable[[], None]:
         """What the device does later: addresses are read now, memory then."""
         left, right, out = (
             self._matrix(layout, address)
@@ -279,6 +279,7 @@ class _Problem:
         )
         transposed = self.product.get(3), self.product.get(4)
         extra = self._extra(out)
+        addend = self._matrix(self.layouts[2], c)
 
         def run() -> None:
             x, y = (
@@ -287,7 +288,7 @@ class _Problem:
             )
             sums = alpha * (x @ y)
             if beta:
-                sums += beta * out.astype(self.exact)
+                sums += beta * addend.astype(self.exact)
             out[...] = self._finish(sums, x, y, *extra)
 
         return run

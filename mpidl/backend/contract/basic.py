@@ -28,11 +28,14 @@ class Launcher(ABC):
         xp: The numpy or cupy module.
         half_types: The 16-bit dtypes supported for activations and weight copies.
         largest_head: Maximum attention head dimension, or 0 for no limit.
+        fuses_glue: Whether residual additions are fused into the kernels of neighboring layers,
+            and logits are padded for the matmuls and overwritten by their gradient.
     """
 
     xp: Any
     half_types: tuple[np.dtype[Any], ...] = ()
     largest_head = 0
+    fuses_glue = False
 
     @abstractmethod
     def launch(self, name: str, *args: Any) -> None:
@@ -96,6 +99,21 @@ class PointwiseOps(Launcher):
     def assign(self, out: Array, source: Array | float) -> None:
         """Compute out[...] = source, as a call that `Ops.record` can replay."""
         self.include(operator.setitem, out, ..., source)
+
+    def copy_rows(self, x: Array, out: Array, addend: Array | None = None) -> None:
+        """Compute out = x, or out = addend + x. x and out may be slices along their last axis.
+
+        Args:
+            addend: Contiguous, of the shape of x. It may be `out`.
+        """
+        if addend is None:
+            out[...] = x
+        else:
+            self.xp.add(addend, x, out=out)
+
+    def convert(self, x: Array, out: Array) -> None:
+        """Copy x to `out`, which has the same shape and another floating-point dtype."""
+        out[...] = x
 
     def bias_act(self, y: Array, bias: Array, *, relu: bool) -> None:
         """Compute y (rows, cols) = act(y + bias (cols)), in place."""
@@ -245,14 +263,19 @@ class DenseOps(PointwiseOps):
             BackendError: The shapes do not match.
         """
 
+    def matmul_add(self, a: Array, b: Array, bias: Array | None, addend: Array, out: Array) -> None:
+        """Compute out = a @ b + bias + addend. `addend` and `out` are distinct and contiguous."""
+        self.matmul(a, b, out, bias)
+        self.add(out, addend, out, relu=False)
+
     def matmul_each(
         self, a: Array, b: Array, out: Array, *, accumulate: bool = False, subtract: bool = False
     ) -> None:
         """Compute the batched matmul out[i] = a[i] @ b[i] in full precision.
 
         Args:
-            a: (s, m, k), or (m, k) to broadcast. All arrays are float32 or float64 and may be views
-                with any strides.
+            a: (s, m, k), or (m, k) to broadcast. The arrays may be views with any strides. They
+                are float32 or float64, and on a GPU also 16-bit.
             b: (s, k, n), or (k, n) to broadcast.
             out: (s, m, n).
             accumulate: Add to `out`.
@@ -332,6 +355,10 @@ class DenseOps(PointwiseOps):
                 (m, n) @ (n, p).
         """
         return matrix
+
+    def padded_length(self, cols: int, dtype: DTypeLike) -> int:
+        """Return the row stride, at least `cols`, at which matmuls with a wide matrix are fast."""
+        return cols
 
     def dense_backward(
         self, x: Array, w: Array, dy: Array, dw: Array, db: Array | None, dx: Array | None

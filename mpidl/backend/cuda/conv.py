@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,8 +16,9 @@ from mpidl.backend.cuda.grouped import Direction, GroupedTiling, tile_grouped
 from mpidl.backend.cuda.stem import pack_stem
 
 ROWS, DEPTH = 128, 64  # rows per tile, bytes of K per pipeline stage; see kernels/cuda/tiles.cuh
-DEVICE = 132  # SMs to keep busy; constant, so that the summation order is the same on all GPUs
 LEAST = 8  # minimum number of pipeline stages per split-K block
+RESIDENT = 2  # blocks per SM: the launch bounds of the kernels
+MAX_WAVES = 3  # of a weight gradient, whose partial sums grow with the number of blocks
 
 
 class Tiling(NamedTuple):
@@ -25,7 +27,7 @@ class Tiling(NamedTuple):
     Attributes:
         splits: Number of split-K parts, which a second kernel sums.
         blocks: Total number of thread blocks.
-        width: Columns per tile, 64 or 128.
+        width: Columns per tile, 32, 64 or 128.
     """
 
     splits: int
@@ -33,34 +35,57 @@ class Tiling(NamedTuple):
     width: int
 
 
-def tiling(
-    rows: int,
-    cols: int,
-    depth: int,
-    copies: int,
-    *,
-    exact: bool = False,
-    each: int = 1,
-    large: bool = False,
-) -> Tiling:
-    """Choose the widest tiles that keep the GPU busy; use split-K if there are too few tiles.
+class Gemm(NamedTuple):
+    """The matmuls of one launch.
 
-    Args:
+    Attributes:
         rows: Rows of the result.
         cols: Columns of the result.
         depth: Length of the reduction dimension, in bytes.
-        copies: Number of matmuls of this size in the same launch.
+        copies: Number of matmuls of this size.
         exact: Whether each float32 operand is split into two TF32 parts, which leaves too few
             registers for wide tiles.
-        each: Target number of blocks per multiprocessor.
+        packed: Whether the operands are read as aligned 16-byte vectors.
+    """
+
+    rows: int
+    cols: int
+    depth: int
+    copies: int
+    exact: bool
+    packed: bool
+
+
+@lru_cache(maxsize=1024)
+def tiling(gemm: Gemm, sms: int, *, is_deep: bool = False, large: bool = False) -> Tiling:
+    """Choose the widest tiles that keep the GPU busy; use split-K if there are too few tiles.
+
+    Args:
+        sms: Number of SMs of the device.
+        is_deep: Whether the blocks come from split-K, as in a weight gradient. Their number is
+            then chosen to fill whole waves.
         large: Choose the tile width as if there were enough tiles.
     """
-    down = -(-rows // ROWS) * copies
-    large = large or down * -(-cols // 128) >= DEVICE
-    wide = 128 if cols > 64 and large and not exact else 64
-    tiles = down * -(-cols // wide)
-    splits = max(1, min(each * DEVICE // max(1, tiles), depth // (DEPTH * LEAST)))
-    return Tiling(splits, tiles * splits, wide)
+    down = -(-gemm.rows // ROWS) * gemm.copies
+    max_splits = max(1, gemm.depth // (DEPTH * LEAST))
+    large = large or down * -(-gemm.cols // 128) * (max_splits if is_deep else 1) >= sms
+    width = 32 if gemm.cols <= 32 and gemm.packed else 64
+    if gemm.cols > 64 and large and not gemm.exact:
+        width = 128
+    tiles = down * -(-gemm.cols // width)
+    if is_deep:
+        splits = _fill_waves(max(1, tiles), RESIDENT * sms, max_splits)
+    else:
+        splits = max(1, min(sms // max(1, tiles), max_splits))
+    return Tiling(splits, tiles * splits, width)
+
+
+def _fill_waves(tiles: int, wave: int, max_splits: int) -> int:
+    """Return the smallest split count that leaves almost as few SMs idle as the best one."""
+    counts = [min(max(1, waves * wave // tiles), max_splits) for waves in range(1, MAX_WAVES + 1)]
+    durations = [-(-tiles * splits // wave) / splits for splits in counts]
+    limit = 1.1 * min(durations)
+    return next(splits for splits, time in zip(counts, durations, strict=True) if time <= limit)
 
 
 class DeviceConvOps(ConvOps):
@@ -68,12 +93,14 @@ class DeviceConvOps(ConvOps):
 
     Attributes:
         capability: The compute capability of the device, (major, minor).
+        sms: The number of SMs of the device.
         tf32: Whether float32 operands may be rounded to TF32.
         large_tiles: Whether small convolutions use the tiles of large ones, for the self-test.
         fast_paths: Which fast paths are enabled; see `mpidl.backend.cuda.checks.fast_paths`.
     """
 
     capability: tuple[int, int] = (0, 0)
+    sms: int
     tf32 = large_tiles = False
     fast_paths: dict[str, bool]
 
@@ -103,12 +130,11 @@ class DeviceConvOps(ConvOps):
             x, w, g = stem.pack_images(self.xp, x), padded, stem.packed
         depth = g.taps * (g.in_channels // g.groups) * x.itemsize
         rows = len(x) * math.prod(g.out_size)
-        exact = self._is_exact(x)
-        cut = tiling(
-            rows, g.out_channels // g.groups, depth, g.groups, exact=exact, large=self.large_tiles
-        )
+        exact, packed = self._is_exact(x), _is_packed(g, x, w, out, b)
+        gemm = Gemm(rows, g.out_channels // g.groups, depth, g.groups, exact, packed)
+        cut = tiling(gemm, self.sms, large=self.large_tiles)
         parts = self._parts_of(out, cut.splits)
-        how = _packed(g, x, w, out, b), int(exact), int(relu)
+        how = int(packed), int(exact), int(relu)
         self.launch("conv_forward", x, w, b, out, parts, g.record(len(x)), *cut, *how)
         if parts is not None:
             self._add(parts, b, out, relu)
@@ -128,17 +154,11 @@ class DeviceConvOps(ConvOps):
         phases = math.prod(g.stride)
         depth = g.taps * (g.out_channels // g.groups) * dy.itemsize // phases
         pixels = len(dy) * math.prod(sizes)
-        exact = self._is_exact(dy)
-        cut = tiling(
-            pixels,
-            g.in_channels // g.groups,
-            depth,
-            g.groups * phases,
-            exact=exact,
-            large=self.large_tiles,
-        )
+        exact, packed = self._is_exact(dy), _is_packed(g, dy, w, out)
+        gemm = Gemm(pixels, g.in_channels // g.groups, depth, g.groups * phases, exact, packed)
+        cut = tiling(gemm, self.sms, large=self.large_tiles)
         parts = self._parts_of(out, cut.splits)
-        how = _packed(g, dy, w, out), int(exact)
+        how = int(packed), int(exact)
         self.launch("conv_input_gradient", dy, w, out, parts, g.record(len(dy)), *cut, *how)
         if parts is not None:
             self._add(parts, None, out, False)
@@ -173,16 +193,23 @@ class DeviceConvOps(ConvOps):
         """Compute the weight gradient as an implicit GEMM."""
         pixels = len(x) * math.prod(g.out_size)
         rows, cols = g.taps * (g.in_channels // g.groups), g.out_channels // g.groups
-        exact = self._is_exact(x)
-        cut = tiling(
-            rows, cols, pixels * x.itemsize, g.groups, exact=exact, each=2, large=self.large_tiles
-        )
+        exact, packed = self._is_exact(x), _is_packed(g, x, dy, dw)
+        gemm = Gemm(rows, cols, pixels * x.itemsize, g.groups, exact, packed)
+        cut = tiling(gemm, self.sms, is_deep=True, large=self.large_tiles)
         parts = self._parts_of(dw, cut.splits)
         sums = dw if parts is None else parts
-        how = _packed(g, x, dy, sums), int(exact)
+        how = int(packed), int(exact)
         self.launch("conv_weight_gradient", x, dy, sums, g.record(len(x)), *cut, *how)
         if parts is not None:
             self.column_sums(parts, dw.reshape(-1))
+
+    def maxpool_nd_forward(self, x: Array, out: Array, g: ConvGeometry) -> None:
+        self.launch("max_pool", x, out, None, g.record(len(x)))
+
+    def maxpool_nd_backward(
+        self, dy: Array, x: Array, y: Array, out: Array, g: ConvGeometry
+    ) -> None:
+        self.launch("max_pool_backward", dy, x, y, None, out, g.record(len(x)), 0)
 
     def _tile_grouped(
         self, g: ConvGeometry, direction: Direction, *arrays: Any
@@ -192,7 +219,7 @@ class DeviceConvOps(ConvOps):
             return None
         if any(array.data.ptr % 16 for array in arrays):
             return None
-        return tile_grouped(g, len(arrays[0]), arrays[0].itemsize, direction)
+        return tile_grouped(g, len(arrays[0]), arrays[0].itemsize, direction, self.sms)
 
     def _is_implicit(self, x: Array) -> bool:
         path = "exact_convolution" if self._is_exact(x) else "implicit_convolution"
@@ -213,13 +240,35 @@ class DeviceConvOps(ConvOps):
         self.launch("conv_sum", parts, b, out, *sizes, int(relu))
 
 
-def _packed(g: ConvGeometry, *arrays: Any) -> int:
-    """Return 1 if all arrays can be read as aligned 16-byte vectors, else 0."""
+def _is_packed(g: ConvGeometry, *arrays: Any) -> bool:
+    """Return whether all arrays can be read as aligned 16-byte vectors."""
     run = 16 // arrays[0].itemsize
     fits = all(channels // g.groups % run == 0 for channels in (g.in_channels, g.out_channels))
-    return int(fits and all(a is None or a.data.ptr % 16 == 0 for a in arrays))
+    return fits and all(a is None or a.data.ptr % 16 == 0 for a in arrays)
 
 
 def _matrices(*arrays: Array) -> Iterator[Array]:
     """Reshape the images and weights of a 1x1 convolution to matrices."""
     return (array.reshape(-1, array.shape[-1]) for array in arrays)
+
+
+def _as_3d(g: Any) -> Any:
+    """Convert a `pool_geometry` struct to the `conv_geometry` struct of the same windows."""
+    n, height, width, channels, k, stride, pad = g.item()[:7]
+    windows = (1, k, k), (1, stride, stride), (0, pad, pad)
+    return ConvGeometry((1, height, width), channels, channels, *windows).record(n)
+
+
+# Launchers of the table's 2-D max pooling entries, which all run the kernels for 1 to 3 axes
+POOLING: dict[str, Callable[..., None]] = {
+    "maxpool2d_forward": lambda launch, x, out, g: launch("max_pool", x, out, None, _as_3d(g)),
+    "maxpool_forward": lambda launch, x, out, argmax, g: launch(
+        "max_pool", x, out, argmax, _as_3d(g)
+    ),
+    "maxpool2d_backward": lambda launch, dy, x, y, out, g, relu: launch(
+        "max_pool_backward", dy, x, y, None, out, _as_3d(g), relu
+    ),
+    "maxpool_backward": lambda launch, dy, argmax, out, g: launch(
+        "max_pool_backward", dy, None, None, argmax, out, _as_3d(g), 0
+    ),
+}

@@ -10,7 +10,7 @@ from mpidl.backend.contract.conv import ConvGeometry
 
 GROUP_SIZES = (1, 2, 4)  # channels per group; larger groups are faster on tensor cores
 THREADS, PIXELS_PER_THREAD, SHARED_PACKS = 256, 4, 3072  # as in grouped.cu
-BLOCKS = 4 * 132  # to launch; constant, so that the summation order is the same on all GPUs
+BLOCKS_PER_SM = 4
 Direction = Literal["forward", "input", "weights"]
 
 
@@ -34,12 +34,13 @@ class GroupedTiling(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def tile_grouped(
-    g: ConvGeometry, images: int, itemsize: int, direction: Direction
+    g: ConvGeometry, images: int, itemsize: int, direction: Direction, sms: int
 ) -> GroupedTiling | None:
     """Return the tiling with the least work, or None if grouped.cu does not support the shape.
 
     Args:
         direction: Whether to compute the output, the input gradient or the weight gradient.
+        sms: Number of SMs of the device.
     """
     group = g.in_channels // g.groups
     packs, rest = divmod(g.in_channels * itemsize, 16)
@@ -63,7 +64,7 @@ def tile_grouped(
     # Each part reads or writes all weights, which must stay small beside its pixels
     worthwhile = images * depth * rows * cols // (16 * g.taps * group)
     return GroupedTiling(
-        height, width, slab, slabs, max(1, min(BLOCKS // slabs, tiles, worthwhile))
+        height, width, slab, slabs, max(1, min(BLOCKS_PER_SM * sms // slabs, tiles, worthwhile))
     )
 
 

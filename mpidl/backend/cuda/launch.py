@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from functools import cached_property
+from functools import cache, cached_property
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
@@ -20,9 +20,9 @@ from mpidl.errors import BackendError
 
 BLOCK = 256
 MAX_BLOCKS = 65535
-EACH, MOST = 32, 2112  # for "packs" launches: elements per thread, maximum blocks
-FEW = 264  # with up to this many rows, each row gets a block
-TALL = 512  # threads per block that sums strips; see strips.cuh
+THREAD_ELEMENTS = 32  # of a "packs" launch
+PACK_BLOCKS_PER_SM = 16  # maximum of a "packs" launch
+STRIP_THREADS = 512  # per block that sums strips: MAX_THREADS in strips.cuh
 REAL = {
     np.dtype(np.float32): "float",
     np.dtype(np.float64): "double",
@@ -39,6 +39,16 @@ _PUBLIC = ("shape", "strides", "device")
 _KIND = attrgetter(
     "dtype", "size", *(("_c_contiguous",) if hasattr(cp.ndarray, "_c_contiguous") else _PUBLIC)
 )
+
+
+def count_sms() -> int:
+    """Return the number of streaming multiprocessors (SMs) of the current device."""
+    return _count_sms(cp.cuda.runtime.getDevice())
+
+
+@cache
+def _count_sms(device: int) -> int:
+    return int(cp.cuda.runtime.getDeviceProperties(device)["multiProcessorCount"])
 
 
 class KernelLauncher:
@@ -241,13 +251,15 @@ def cover(kernel: Kernel, args: tuple[Any, ...]) -> tuple[tuple[int, ...], tuple
         warps = kernel.size("warps", args) if "warps" in kernel.position else 8
         return (math.prod(sizes[:-1]) * -(-sizes[-1] // kernel.cover.items),), (32, warps)
     if shape == "packs":
-        return (min(-(-count // (BLOCK * EACH)), MOST),), (BLOCK,)
+        return (min(-(-count // (BLOCK * THREAD_ELEMENTS)), PACK_BLOCKS_PER_SM * count_sms()),), (
+            BLOCK,
+        )
     if shape == "strips":
         column_groups = -(-sizes[0] * _itemsize(kernel, args) // (32 * 16))
         return (column_groups * math.prod(sizes[1:]),), (BLOCK,)
     if shape == "rows":
         return _cover_rows(sizes[0], sizes[1], _itemsize(kernel, args), kernel.cover)
-    return (-(-sizes[0] // 32),), (TALL,)
+    return (-(-sizes[0] // 32),), (STRIP_THREADS,)
 
 
 def _itemsize(kernel: Kernel, args: tuple[Any, ...]) -> int:
@@ -261,5 +273,6 @@ def _cover_rows(
     threads = 32
     while threads < BLOCK and cols * itemsize > 16 * cover.items * threads:
         threads *= 2
-    side = 1 if threads > 32 else max(min(rows // FEW, 8), 1)
+    # Rows share a block only if each SM still gets two blocks.
+    side = 1 if threads > 32 else max(min(rows // (2 * count_sms()), 8), 1)
     return (min(-(-rows // side), MAX_BLOCKS),), (threads, side)

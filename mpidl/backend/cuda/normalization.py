@@ -84,7 +84,7 @@ class DeviceBatchNormOps(BatchNormOps):
         strips = count_strips(rows, cols, 1, x.dtype.itemsize)
         parts = empty_strips(x, strips, cols)
         if norm.addend is None:
-            self.launch("batch_norm_dots", dy, x, *line, center, *parts, rows, cols, strips)
+            self.launch("batch_norm_dots", dy, x, *line, center, *parts, 1, rows, cols, strips)
         else:
             output = out.reshape(x.shape) if norm.relu else None
             self.launch("strip_dots", dy, x, output, center, *parts, 1, rows, cols, strips)
@@ -101,7 +101,7 @@ class DeviceBatchNormOps(BatchNormOps):
             self.launch("batch_norm_slopes", *given)
         if to_input:
             result = dy if dx is None else dx
-            self.launch("batch_norm_dx", dy, x, *line, *slopes, result, rows, cols)
+            self.launch("batch_norm_dx", dy, x, *line, *slopes, result, 1, rows, cols)
 
     def _vectors(self, norm: ChannelNorm, x: Array, *names: str) -> tuple[Array, Array, Array]:
         """Return three (1, cols) workspace arrays in the accumulation dtype."""
@@ -128,7 +128,7 @@ class DeviceGroupNormOps(GroupNormOps):
         sizes = (samples * norm.groups, samples, cols, norm.groups, rows, strips)
         self.launch("group_norm_vectors", *moments, *vectors, *sizes, norm.eps)
         self.segment_affine(x, scale, shift, None, out, relu=norm.relu)
-        norm.kept = scale, center, rstd
+        norm.kept = scale, shift, center, rstd
 
     def group_norm_backward(
         self,
@@ -140,12 +140,13 @@ class DeviceGroupNormOps(GroupNormOps):
         *,
         to_input: bool,
     ) -> None:
-        scale, center, _ = norm.kept
+        scale, shift, center, _ = norm.kept
+        line = (scale, shift) if norm.relu else (None, None)  # recomputes the ReLU mask from x
         output, slopes = out if norm.relu else None, norm.pair("b", "c", x) if to_input else None
         if norm.total is None:
             strips = count_strips(*x.shape[1:], x.shape[0], x.dtype.itemsize)
             sums = empty_strips(x, strips, x.shape[0] * x.shape[2])
-            self.launch("strip_dots", dy, x, output, center, *sums, *x.shape, strips)
+            self.launch("batch_norm_dots", dy, x, *line, center, *sums, *x.shape, strips)
             self._group_slopes(norm, x, sums, gradients, slopes, strips)
         else:
             sums = norm.pair("sum_dy", "sum_dyx", x)
@@ -155,7 +156,7 @@ class DeviceGroupNormOps(GroupNormOps):
                 sums = norm.total(sums[0]), norm.total(sums[1])
                 self._group_slopes(norm, x, sums, None, slopes, 1)
         if slopes is not None:
-            self.segment_dx(dy, x, scale, *slopes, dy)
+            self.launch("batch_norm_dx", dy, x, *line, scale, *slopes, dy, *x.shape)
 
     def _group_slopes(
         self,
@@ -170,6 +171,6 @@ class DeviceGroupNormOps(GroupNormOps):
         samples, rows, cols = x.shape
         count = samples * norm.groups
         warps = (count if slopes else 0) + (8 * -(-cols // 32) if gradients else 0)
-        given = (*sums, norm.weight, *norm.kept[1:], *(gradients or (None, None)))
+        given = (*sums, norm.weight, *norm.kept[2:], *(gradients or (None, None)))
         sizes = (count, samples, cols, norm.groups, rows * norm.ranks, strips, warps)
         self.launch("group_norm_slopes", *given, *(slopes or (None, None)), *sizes)

@@ -186,6 +186,41 @@ def tiles_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
     return [normal(g, *y.shape), x, y, normal(g, *x.shape), sizes, m % 2]
 
 
+def max_pool(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    """Generate windows over three axes, and inputs with many equal values."""
+    windows, channels = conv_geometry(g), CHANNELS[m % 5]
+    pad: Any = tuple(int(g.integers(0, size // 2 + 1)) for size in windows.kernel)
+    geometry = ConvGeometry(windows.size, channels, channels, windows.kernel, windows.stride, pad)
+    x = np.round(normal(g, n % 3, *geometry.size, channels))
+    y = normal(g, n % 3, *geometry.out_size, channels)
+    return [x, y, np.zeros(y.shape, np.int64) if k % 2 else None, geometry.record(n % 3)]
+
+
+def max_pool_back(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    x, y, argmax, sizes = args = max_pool(g, n, m, k)
+    PLAIN["max_pool"](*args)
+    saved = [x, y, None] if argmax is None else [None, None, argmax]
+    return [normal(g, *y.shape), *saved, normal(g, *x.shape), sizes, int(k % 4 == 2)]
+
+
+def copy_rows(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    cols = CHANNELS[m % 5]
+    strides = cols * k, cols + 8 * (n % 3)
+    addend = normal(g, n, cols) if k % 2 else None
+    return [normal(g, n, strides[0]), addend, normal(g, n, strides[1]), n, cols, *strides]
+
+
+def padded_cross_entropy(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    _, labels, loss, _, *rest = cross_entropy(g, n, m, k)
+    stride = m + -m % 8
+    return [normal(g, n, stride) * 3, labels, loss, normal(g, n, stride), *rest, stride]
+
+
+def row_norm_back_add(g: np.random.Generator, n: int, m: int, k: int) -> Args:
+    args = row_norm_back(g, n, m, k)
+    return [*args[:5], normal(g, n, m), *args[5:]]
+
+
 def _int8_weights(g: np.random.Generator, k: int, cols: int, runs: int = 1) -> Args:
     numbers = g.integers(-127, 128, (k, cols)).astype(np.int8)
     packed = pack_int8(numbers, (g.random(cols) / 127).astype(np.float32), runs)
@@ -425,6 +460,14 @@ CASES: dict[str, Case] = {
     "pixel_mean_back": lambda g, n, m, k: [normal(g, n, m), normal(g, n, k, m), n, k, m],
     "maxpool2d_forward": tiles,
     "maxpool2d_backward": tiles_back,
+    "max_pool": max_pool,
+    "max_pool_backward": max_pool_back,
+    "add": lambda g, n, m, k: [*normals(g, *[(n, m)] * 3), n * m, k % 2],
+    "widen_copy": lambda g, n, m, k: [*normals(g, (n, m), (n, m)), n * m],
+    "copy_rows": copy_rows,
+    "row_norm_backward_add": row_norm_back_add,
+    "padded_cross_entropy": padded_cross_entropy,
+    "narrow_cross_entropy": lambda g, n, m, k: cross_entropy(g, n, 1 + m % 8, k),
     "augment_gather": augment.gather,
     "augment_gather_u8": augment.gather_u8,
     "augment_vectors": augment.vectors,

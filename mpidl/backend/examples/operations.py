@@ -97,6 +97,19 @@ def biased(make: ExampleInputs, size: int, *, relu: bool = False) -> Work:
     return work
 
 
+def residual_product(make: ExampleInputs, size: int) -> Work:
+    """Return a test workload with matmuls that add a residual, with and without a bias."""
+    x, w, b, y = _dense_layer(make, size)
+    residual, unbiased = make.normal(*y.shape), make.empty(*y.shape)
+
+    def work() -> Sequence[Any]:
+        make.ops.matmul_add(x, w, b, residual, y)
+        make.ops.matmul_add(x, w, None, residual, unbiased)
+        return y, unbiased
+
+    return work
+
+
 def _dense_layer(make: ExampleInputs, size: int) -> tuple[Array, Array, Array, Array]:
     """Return the input, weight, bias and output of a dense layer."""
     rows, inputs, outputs = 32 * size, 24 * size, 40 * size
@@ -175,6 +188,11 @@ def convolution(make: ExampleInputs, size: int) -> Work:
         _convolve(make, size, 4, 32 * min(size + 3, 16)),
     ]
     return lambda: [result for work in works for result in work()]
+
+
+def medium_convolution(make: ExampleInputs, size: int) -> Work:
+    """Return a test workload with a convolution whose tiles have 64 columns."""
+    return _convolve(make, size, 4, 40)
 
 
 def unaligned_convolution(make: ExampleInputs, size: int) -> Work:

@@ -301,3 +301,37 @@ def segment_dots(
 
 def segment_dx(dy: NDArr, x: NDArr, a: NDArr, b: NDArr, c: NDArr, dx: NDArr, *sizes: int) -> None:
     dx[...] = a[:, None] * dy + b[:, None] * x + c[:, None]
+
+
+# --- references of kernels that fuse operations on a GPU ---
+narrow_cross_entropy = softmax_cross_entropy
+
+
+def padded_cross_entropy(
+    logits: NDArr, labels: NDArr, loss: NDArr, dlogits: NDArr, hit: NDArr, *scalars: Any
+) -> None:
+    classes = scalars[1]
+    arrays = logits[:, :classes], labels, loss, dlogits[:, :classes], hit
+    softmax_cross_entropy(*arrays, *scalars[:-1])
+
+
+def add(a: NDArr, b: NDArr, out: NDArr, n: int, relu: int) -> None:
+    out[...] = np.maximum(a + b, 0) if relu else a + b
+
+
+def widen_copy(x: NDArr, out: NDArr, n: int) -> None:
+    out[...] = x
+
+
+def copy_rows(
+    x: NDArr, addend: NDArr | None, out: NDArr, rows: int, cols: int, *strides: int
+) -> None:
+    out[:, :cols] = x[:, :cols] if addend is None else x[:, :cols] + addend
+
+
+def row_norm_backward_add(
+    dy: NDArr, x: NDArr, gamma: NDArr, mean: NDArr, rstd: NDArr, addend: NDArr, *rest: Any
+) -> None:
+    out = rest[0]
+    row_norm_backward(dy, x, gamma, mean, rstd, *rest)
+    out += addend

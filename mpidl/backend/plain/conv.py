@@ -123,3 +123,40 @@ def pixel_mean(x: NDArr, out: NDArr, n: int, pixels: int, c: int) -> None:
 
 def pixel_mean_back(dy: NDArr, out: NDArr, n: int, pixels: int, c: int) -> None:
     out.reshape(n, pixels, c)[...] = (dy.reshape(n, c) / pixels)[:, None]
+
+
+def _first_maxima(x: NDArr, g: NDArr) -> NDArr:
+    """Return the pixel (n, outputs, channels) of the first maximum of each window."""
+    size, pads = _sizes(g, "d h w"), _sizes(g, "pd ph pw")
+    pixels = np.arange(np.prod(size)).reshape(size)
+    padded = np.pad(pixels, [(pad, pad) for pad in pads], constant_values=-1)
+    windows = np.lib.stride_tricks.sliding_window_view(padded, _sizes(g, "kd kh kw"))
+    windows = windows[tuple(slice(None, None, step) for step in _sizes(g, "sd sh sw"))]
+    windows = windows.reshape(-1, np.prod(windows.shape[3:]))
+    # Padding repeats the window's first pixel, which cannot change the first maximum.
+    first = np.where(windows < 0, pixels.size, windows).min(axis=1, keepdims=True)
+    windows = np.where(windows < 0, first, windows)
+    taps = x.reshape(len(x), pixels.size, x.shape[-1])[:, windows].argmax(axis=2)
+    maxima: NDArr = windows[np.arange(len(windows))[:, None], taps]
+    return maxima
+
+
+def max_pool(x: NDArr, out: NDArr, argmax: NDArr | None, g: NDArr) -> None:
+    maxima = _first_maxima(x, g)
+    pixels = x.reshape(len(x), np.prod(x.shape[1:-1]), x.shape[-1])
+    out[...] = np.take_along_axis(pixels, maxima, axis=1).reshape(out.shape)
+    if argmax is not None:
+        argmax[...] = maxima.reshape(argmax.shape)
+
+
+def max_pool_backward(
+    dy: NDArr, x: NDArr, y: NDArr, argmax: NDArr | None, out: NDArr, g: NDArr, relu: int
+) -> None:
+    images, channels = len(dy), dy.shape[-1]
+    shape = images, np.prod(dy.shape[1:-1]), channels
+    maxima = _first_maxima(x, g) if argmax is None else argmax.reshape(shape)
+    gradient = np.where(y > 0, dy, 0) if relu else dy
+    out[...] = 0
+    pixels = out.reshape(images, np.prod(out.shape[1:-1]), channels)
+    index = np.arange(images)[:, None, None], maxima, np.arange(channels)
+    np.add.at(pixels, index, gradient.reshape(shape))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -39,14 +39,16 @@ class Attention:
         ops.attention_backward(dout, *x, out, lse, *dx, scale=scale, causal=causal)
 
 
-def _matmul(ops: Ops, a: Array, b: Array, out: Array | None = None) -> Any:
-    """Run a batched matmul. CuPy supports that in bfloat16 only from version 14.3 on."""
-    if a.dtype.name != "bfloat16" or [*map(int, ops.xp.__version__.split(".")[:2])] >= [14, 3]:
-        return ops.xp.matmul(a, b) if out is None else ops.xp.matmul(a, b, out=out)
-    result = ops.xp.matmul(a.astype(np.float32), b.astype(np.float32))
-    if out is not None:
-        out[...] = result
-    return result
+def _matmul(ops: Ops, a: Array, b: Array, out: Array) -> None:
+    """Compute out = a @ b for arrays (n, heads, rows, columns) with any strides."""
+    if not ops.captures:
+        out[...] = ops.xp.matmul(a, b)
+        return
+    # A CUDA graph cannot capture `xp.matmul`, and `matmul_each` has only one batch axis.
+    if a.shape[0] > a.shape[1]:
+        a, b, out = (array.transpose(1, 0, 2, 3) for array in (a, b, out))
+    for index in range(len(a)):
+        ops.matmul_each(a[index], b[index], out[index])
 
 
 class DroppedAttention(Attention):
@@ -72,12 +74,13 @@ class DroppedAttention(Attention):
         _matmul(ops, q, k.transpose(0, 1, 3, 2), weights)
         ops.xp.multiply(weights, dim**-0.5, out=weights)
         if causal:
-            future = ops.xp.triu(ops.xp.ones(shape[2:], bool), 1 + shape[3] - tokens)
-            weights[:, :, future] = -np.inf
+            last_visible = ops.xp.arange(shape[3] - tokens, shape[3]).reshape(tokens, 1)
+            future = ops.xp.arange(shape[3]) > last_visible
+            weights[...] = ops.xp.where(future, weights.dtype.type(-np.inf), weights)
         rows = weights.reshape(n * heads * tokens, shape[3])
         ops.softmax_forward(rows, rows)
         self._drop(ops, weights, kept)
-        out[...] = _matmul(ops, kept, v).transpose(0, 2, 1, 3)
+        _matmul(ops, kept, v, out.transpose(0, 2, 1, 3))
 
     def backward(
         self, ops: Ops, dout: Array, x: Heads, out: Array, lse: Array, dx: Heads, *, causal: bool
@@ -86,15 +89,16 @@ class DroppedAttention(Attention):
         shape, memory, swap = (*q.shape[:3], k.shape[2]), self._layer.workspace, (0, 1, 3, 2)
         weights = memory.get("shares", shape, q.dtype)
         kept = memory.get("kept", shape, q.dtype)
-        dx.v[...] = _matmul(ops, kept.transpose(swap), dmixed).transpose(0, 2, 1, 3)
+        dq, dk, dv = (array.transpose(0, 2, 1, 3) for array in dx)
+        _matmul(ops, kept.transpose(swap), dmixed, dv)
         dweights = memory.passing("slope", shape, q.dtype)
         _matmul(ops, dmixed, v.transpose(swap), dweights)
         self._drop(ops, dweights, dweights)
         rows = (-1, shape[3])
         ops.softmax_backward(dweights.reshape(rows), weights.reshape(rows), dweights.reshape(rows))
         ops.xp.multiply(dweights, q.shape[3] ** -0.5, out=dweights)
-        dx.q[...] = _matmul(ops, dweights, k).transpose(0, 2, 1, 3)
-        dx.k[...] = _matmul(ops, dweights.transpose(swap), q).transpose(0, 2, 1, 3)
+        _matmul(ops, dweights, k, dq)
+        _matmul(ops, dweights.transpose(swap), q, dk)
 
 
 class SelfAttention(Layer):
@@ -190,6 +194,10 @@ class SelfAttention(Layer):
         return y.reshape(x.shape), backward
 
     @property
+    def _overwrites_gradient(self) -> bool:
+        return False
+
+    @property
     def own_heads(self) -> int:
         """The number of heads on this rank; fewer than `heads` under tensor parallelism."""
         return self.heads
@@ -198,7 +206,11 @@ class SelfAttention(Layer):
         """Apply the linear projection `name` ("qkv" or "out") to a matrix of rows."""
         weight = self.value(f"{name}.weight")
         y = self.workspace.get(name, (x.shape[0], weight.shape[1]), x.dtype)
-        self.ops.dense_forward(x, weight, self._bias(name), y, relu=False)
+        addend = self._take_output_addend(y.shape) if name == "out" else None
+        if addend is None:
+            self.ops.dense_forward(x, weight, self._bias(name), y, relu=False)
+        else:
+            self.ops.matmul_add(x, weight, self._bias(name), addend, y)
         return y
 
     def _bias(self, name: str) -> Array | None:

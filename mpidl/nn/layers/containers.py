@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate, chain, pairwise
 from math import prod
 from typing import Any, TypeGuard, cast
@@ -14,7 +15,16 @@ import numpy as np
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.errors import DataError, ShapeError
-from mpidl.nn.layer import Backward, Layer, Shape, ShapePreserving, number_layers, run_layers
+from mpidl.nn.layer import (
+    Backward,
+    Layer,
+    Shape,
+    ShapePreserving,
+    is_builtin,
+    number_layers,
+    offer_addend,
+    run_layers,
+)
 from mpidl.nn.layers.activation import Activation, run_ramp
 from mpidl.nn.layers.conv import Conv1D, Conv2D, Conv3D, MaxPool2D
 from mpidl.nn.layers.dense import Dense
@@ -131,6 +141,8 @@ class Composite(Layer, base=True):
 
     def bind(self, ops: Ops, parameters: FlatParameters, runtime: Runtime) -> None:
         super().bind(ops, parameters, runtime)
+        # Whether dy may be read after a sublayer's backward pass. `Recompute` reuses its memory.
+        self._keeps_dy = ops.fuses_glue and not any(isinstance(p, Recompute) for p in self.walk())
         needed = self.needs_input_gradient
         for name, part in self.parts:
             part.name = f"{self.name}.{name}"
@@ -248,9 +260,7 @@ class Residual(Composite):
 
     def _last_norm(self) -> BatchNorm | None:
         """Return the body's final batch norm, if the residual addition can be fused into it."""
-        last = self.parts[0][1]
-        while type(last) is Sequential and last.parts:
-            last = last.parts[-1][1]
+        last = _end_layer(self.parts[0][1], -1)
         is_plain = type(last).forward is BatchNorm.forward  # an override would not add
         return last if isinstance(last, BatchNorm) and is_plain and not last.has_relu else None
 
@@ -258,6 +268,8 @@ class Residual(Composite):
         if (ramp := self.fusable_function) is not None:
             return run_ramp(self, x, ramp)
         body, norm = self.parts[0][1], self._last_norm() if self.ops.adds_in_norms else None
+        if norm is None and self.ops.fuses_glue:
+            return self._forward_fused(x, train=train)
         if norm is None:
             output, body_back = body.forward(x, train=train)
         other, other_back = (
@@ -281,14 +293,60 @@ class Residual(Composite):
                     self.ops.relu_backward(dy, y, dy)
                 kept = self.workspace.passing("dy", dy.shape, dy.dtype)  # the body may overwrite dy
                 self.ops.assign(kept, dy)
-            dx = body_back(dy)
-            shortcut_dx = other_back(kept) if other_back else kept
-            if dx is None or shortcut_dx is None or not self.needs_input_gradient:
-                return None
-            self.ops.add(dx, shortcut_dx.reshape(dx.shape), dx, relu=False)
-            return dx
+            return self._join_gradients(dy, kept, body_back, other_back)
 
         return y, backward
+
+    def _forward_fused(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        """Run the block with the sum inside the last matmul, and without a copy of the gradient."""
+        branches = [part for _, part in self.parts]
+        other, steps = x, []
+        if len(branches) > 1:
+            other, step = branches[0].forward(x, train=train)
+            steps.append(step)
+        last, addend = _end_layer(branches[-1], -1), None if self.has_relu else other
+        run = partial(branches[-1].forward, x, train=train)
+        (y, step), is_added = offer_addend(last, "_output_addend", addend, run)
+        steps.append(step)
+        if not is_added:
+            output, y = y, self.workspace.get("y", y.shape, y.dtype)
+            self.ops.add(output, other, y, relu=self.has_relu)
+        ends = [_end_layer(branch, -1) for branch in branches]
+        is_kept = self._keeps_dy and all(is_builtin(e) and not e._overwrites_gradient for e in ends)
+
+        def backward(dy: Array) -> Array | None:
+            if self.has_relu:
+                self.ops.relu_backward(dy, y, dy)
+            kept = dy
+            if not is_kept:
+                kept = self.workspace.passing("dy", dy.shape, dy.dtype)
+                self.ops.assign(kept, dy)
+            return self._join_gradients(dy, kept, *steps)
+
+        return y, backward
+
+    def _join_gradients(
+        self, dy: Array, kept: Array, body_back: Backward, other_back: Backward | None = None
+    ) -> Array | None:
+        """Return the sum of both branches' input gradients; `kept` is the shortcut's `dy`."""
+        other = kept if other_back is None else body_back(dy)
+        run = partial(body_back, dy) if other_back is None else partial(other_back, kept)
+        first = _end_layer(self.parts[-1][1], 0)  # of the branch that runs now
+        dx, is_added = offer_addend(first, "_gradient_addend", other, run)
+        if dx is None or other is None or not self.needs_input_gradient:
+            return None
+        if not is_added:
+            if other_back is not None:  # the body's gradient receives the sum
+                dx, other = other, dx
+            self.ops.add(dx, other.reshape(dx.shape), dx, relu=False)
+        return dx
+
+
+def _end_layer(layer: Layer, index: int) -> Layer:
+    """Return the first (0) or last (-1) layer of nested sequences, or `layer` if it is none."""
+    while type(layer) is Sequential and layer.parts:
+        layer = layer.parts[index][1]
+    return layer
 
 
 class Concat(Composite):
@@ -323,19 +381,33 @@ class Concat(Composite):
         y = self.workspace.get("y", (*results[0][0].shape[:-1], sum(widths)), x.dtype)
         edges = [sum(widths[:index]) for index in range(len(widths) + 1)]
         for index, (output, _) in enumerate(results):
-            y[..., edges[index] : edges[index + 1]] = output
+            self.ops.copy_rows(output, y[..., edges[index] : edges[index + 1]])
 
         def backward(dy: Array) -> Array | None:
             total: Array | None = None
+            skips = []  # gradients of identity branches, which are added without a copy
             for index, (output, step) in enumerate(results):
+                columns = dy[..., edges[index] : edges[index + 1]]
+                if self._keeps_dy and type(self.parts[index][1]) is Identity and output is x:
+                    skips.append(columns)
+                    continue
                 part = self.workspace.passing(f"dy{index}", output.shape, output.dtype)
-                part[...] = dy[..., edges[index] : edges[index + 1]]
+                self.ops.copy_rows(columns, part)
                 gradient = step(part)
                 if gradient is None or not self.needs_input_gradient:
                     continue
                 # An identity branch returns our scratch array, which can become the accumulator.
                 reuse = total is None and gradient is part and part.shape == x.shape
-                total = part if reuse else self._add(total, gradient, index, x)
+                if skips and total is None and gradient.flags.c_contiguous:
+                    total = self.workspace.passing("dx", x.shape, x.dtype)
+                    self.ops.copy_rows(skips.pop(), total, gradient.reshape(x.shape))
+                else:
+                    total = part if reuse else self._add(total, gradient, index, x)
+            for columns in skips if self.needs_input_gradient else ():
+                addend = total
+                if total is None:
+                    total = self.workspace.passing("dx", x.shape, x.dtype)
+                self.ops.copy_rows(columns, total, addend)
             return total
 
         return y, backward

@@ -12,7 +12,7 @@ from mpidl.backend import Array
 from mpidl.backend.contract.conv import ConvGeometry, PoolGeometry
 from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.errors import ConfigError
-from mpidl.nn.layer import Backward, Layer, Shape
+from mpidl.nn.layer import Backward, Layer, Shape, is_builtin
 from mpidl.nn.specs import ParameterSpec
 
 
@@ -106,6 +106,7 @@ class MaxPoolND(Layer):
     """
 
     kind = "max_pool_nd"
+    capturable = True
 
     def __init__(self, kernel: Shape, stride: Shape, pad: Shape) -> None:
         super().__init__()
@@ -212,6 +213,10 @@ def _to_3d(sizes: tuple[int, ...], fill: int) -> Any:
     return (fill,) * (3 - len(sizes)) + sizes
 
 
+def _as_matrix(array: Array) -> Array:
+    return array.reshape(-1, array.shape[-1])
+
+
 @lru_cache(maxsize=1024)
 def _conv_geometry(
     shape: Shape, channels: int, groups: int, windows: tuple[Shape, ...]
@@ -309,7 +314,10 @@ class _Conv(Layer, base=True):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         y = self.workspace.get("y", (x.shape[0], *self.output_shape(x.shape[1:])), x.dtype)
-        self.convolve(x, y, self.value("bias") if self.bias else None)
+        if self.ops.fuses_glue and is_builtin(self) and self._geometry(x.shape[1:]).is_product:
+            self._multiply(x, y)
+        else:
+            self.convolve(x, y, self.value("bias") if self.bias else None)
 
         def backward(dy: Array) -> Array | None:
             dy = dy.reshape(y.shape)
@@ -320,6 +328,20 @@ class _Conv(Layer, base=True):
             return dx
 
         return y, backward
+
+    @property
+    def _overwrites_gradient(self) -> bool:
+        return self.has_relu
+
+    def _multiply(self, x: Array, y: Array) -> None:
+        """Compute a 1x1 convolution as one matmul, including its bias and a residual addition."""
+        bias = self.addend("bias") if self.bias else None
+        pixels, weight, out = map(_as_matrix, (x, self.value("weight"), y))
+        addend = None if self.has_relu else self._take_output_addend(out.shape)
+        if addend is None:
+            self.ops.dense_forward(pixels, weight, bias, out, relu=self.has_relu)
+        else:
+            self.ops.matmul_add(pixels, weight, bias, addend, out)
 
     def convolve(self, x: Array, y: Array, bias: Array | None, **more: Any) -> None:
         """Write act(conv(x, weight) + bias) to `y`. Keyword arguments go to `ops.conv_forward`."""
@@ -335,7 +357,13 @@ class _Conv(Layer, base=True):
     def _backward(self, x: Array, dy: Array, dbias: Array | None, dx: Array | None) -> None:
         g = self._geometry(x.shape[1:])
         if dx is not None:
-            self.ops.conv_backward_input(dy, self.value("weight"), dx, g)
+            weight = self.value("weight")
+            addend = self._take_gradient_addend((-1, x.shape[-1])) if g.is_product else None
+            if addend is None:
+                self.ops.conv_backward_input(dy, weight, dx, g)
+            else:
+                operands = _as_matrix(dy), _as_matrix(weight).T
+                self.ops.matmul_add(*operands, None, addend, _as_matrix(dx))
         self.compute_gradients(
             lambda: self.ops.conv_backward_weights(x, dy, self.gradient("weight"), dbias, g)
         )

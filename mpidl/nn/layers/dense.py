@@ -49,6 +49,9 @@ class Dense(Layer):
     capturable = True
     recordable = True
     defers_gradients = True
+    _pads_output = (
+        False  # whether the reader of the output accepts padded rows; see `padded_logits`
+    )
 
     def __init__(
         self,
@@ -106,6 +109,14 @@ class Dense(Layer):
         return self.bias and not self.has_relu and self.activation is None
 
     @property
+    def _is_activated(self) -> bool:
+        return self.has_relu or self.activation is not None
+
+    @property
+    def _overwrites_gradient(self) -> bool:
+        return self._is_activated
+
+    @property
     def table(self) -> str:
         """The full name of the tied embedding's weight, or "" if the layer is not tied."""
         return "" if self.tied is None else f"{self.tied.name}.weight"
@@ -150,6 +161,9 @@ class Dense(Layer):
         weight, bias = self.value("weight"), self.addend("bias") if self.bias else None
         if fusable == "relu" and bias is not None:
             return z, self.ops.dense_rectified(rows, weight, bias, z, self.workspace.get)
+        if not self._is_activated and (addend := self._take_output_addend(z.shape)) is not None:
+            self.ops.matmul_add(rows, weight, bias, addend, z)
+            return z, None
         if not self.activation:
             self.ops.dense_forward(rows, weight, bias, z, relu=self.has_relu)
             return z, None
@@ -164,7 +178,10 @@ class Dense(Layer):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         rows = x.reshape(-1, x.shape[-1])
-        z = self.workspace.get("z", (rows.shape[0], self.units), x.dtype)
+        stride = self.ops.padded_length(self.units, x.dtype) if self._pads_output else self.units
+        z = self.workspace.get("z", (rows.shape[0], stride), x.dtype)
+        if stride > self.units:
+            z = z[:, : self.units]
         before, fusable = (
             self.runtime.activations.activated_before(x),
             self._fusable_activation(train=train),
@@ -217,4 +234,4 @@ class Dense(Layer):
         table = self.parameters.tied_gradient(self.table)
         self.ops.matmul(aligned_dy.T, rows, table, accumulate=True)
         if dbias is not None:
-            self.ops.column_sums(dy, dbias)
+            self.ops.column_sums(self.ops.xp.ascontiguousarray(dy), dbias)

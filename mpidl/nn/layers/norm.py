@@ -164,9 +164,12 @@ class LayerNorm(ShapePreserving):
             if not self.needs_input_gradient:
                 return None
             dx = self.workspace.passing("dx", rows.shape, x.dtype)
-            self.ops.row_norm_backward(
-                dy, rows, self.value("weight"), mean, rstd, dx, center=self.center
-            )
+            inputs = dy, rows, self.value("weight"), mean, rstd
+            if (addend := self._take_gradient_addend(rows.shape)) is None:
+                self.ops.row_norm_backward(*inputs, dx, center=self.center)
+            else:
+                sizes = *rows.shape, int(self.center)
+                self.ops.launch("row_norm_backward_add", *inputs, addend, dx, *sizes)
             return dx.reshape(x.shape)
 
         return y.reshape(x.shape), backward

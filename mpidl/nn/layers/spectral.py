@@ -38,6 +38,10 @@ class SpectralConv(Layer):
         """Whether the transforms run as matmuls, which a CUDA graph can capture."""
         return self.modes <= self.ops.matrix_modes
 
+    @property
+    def _overwrites_gradient(self) -> bool:
+        return False
+
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) not in (2, 3):
             raise self.shape_error(
@@ -77,15 +81,14 @@ class SpectralConv(Layer):
         waves, kept = self._transforms[size], math.prod(self._kept(len(size)))
         weight = self.value("weight").reshape(2, kept, x.shape[-1], self.channels)
         low = space.get("low", (len(x), 2, kept, x.shape[-1]), dtype)
-        waves.analyze(x.astype(dtype, copy=False), low, space)
+        waves.analyze(self._widen(x), low, space)
         mixed = space.get("mixed", (len(x), 2, kept, self.channels), dtype)
         self._mix(low, weight, mixed)
         y = space.get("y", (*x.shape[:-1], self.channels), x.dtype)
         self._compose(waves, mixed, y)
 
         def backward(dy: Array) -> Array | None:
-            exact = self.ops.xp.ascontiguousarray(dy.reshape(y.shape), dtype)
-            waves.analyze(exact, mixed, space, inverse=True)
+            waves.analyze(self._widen(dy.reshape(y.shape)), mixed, space, inverse=True)
             self._write_products(low, mixed)
             if not self.needs_input_gradient:
                 return None
@@ -97,14 +100,23 @@ class SpectralConv(Layer):
 
         return y, backward
 
+    def _widen(self, field: Array) -> Array:
+        """Return a field as a contiguous array in the dtype of the parameters."""
+        field = self.ops.xp.ascontiguousarray(field)
+        if field.dtype == self.parameters.dtype:
+            return field
+        exact = self.workspace.passing("exact", field.shape, self.parameters.dtype)
+        self.ops.convert(field, exact)
+        return exact
+
     def _compose(self, waves: Waves, modes: Array, field: Array, *, inverse: bool = True) -> None:
         """Write the inverse transform of the modes to `field`, of any floating-point dtype."""
         if field.dtype == modes.dtype:
             waves.compose(modes, field, self.workspace, inverse=inverse)
             return
-        exact = self.workspace.get("exact", field.shape, modes.dtype)
+        exact = self.workspace.passing("exact", field.shape, modes.dtype)
         waves.compose(modes, exact, self.workspace, inverse=inverse)
-        field[...] = exact
+        self.ops.convert(exact, field)
 
     def _mix(self, x: Array, weight: Array, out: Array, *, conjugate: bool = False) -> None:
         """Mix the channels of each Fourier mode of x with that mode's complex weight matrix.

@@ -332,7 +332,10 @@ class WeightedLoss(RegressionLoss):
         weighted.reshape(samples, points, channels)[...] = (
             gradient.reshape(samples, channels, points) * weights[:, None]
         ).transpose(0, 2, 1)
-        return LossResult(weighted, samples, losses.reshape(samples, channels) @ weights, elements)
+        losses = losses.reshape(samples, channels)
+        # A CUDA graph cannot capture CuPy's matmul.
+        losses = (losses * weights).sum(axis=1) if self.ops.captures else losses @ weights
+        return LossResult(weighted, samples, losses, elements)
 
 
 def squeeze(shape: Shape) -> Shape:

@@ -64,6 +64,7 @@ class CrossEntropy(Loss):
     options: Options
     targets = "classes"
     lacks_labels = False
+    _overwrites_logits = False  # see `padded_logits`
 
     def __init__(self, ops: Ops, **options: Any) -> None:
         super().__init__(ops, **options)
@@ -121,7 +122,7 @@ class CrossEntropy(Loss):
         logits = outputs.reshape(-1, outputs.shape[-1])
         losses = self.workspace.get("losses", (len(logits),), accumulator(outputs.dtype))
         correct = self.workspace.get("correct", (len(logits),), np.uint8)
-        gradient = self.workspace.get("gradient", logits.shape, outputs.dtype)
+        gradient = logits if self._overwrites_logits else self._allocate_gradient(logits)
         arrays = losses, gradient, correct
         numbers = scale / positions, self.options.label_smoothing
         if targets.dtype.kind == "f":
@@ -139,6 +140,14 @@ class CrossEntropy(Loss):
         return LossResult(
             gradient.reshape(outputs.shape), samples, losses, positions, correct, known
         )
+
+    def _allocate_gradient(self, logits: Array) -> Array:
+        """Return an array for the gradient, with padded rows if `padded_logits` has padded them."""
+        rows, classes = logits.shape
+        if not self.ops.fuses_glue or logits.flags.c_contiguous:
+            return self.workspace.get("gradient", logits.shape, logits.dtype)
+        stride = max(logits.strides[0] // logits.itemsize, classes)
+        return self.workspace.get("gradient", (rows, stride), logits.dtype)[:, :classes]
 
     def find_known(self, targets: Array) -> Array | None:
         """Return the mask of the labels that are not ignored (`LossResult.known_mask`), or None."""

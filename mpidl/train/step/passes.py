@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from mpidl.backend import Array
 from mpidl.comm import phases
 from mpidl.nn import Forward, GradientsReady, Loss, LossResult, Model
+from mpidl.nn.logits import padded_logits
 from mpidl.nn.parameters import Storage
 from mpidl.nn.runtime import Activations
 from mpidl.train.step.graphs import MAX_GRAPHS, GraphCache, find_capture_obstacle, located
@@ -100,8 +101,9 @@ class TrainingPasses:
         self, x: Array, targets: Array, count: int, ready: GradientsReady | None
     ) -> LossResult:
         phases.enter("forward")
-        outputs, backward = self.through.forward(x, train=True)
-        result = self.loss(outputs, targets, count)
+        with padded_logits(self.through, self.loss, targets, overwrite=True):
+            outputs, backward = self.through.forward(x, train=True)
+            result = self.loss(outputs, targets, count)
         self.model.ops.include(phases.enter, "backward")
         backward(result.gradient, ready)
         return result

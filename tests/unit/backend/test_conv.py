@@ -91,7 +91,7 @@ def test_convolutions_and_their_gradients(
 ) -> None:
     monkeypatch.setattr(gpu_ops, "tf32", tf32)
     monkeypatch.setattr(HostModule, "order", order)
-    monkeypatch.setattr(conv, "DEVICE", device)
+    monkeypatch.setattr(gpu_ops, "sms", device)
     monkeypatch.setattr("mpidl.backend.cuda.launch.LARGE", large)
     check_convolution(gpu_ops, g, n, dtype, seed, relu=relu, tf32=tf32)
 
@@ -225,7 +225,7 @@ def test_no_launch_leaves_half_of_a_device_idle(
 @pytest.mark.full
 def test_float32_error_does_not_grow_with_the_depth(gpu_ops, monkeypatch):
     """Tensor cores truncate their sums. One accumulator for this depth would be off by 3e-5."""
-    monkeypatch.setattr(conv, "DEVICE", 1)  # no split-K, as with a large batch
+    monkeypatch.setattr(gpu_ops, "sms", 1)  # no split-K, as with a large batch
     rng, g = np.random.default_rng(1), ConvGeometry((1, 2, 2), 1024, 8, (1, 2, 2))
     x, w = rng.random((16, 1, 2, 2, 1024), np.float32), rng.random((1, 2, 2, 1024, 8), np.float32)
     y = gpu_ops.xp.empty((16, 1, 1, 1, 8), np.float32)

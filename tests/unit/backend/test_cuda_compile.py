@@ -21,10 +21,6 @@ HEADS = {
 }
 
 
-def _on_tensor_cores(family: str) -> bool:
-    return kernels.TENSOR_HEADER in kernels.cuda_source(family)
-
-
 CASES = [
     (family, real) for family in kernels.cuda_families() for real in kernels.element_types(family)
 ]
@@ -42,13 +38,13 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
     assert names and set(found) == set(names)
     for name, (registers, shared, spilled) in found.items():
         assert spilled == 0, f"{name} spills {spilled} bytes"
-        most = 255 if _on_tensor_cores(family) else 128
+        most = 255 if kernels.uses_tensor_cores(family) else 128
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
-@pytest.mark.parametrize("family", ["flash", "flash_back"])
+@pytest.mark.parametrize("family", ["flash", "flash_backward"])
 def test_attention_fits_the_registers_for_all_sizes_of_heads(
     family: str, architecture: str
 ) -> None:

@@ -9,13 +9,13 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from mpidl.backend.kernels import with_headers
+from mpidl.backend.kernels import expand_includes
 from tests.standin.harness import HostModule
 
 LANES = np.arange(32)
 GROUP, PLACE = LANES // 4, LANES % 4
 
-MULTIPLY = """// Uses mma.cuh.
+MULTIPLY = """#include "mma.cuh"
 extern "C" __global__ void multiply(const unsigned *a, const unsigned *b, float *d) {
     unsigned left[4], right[2];
     float sums[4];
@@ -26,7 +26,7 @@ extern "C" __global__ void multiply(const unsigned *a, const unsigned *b, float 
     for (int i = 0; i < 4; i++) d[lane * 4 + i] = sums[i];
 }
 """
-LOAD = """// Uses mma.cuh.
+LOAD = """#include "mma.cuh"
 extern "C" __global__ void load(const u8 *x, unsigned *plain, unsigned *turned, int count) {
     __shared__ Pack rows[32];
     unsigned r[4];
@@ -48,7 +48,7 @@ CALLS = {
 
 
 def module(code: str, real: str, order: int = 0) -> HostModule:
-    made = HostModule(with_headers(code), [f"-DREAL={real}", "-DACC=float"])
+    made = HostModule(expand_includes(code), [f"-DREAL={real}", "-DACC=float"])
     made.order = order
     return made
 
@@ -126,5 +126,5 @@ def test_the_instructions_assemble(real: str, architecture: str) -> None:
 
     options = [f"--gpu-architecture={architecture}", f"-DREAL={real}", "-DACC=float"]
     for code in (MULTIPLY.replace("CALL", CALLS[real]), LOAD.replace("WAIT", "copy_wait<0>();")):
-        cubin, log = compile_cubin(with_headers(code), [*options, "--std=c++17"])
+        cubin, log = compile_cubin(expand_includes(code), [*options, "--std=c++17"])
         assert cubin[:4] == b"\x7fELF" and "warning" not in log, log

@@ -60,6 +60,11 @@ _EPILOGUES: dict[str, tuple[str, Operation]] = {
     "BGRADA": ("bias gradient", operations.bias_gradient),
 }
 _ALL_HEADS = tuple(partial(operations.attention, dim=dim) for dim in range(16, 129, 16))
+_OTHER_CONVOLUTIONS = (
+    operations.medium_convolution,
+    operations.unaligned_convolution,
+    operations.stem_convolution,
+)
 FAST_PATHS: dict[str, GpuFastPath] = {
     "cublaslt": GpuFastPath(
         "matmuls with cuBLASLt", "cuBLAS, without CUDA graphs", operations.product, timed=False
@@ -73,6 +78,12 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         )
         for name, (fused, operation) in _EPILOGUES.items()
     },
+    "fused_residual": GpuFastPath(
+        "residual additions fused into matmuls",
+        "separate kernels",
+        operations.residual_product,
+        needs=("cublaslt",),
+    ),
     "tf32": GpuFastPath(
         "float32 matmuls on tensor cores, if backend.tf32 is on",
         "full-precision matmuls",
@@ -96,7 +107,7 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         operations.convolution,
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
-        others=(operations.unaligned_convolution, operations.stem_convolution),
+        others=_OTHER_CONVOLUTIONS,
     ),
     "exact_convolution": GpuFastPath(
         "float32 convolutions on tensor cores (3xTF32)",
@@ -105,7 +116,7 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         ("conv", "conv_gradients", "conv_sum"),
         (8, 0),
         single=True,
-        others=(operations.unaligned_convolution, operations.stem_convolution),
+        others=_OTHER_CONVOLUTIONS,
     ),
     "grouped_convolution": GpuFastPath(
         "direct depthwise and grouped convolutions",
@@ -118,7 +129,7 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         "float32 attention on tensor cores (3xTF32)",
         "one warp per query",
         operations.attention,
-        ("flash", "flash_back"),
+        ("flash", "flash_backward"),
         (8, 0),
         single=True,
         others=_ALL_HEADS,
@@ -127,7 +138,7 @@ FAST_PATHS: dict[str, GpuFastPath] = {
         "16-bit attention on tensor cores",
         "one warp per query",
         operations.attention,
-        ("flash", "flash_back"),
+        ("flash", "flash_backward"),
         (8, 0),
         others=_ALL_HEADS,
     ),

@@ -9,16 +9,22 @@ import math
 from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import DenseOps, Space, accumulator
 from mpidl.backend.cuda.matmul.cublaslt import Epilogue
 from mpidl.backend.cuda.matmul.gemm import Products, align, gemm
-from mpidl.backend.cuda.matmul.plan import bytes_of_bits
+from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, bytes_of_bits
 from mpidl.backend.cuda.matmul.stacks import MOST, StackedProducts
 from mpidl.log import logger
 
 GRADIENTS = {"relu": Epilogue.DRELU, "gelu_tanh": Epilogue.DGELU}
+# A weight gradient with more rows than this multiple of its size needs split-K, on which the
+# self-test has not timed the fused bias gradient.
+MAX_FUSED_DEPTH = 256
+ROW_BYTES = 128  # padded rows are whole cache lines
+MIN_PADDED = 256  # columns
 
 
 def make_products(*, tf32: bool) -> Products | None:
@@ -80,7 +86,22 @@ class DeviceDenseOps(DenseOps):
         if bias.dtype == out.dtype and self._multiply(a, b, out, epilogue, bias):
             return
         self._multiply(a, b, out)
-        self.bias_act(out, bias.astype(accumulator(out.dtype), copy=False), relu=relu)
+        rows = self.xp.ascontiguousarray(out)  # a copy if the rows are padded
+        self.bias_act(rows, bias.astype(accumulator(out.dtype), copy=False), relu=relu)
+        if not out.flags.c_contiguous:
+            self.copy_rows(rows, out)
+
+    def matmul_add(self, a: Array, b: Array, bias: Array | None, addend: Array, out: Array) -> None:
+        products, fast_paths = self._products, self.fast_paths
+        is_fused = (
+            products is not None
+            and fast_paths["cublaslt"]
+            and fast_paths["fused_residual"]
+            and (bias is None or bias.dtype == out.dtype)
+            and products.add_product(a, b, bias, addend, out)
+        )
+        if not is_fused:
+            super().matmul_add(a, b, bias, addend, out)
 
     def dense_activated(
         self, x: Array, w: Array, b: Array | None, z: Array, out: Array, kind: str
@@ -106,7 +127,8 @@ class DeviceDenseOps(DenseOps):
     def dense_backward(
         self, x: Array, w: Array, dy: Array, dw: Array, db: Array | None, dx: Array | None
     ) -> None:
-        summed = db is not None and self._multiply(x.T, dy, dw, Epilogue.BGRADA, db)
+        is_deep = len(x) > MAX_FUSED_DEPTH * max(dw.shape)
+        summed = db is not None and not is_deep and self._multiply(x.T, dy, dw, Epilogue.BGRADA, db)
         if not summed:
             self._multiply(x.T, dy, dw)
             if db is not None:
@@ -135,6 +157,19 @@ class DeviceDenseOps(DenseOps):
                 or not stacks(left, right, out[part], **how)
             ):
                 super().matmul_each(left, right, out[part], **how)
+
+    def _multiply_stacks(
+        self, a: Array, b: Array, out: Array, accumulate: bool, subtract: bool
+    ) -> None:
+        if out.itemsize == 2:  # CuPy multiplies stacks of bfloat16 only from version 14.3 on
+            a, b = a.astype(np.float32), b.astype(np.float32)
+        super()._multiply_stacks(a, b, out, accumulate, subtract)
+
+    def padded_length(self, cols: int, dtype: DTypeLike) -> int:
+        itemsize = np.dtype(dtype).itemsize
+        if cols < MIN_PADDED or cols * itemsize % FAST_ALIGNMENT == 0:
+            return cols
+        return cols + -cols % (ROW_BYTES // itemsize)
 
     def align_rows(self, matrix: Array, others: int) -> Array:
         products = self._products

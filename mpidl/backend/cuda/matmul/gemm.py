@@ -84,7 +84,7 @@ TYPES = {
 # With an inner dimension of 1, these can fault (see nvmath-python's release notes)
 BACKWARD = Epilogue.DRELU, Epilogue.DGELU, Epilogue.BGRADA
 LAYOUT = attrgetter("shape", "strides", "dtype")
-Start = Callable[[Any, Any, Any, Any, Any], bool]
+Start = Callable[..., bool]  # takes a, b, out, vector, matrix, and optionally an addend
 
 
 class Products:
@@ -143,6 +143,40 @@ class Products:
             self._starts[key] = start
         return start(a, b, out, vector, matrix)
 
+    def add_product(self, a: Any, b: Any, bias: Any, addend: Any, out: Any) -> bool:
+        """Compute out = a @ b + bias + addend in one kernel, or return False.
+
+        `bias` may be None. It and the contiguous `addend` have the dtype of `out`.
+        """
+        epilogue = Epilogue.DEFAULT if bias is None else Epilogue.BIAS
+        addresses = a.data.ptr | b.data.ptr | out.data.ptr | addend.data.ptr | _address(bias)
+        low = addresses & (FAST_ALIGNMENT - 1)
+        key = LAYOUT(a), LAYOUT(b), LAYOUT(out), epilogue, "addend", low
+        if key not in self._starts:
+            _check(a, b, out)
+            self._starts[key] = lambda *_: False
+            if a.size and b.size and not any(self._find_copied(a, b, out)):
+                plan = self._plan(a, b, out, epilogue, True, low)
+                if plan.supported:
+                    self._starts[key] = self.starter(plan)
+        return self._starts[key](a, b, out, bias, None, addend)
+
+    def _find_copied(self, a: Any, b: Any, out: Any) -> list[bool]:
+        """Return for each matrix whether the matmul needs an aligned copy of it."""
+        count = a.size * b.shape[1]
+        return [side_of(x) is None or self.is_worth_copying(x, count) for x in (a, b, out)]
+
+    def _plan(
+        self, a: Any, b: Any, out: Any, epilogue: Epilogue, accumulate: bool, low: int
+    ) -> ProductPlan:
+        left, right, result = side_of(b), side_of(a), side_of(out)
+        compute = Compute.COMPUTE_64F if result.kind == DataType.R_64F else Compute.COMPUTE_32F
+        if left.kind == DataType.R_32F:
+            compute = self._single
+        alignment = low & -low or FAST_ALIGNMENT
+        problem = Problem(left, right, result, compute, epilogue, alignment, accumulate)
+        return ProductPlan(self.lt, problem)
+
     def _prepare(
         self,
         a: Any,
@@ -161,21 +195,14 @@ class Products:
             return _by_cublas(accumulate) if epilogue == Epilogue.DEFAULT else lambda *_: False
         if a.shape[1] == 1 and epilogue in BACKWARD:
             return lambda *_: False
-        count = a.size * b.shape[1]
-        copied = [side_of(x) is None or self.is_worth_copying(x, count) for x in (a, b, out)]
+        copied = self._find_copied(a, b, out)
         if any(copied):
             return self._by_copies(copied, epilogue, accumulate)
-        left, right, result = side_of(b), side_of(a), side_of(out)
-        if result.transposed:
+        if side_of(out).transposed:
             if epilogue != Epilogue.DEFAULT:
                 return lambda *_: False
             return lambda a, b, out, *_: self(b.T, a.T, out.T, accumulate=accumulate)
-        compute = Compute.COMPUTE_64F if result.kind == DataType.R_64F else Compute.COMPUTE_32F
-        if left.kind == DataType.R_32F:
-            compute = self._single
-        alignment = low & -low or FAST_ALIGNMENT
-        problem = Problem(left, right, result, compute, epilogue, alignment, accumulate)
-        plan = ProductPlan(self.lt, problem)
+        plan = self._plan(a, b, out, epilogue, accumulate, low)
         start = self.starter(plan)
         if plan.supported and (not epilogue.has_relu or _keeps_nan(start, a, b, out, matrix)):
             return start
@@ -186,12 +213,12 @@ class Products:
     def starter(self, plan: ProductPlan) -> Start:
         """Return a function that launches `plan` on the current stream."""
 
-        def start(a: Any, b: Any, out: Any, vector: Any, matrix: Any) -> bool:
+        def start(a: Any, b: Any, out: Any, vector: Any, matrix: Any, addend: Any = None) -> bool:
             stream = cp.cuda.get_current_stream().ptr
             space = self._spaces.get(stream) or self._space(stream)
-            vector, matrix = _address(vector), _address(matrix)
-            addresses = b.data.ptr, a.data.ptr, out.data.ptr, vector, matrix
-            return plan.start(*addresses, space.ptr, stream)
+            result = out.data.ptr
+            operands = b.data.ptr, a.data.ptr, _address(addend) or result, result
+            return plan.start(operands, _address(vector), _address(matrix), space.ptr, stream)
 
         return start
 

@@ -59,7 +59,7 @@ class Problem(NamedTuple):
 
     Attributes:
         alignment: Alignment of all addresses, in bytes.
-        accumulate: Add to `out`.
+        accumulate: Add a matrix with the layout of `out`, usually `out` itself.
         negate: Multiply the product by -1.
     """
 
@@ -157,11 +157,13 @@ class ProductPlan:
         self._vector, self._matrix = vector, matrix
 
     def start(
-        self, left: int, right: int, out: int, vector: int, matrix: int, space: int, stream: int
+        self, operands: tuple[int, int, int, int], vector: int, matrix: int, space: int, stream: int
     ) -> bool:
         """Enqueue the matmul on a stream. All arguments are device addresses, except `stream`.
 
         Args:
+            operands: The left and right operand, the addend and the result. The addend has the
+                layout of the result, and is read only with `Problem.accumulate`.
             vector: The epilogue's bias, or 0.
             matrix: The epilogue's auxiliary matrix, or 0.
             space: Workspace of WORKSPACE bytes, reserved for this stream.
@@ -175,9 +177,10 @@ class ProductPlan:
         if vector != self._vector or matrix != self._matrix:
             self._point(vector, matrix)
         lt, (left_layout, right_layout, out_layout) = self._lt, self._layouts
+        left, right, addend, out = operands
         status = lt.matmul(
             *(lt.handle, self._product, self._alpha, left, left_layout, right, right_layout),
-            *(self._beta, out, out_layout, out, out_layout),
+            *(self._beta, addend, out_layout, out, out_layout),
             *(self._algorithm, space, WORKSPACE, stream),
         )
         if status in _UNSUPPORTED and self._epilogue != Epilogue.DEFAULT:

@@ -12,7 +12,7 @@ MOST = 63 << 10  # batch size per call: below cuBLASLt's limit of 2^16, and pres
 
 
 class StackedProducts:
-    """Runs full-precision float32 or float64 batched matmuls on the current device.
+    """Runs batched matmuls on the current device, without rounding operands to TF32.
 
     Args:
         products: The unbatched dispatcher, whose library handle and workspaces are shared.

@@ -1,8 +1,8 @@
 """Deterministic reductions that use the whole GPU.
 
 The rows of a matrix are split into strips. The last block to finish, or a second kernel, adds the
-partial sums in a fixed order. The number of strips depends only on the shapes, so results are
-bitwise reproducible.
+partial sums in a fixed order. The number of strips depends only on the shapes and the SM count, so
+results are bitwise reproducible on one GPU model.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import PAIR_LOSSES, PointwiseOps, accumulator
-from mpidl.backend.cuda.launch import KernelLauncher
+from mpidl.backend.cuda.launch import KernelLauncher, count_sms
 
 PART = 1 << 13  # minimum elements per partial sum
 MOST = 1 << 10  # maximum number of partial sums, which one block adds up
@@ -33,7 +33,7 @@ class DeviceSumOps(PointwiseOps):
         self.launch("sum_whole", parts, out, count, scale)
 
 
-BLOCKS = 264  # target block count over all strips: two per multiprocessor of an H100
+BLOCKS_PER_SM = 2  # target over all strips
 SMALLEST = 1 << 13  # minimum elements per strip
 
 Launch = Callable[..., None]
@@ -43,7 +43,8 @@ Launch = Callable[..., None]
 def count_strips(rows: int, cols: int, segments: int, itemsize: int) -> int:
     """Return the number of row ranges ("strips") to sum in parallel per (rows, cols) matrix."""
     groups = -(-cols * itemsize // (32 * 16))  # blocks side by side
-    wanted = min(BLOCKS // max(groups * segments, 1), rows * min(cols, 512 // itemsize) // SMALLEST)
+    blocks = BLOCKS_PER_SM * count_sms()
+    wanted = min(blocks // max(groups * segments, 1), rows * min(cols, 512 // itemsize) // SMALLEST)
     return max(min(wanted, rows), 1)
 
 
@@ -121,7 +122,7 @@ def _pair_loss(
     kind: int,
     delta: float,
 ) -> None:
-    slices = max(min(2 * BLOCKS // max(rows, 1), cols // SMALLEST), 1)
+    slices = max(min(2 * BLOCKS_PER_SM * count_sms() // max(rows, 1), cols // SMALLEST), 1)
     sizes = (rows, cols, slices)
     relative = kind == PAIR_LOSSES["relative_l2"]
     if slices == 1 and not relative:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from mpidl.comm import phases
 from mpidl.errors import NumericsError
 from mpidl.nn import LossResult
+from mpidl.nn.logits import padded_logits
 from mpidl.nn.model import constant_weights
 from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
@@ -205,8 +206,9 @@ class ModelPasses(BatchPasses):
 
     def try_pass(self, micro_batch: MicroBatch, *, with_backward: bool) -> None:
         inputs, targets = micro_batch
-        outputs, backward = self.step.through.forward(inputs, train=True)
-        result = self.step.loss(outputs, targets, len(targets))
+        with padded_logits(self.step.through, self.step.loss, targets, overwrite=True):
+            outputs, backward = self.step.through.forward(inputs, train=True)
+            result = self.step.loss(outputs, targets, len(targets))
         if not math.isfinite(result.total):
             remedy = f"make the loss finite for a micro-batch of {len(targets)} sample(s)"
             raise NumericsError("the loss is not finite", remedy=remedy)

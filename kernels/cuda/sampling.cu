@@ -1,6 +1,8 @@
 // Samples the next token from logits, like mpidl.generation.sampling but without sorting.
 // Thresholds on the cumulative probability are found by a bitwise search. Sums use integers, so
 // they do not depend on the order of threads.
+#include "common.cuh"
+
 typedef unsigned long long u64;
 #define KEY_BITS (sizeof(REAL) == 2 ? 16 : 32)
 

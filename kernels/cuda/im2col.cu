@@ -1,6 +1,8 @@
 // im2col and col2im for convolutions in one to three dimensions with any stride, padding, dilation
 // and groups, on the input channels [first, first + c). A thread handles SIZE channels of a pixel
-// and loops over the kernel positions (counter.cuh, window.cuh, strips.cuh).
+// and loops over the kernel positions.
+#include "strips.cuh"
+#include "window.cuh"
 
 template <int SIZE>
 __device__ inline void to_columns(const REAL *x, REAL *columns, const conv_geometry &g) {

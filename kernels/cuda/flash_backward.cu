@@ -1,7 +1,8 @@
-// Backward pass of flash attention (Dao et al., 2022). Uses mma.cuh, fragments.cuh and flash.cuh.
+// Backward pass of flash attention (Dao et al., 2022).
 // Two kernels without atomics keep results bitwise reproducible. The first runs over queries and
 // also writes `along`, the dot product of each row of out with its gradient. The second runs over
 // keys.
+#include "flash.cuh"
 
 // Dot products of the 16 rows of a warp with 16 rows of a tile.
 __device__ inline void products(float (&found)[2][4], const WarpRows &own, const REAL *rows) {
@@ -9,7 +10,7 @@ __device__ inline void products(float (&found)[2][4], const WarpRows &own, const
     for (int i = 0; i < 4; i++) found[0][i] = found[1][i] = 0;
 #pragma unroll UNROLLED_STEPS
     for (int step = 0; step < STEPS; step++)
-        own.multiply(found[0], found[1], step, transposed_rows(rows + step * STEP, LENGTH));
+        own.multiply(found[0], found[1], step, transposed_rows(rows + step * STEP, TILE_STRIDE));
 }
 
 // sums (16, HEAD) += factors (16, 16) times 16 rows of a tile.
@@ -20,7 +21,8 @@ __device__ inline void gather(float (&sums)[HEAD / 8][4], const float (&factors)
     for (int c = 0; c < HEAD / 8; c += 2)
 #pragma unroll
         for (int part = 0; part < PARTS; part++)
-            times(sums[c], sums[c + 1], w.a[part], tile_columns(rows + c * 8, LENGTH, part));
+            mma_16x16(sums[c], sums[c + 1], w.a[part],
+                      tile_columns(rows + c * 8, TILE_STRIDE, part));
 }
 
 // Row-wise dot products of two arrays. Each lane gets rows lane / 4 and lane / 4 + 8.
@@ -43,7 +45,7 @@ __device__ inline void row_products(float (&found)[2], const REAL *a, const REAL
     }
 }
 
-__device__ inline void hide(float (&scores)[2][4], int least, int causal) {
+__device__ inline void mask_scores(float (&scores)[2][4], int least, int causal) {
     const int lane = threadIdx.x;
 #pragma unroll
     for (int i = 0; i < 8; i++) {
@@ -59,8 +61,8 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
     alignas(16) __shared__ Tile keys[2], values[2];
     const Rows block = block_rows(g, g.tq, causal);
     const int lane = threadIdx.x, tq = (int)g.tq, tk = (int)g.tk,
-              first = block.first + threadIdx.y * OWN, later = tk - tq,
-              last = block.first + WARPS * OWN < tq ? block.first + WARPS * OWN : tq,
+              first = block.first + threadIdx.y * WARP_ROWS, later = tk - tq,
+              last = block.first + WARPS * WARP_ROWS < tq ? block.first + WARPS * WARP_ROWS : tq,
               all = causal ? last + later : tk, least = causal ? first + 1 + later : tk,
               stride = (int)g.kv_stride;
     idx start = head_start(g, block.pair, g.tk, g.kv_stride);
@@ -93,18 +95,19 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, RESIDENT)
 #pragma unroll 1
         for (int part = 0; part < TILE_ROWS; part += 16) {
             const int key = j + part;
-            if (key >= least + (causal ? OWN - 1 : 0)) break; // the whole warp sees none of them
+            if (key >= least + (causal ? WARP_ROWS - 1 : 0))
+                break; // the whole warp sees none of them
             float scores[2][4], change[2][4];
-            products(scores, query, keys[turn] + part * LENGTH);
-            products(change, grad, values[turn] + part * LENGTH);
+            products(scores, query, keys[turn] + part * TILE_STRIDE);
+            products(change, grad, values[turn] + part * TILE_STRIDE);
 #pragma unroll
             for (int i = 0; i < 8; i++) {
                 const int r = i % 4 / 2;
                 float &score = scores[i / 4][i % 4];
                 score = exp2f(score * (scale * LOG2E) - shift[r]) * (change[i / 4][i % 4] - dot[r]);
             }
-            if (key + 16 > least) hide(scores, least - key, causal);
-            gather(sums, scores, keys[turn] + part * LENGTH);
+            if (key + 16 > least) mask_scores(scores, least - key, causal);
+            gather(sums, scores, keys[turn] + part * TILE_STRIDE);
         }
     }
     store_rows(dq + query_at, g.q_stride, tq - first, sums, scale, scale);
@@ -118,7 +121,7 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
     __shared__ float shifts[2][TILE_ROWS], dots[2][TILE_ROWS];
     const Rows block = block_rows(g, g.tk, false);
     const int lane = threadIdx.x, thread = threadIdx.y * WARP + lane, tq = (int)g.tq,
-              tk = (int)g.tk, first = block.first + threadIdx.y * OWN, later = tk - tq,
+              tk = (int)g.tk, first = block.first + threadIdx.y * WARP_ROWS, later = tk - tq,
               begin = causal && block.first > later ? block.first - later : 0;
     const idx wide = (idx)g.heads * HEAD, rows = (idx)block.pair * tq,
               at = head_start(g, block.pair, g.tk, g.kv_stride) + first * (idx)g.kv_stride;
@@ -135,7 +138,7 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
         copy_commit();
         if (thread < TILE_ROWS) {
             const bool valid = t + thread < tq;
-            shifts[turn][thread] = valid ? lse[rows + t + thread] * LOG2E : -NOTHING;
+            shifts[turn][thread] = valid ? lse[rows + t + thread] * LOG2E : -MASKED_SCORE;
             dots[turn][thread] = valid ? along[rows + t + thread] : 0;
         }
     };
@@ -150,8 +153,8 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
             const int seen = t + part + 1 + later - first; // rows that the first query sees
             if (causal && seen + 15 <= 0) continue;
             float scores[2][4], change[2][4];
-            products(scores, key, queries[turn] + part * LENGTH);
-            products(change, value, grads[turn] + part * LENGTH);
+            products(scores, key, queries[turn] + part * TILE_STRIDE);
+            products(change, value, grads[turn] + part * TILE_STRIDE);
 #pragma unroll
             for (int i = 0; i < 8; i++) {
                 const int row = lane / 4 + i % 4 / 2 * 8, column = i / 4 * 8 + lane % 4 * 2 + i % 2;
@@ -161,8 +164,8 @@ extern "C" __global__ void __launch_bounds__(WARPS *WARP, 1)
                             : 0;
                 slope = score * (slope - dots[turn][part + column]);
             }
-            gather(value_sums, scores, grads[turn] + part * LENGTH);
-            gather(key_sums, change, queries[turn] + part * LENGTH);
+            gather(value_sums, scores, grads[turn] + part * TILE_STRIDE);
+            gather(key_sums, change, queries[turn] + part * TILE_STRIDE);
         }
     }
     store_rows(dk + at, g.kv_stride, tk - first, key_sums, scale, scale);
