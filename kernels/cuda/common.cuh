@@ -19,6 +19,7 @@
 #endif
 typedef long long i64;
 typedef IDX idx; // type of loop indices; i64 if an array has 2^30 elements or more
+typedef unsigned short u16;
 typedef unsigned char u8;
 typedef signed char i8;
 

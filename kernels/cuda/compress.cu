@@ -110,18 +110,18 @@ extern "C" __global__ void sign_unpack(const float *scales, const u8 *bits, floa
 
 // Round to float16 or bfloat16, to nearest even. The conversion instruction for bfloat16 would need
 // compute capability 8.0.
-extern "C" __global__ void half_pack(const float *x, unsigned short *out, i64 n, int bfloat16) {
+extern "C" __global__ void half_pack(const float *x, u16 *out, i64 n, int bfloat16) {
     FOR_EACH(i, n) {
         const float value = x[i];
         const unsigned bits = to_bits(value);
         const unsigned rounded =
             value != value ? bits | 0x400000u : bits + 0x7fffu + (bits >> 16 & 1);
-        out[i] = bfloat16 ? (unsigned short)(rounded >> 16) : f16_bits(value);
+        out[i] = bfloat16 ? (u16)(rounded >> 16) : f16_bits(value);
     }
 }
 
 // y = x, or y += sign * x if sign is not 0.
-extern "C" __global__ void half_unpack(const unsigned short *x, float *y, i64 n, int bfloat16,
+extern "C" __global__ void half_unpack(const u16 *x, float *y, i64 n, int bfloat16,
                                        int sign) {
     FOR_EACH(i, n) {
         const float value = bfloat16 ? bf16_value(x[i]) : f16_value(x[i]);

@@ -100,6 +100,7 @@ class CupyOps(
         self.capability = divmod(int(cp.cuda.Device(self.device).compute_capability), 10)
         self.sms = count_sms()
         self.half_types = half_types(self.capability)
+        self.fast_precision = self.half_types[-1].name if self.capability >= (7, 0) else ""
         self._launcher = KernelLauncher()
         self.fast_paths = enabled_fast_paths(self.device)
         self.tf32 = tf32 and self.fast_paths["tf32"]

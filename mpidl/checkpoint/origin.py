@@ -21,6 +21,7 @@ from mpidl.comm.context import Context
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
 
+TENSOR_CORES = "tensor cores"  # in `JobOrigin.environment`: the precision that uses them, if any
 _SUFFIXES = (".py", ".c", ".h", ".cu", ".cuh", ".toml", ".json", ".proto", ".binpb")
 
 
@@ -94,6 +95,8 @@ class JobOrigin(msgspec.Struct, frozen=True):
             "machine": platform.machine(),
             "device": ops.describe(),
         }
+        if ops.fast_precision:
+            environment[TENSOR_CORES] = ops.fast_precision
         return JobOrigin(
             context.size,
             code_digest(),

@@ -10,6 +10,7 @@ known only later, and each can require new components:
 
 from __future__ import annotations
 
+import dataclasses
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,8 @@ from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
+from mpidl.sync.conflicts import find_conflicts
+from mpidl.sync.strategy import describe_strategy
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.former_release import (
@@ -133,7 +136,23 @@ class Assembler:
         return is_outdated
 
 
-def log_unused_settings(parts: Parts) -> None:
-    """Log a note for each setting that can never apply in the planned run."""
+def log_setting_notes(parts: Parts) -> None:
+    """Log the settings that can never apply in the planned run, and unused tensor cores."""
     for text in parts.plan.find_unused(has_schedule=parts.has_schedule):
         logger.info(text)
+    if precision := _find_faster_precision(parts):
+        tf32 = precision == "bfloat16" and not parts.plan.config.backend.tf32
+        logger.info(
+            "float32 leaves the tensor cores of this GPU mostly idle; mixed precision uses them "
+            f'(train.precision = "{precision}"){", as does backend.tf32 = true" if tf32 else ""}'
+        )
+
+
+def _find_faster_precision(parts: Parts) -> str:
+    """Return a precision that would use the GPU's tensor cores and suits the strategy, or ""."""
+    config, precision = parts.plan.config, parts.model.ops.fast_precision
+    if not precision or config.train.precision != "float32" or parts.model.parameters.dtype != "f4":
+        return ""
+    run = dataclasses.replace(parts.strategy.run, precision=precision)
+    features = describe_strategy(config.sync.chosen, config.sync.options, run)
+    return "" if find_conflicts(features) else precision

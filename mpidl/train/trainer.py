@@ -40,7 +40,7 @@ from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
-from mpidl.train.assembler import Assembler, log_unused_settings
+from mpidl.train.assembler import Assembler, log_setting_notes
 from mpidl.train.final_test import run_final_test, summarize_run
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import NoCallbacks
@@ -223,7 +223,7 @@ class Trainer:
         prepare = partial(self._prepare, resume, auto_resume, resume_from, overwrite)
         with self._closing_if_failed():
             self.with_fallback(prepare, prepare)
-            log_unused_settings(self.parts)
+            log_setting_notes(self.parts)
 
     def _prepare(
         self, resume: bool, auto_resume: bool, resume_from: Path | None, overwrite: bool

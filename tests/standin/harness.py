@@ -34,6 +34,7 @@ REALS = {"float": np.float32, "double": np.float64, "f16": np.float16, "bf16": m
 SCALARS = {
     "i64": np.int64,
     "int": np.int32,
+    "u16": np.uint16,
     "u8": np.uint8,
     "i8": np.int8,
     "unsigned": np.uint32,

@@ -251,9 +251,8 @@ def cover(kernel: Kernel, args: tuple[Any, ...]) -> tuple[tuple[int, ...], tuple
         warps = kernel.size("warps", args) if "warps" in kernel.position else 8
         return (math.prod(sizes[:-1]) * -(-sizes[-1] // kernel.cover.items),), (32, warps)
     if shape == "packs":
-        return (min(-(-count // (BLOCK * THREAD_ELEMENTS)), PACK_BLOCKS_PER_SM * count_sms()),), (
-            BLOCK,
-        )
+        blocks = -(-count // (BLOCK * THREAD_ELEMENTS))
+        return (min(blocks, PACK_BLOCKS_PER_SM * count_sms()),), (BLOCK,)
     if shape == "strips":
         column_groups = -(-sizes[0] * _itemsize(kernel, args) // (32 * 16))
         return (column_groups * math.prod(sizes[1:]),), (BLOCK,)

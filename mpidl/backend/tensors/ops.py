@@ -57,6 +57,9 @@ class TorchOps(DeviceOptimOps, Ops):
         self.memory = device_memory(device)
         if self.memory:
             self.pass_samples, self.pass_bytes = 1024, (8 if self.memory >= 32 << 30 else 1) << 30
+            # AMD's data center GPUs have version 9. Intel's have none, and support bfloat16.
+            major = getattr(device_module(device).get_device_properties(device), "major", 8)
+            self.fast_precision = "bfloat16" if major >= 8 else "float16" if major == 7 else ""
         self._find_cupy = find_cupy
         self._copies = TensorStream(device, new=True)
         self._column_memory = self.workspace()

@@ -12,7 +12,12 @@ from typing import Any
 from mpidl.config.suggest.data import suggest_augmentation, suggest_data, suggest_loss, suggest_task
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
 from mpidl.config.suggest.model import suggest_model
-from mpidl.config.suggest.training import suggest_micro_batches, suggest_optimizer, suggest_training
+from mpidl.config.suggest.training import (
+    PRECISION,
+    suggest_micro_batches,
+    suggest_optimizer,
+    suggest_training,
+)
 from mpidl.files import write_comment, write_value
 
 
@@ -77,6 +82,7 @@ def suggest_custom(
         Setting("epochs", 10, "passes over the training data"),
         Setting("global_batch", max(batch, parts), "batch size, summed over all ranks"),
         suggest_micro_batches(parts),
+        PRECISION,
         Setting("output", f"runs/{name}", "run directory for checkpoints, metrics and the report"),
     )
     return [

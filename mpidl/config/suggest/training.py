@@ -96,6 +96,15 @@ def choose_epochs(samples: int, batch: int, steps: int) -> int:
     return min(LONGEST, max(SHORTEST, math.ceil(steps / math.ceil(samples / batch))))
 
 
+# Commented out, and written on every machine: a login node does not have the GPUs of the job.
+PRECISION = Setting(
+    "precision",
+    "bfloat16",
+    'mixed precision, which uses the tensor cores of a GPU; on a V100 or T4, "float16"',
+    active=False,
+)
+
+
 def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDivision]:
     """Return [train] and the chosen batch size, micro-batches and ranks.
 
@@ -117,6 +126,7 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
             *ending,
             Setting("global_batch", plan.batch, _why_batch(facts, plan.batch, steps)),
             suggest_micro_batches(plan.micro_batches),
+            PRECISION,
             Setting(
                 "output", f"runs/{name}", "run directory for checkpoints, metrics and the report"
             ),

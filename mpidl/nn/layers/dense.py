@@ -49,9 +49,7 @@ class Dense(Layer):
     capturable = True
     recordable = True
     defers_gradients = True
-    _pads_output = (
-        False  # whether the reader of the output accepts padded rows; see `padded_logits`
-    )
+    _pads_output = False  # whether the output may have padded rows; see `padded_logits`
 
     def __init__(
         self,

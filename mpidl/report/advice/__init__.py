@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.checkpoint.origin import TENSOR_CORES
 from mpidl.data import Reader
 from mpidl.data.custom.names import names_dataset
 from mpidl.data.schema.field import Field
@@ -496,13 +497,32 @@ def repeats(facts: RunFacts) -> Advice | None:
     )
 
 
+def idle_tensor_cores(facts: RunFacts) -> Advice | None:
+    """Report a run that computes in float32 on a GPU with tensor cores."""
+    origins = facts.meta.origins if facts.meta is not None else ()
+    precision = origins[-1].environment.get(TENSOR_CORES) if origins else None
+    if not precision or facts.settings.get("train.precision", "float32") != "float32":
+        return None
+    remedy = f'use mixed precision (train.precision = "{precision}")'
+    if precision == "bfloat16" and not facts.settings.get("backend.tf32"):
+        remedy += ", or TF32 matmuls (backend.tf32 = true)"
+    return Advice("float32 leaves the tensor cores of the GPU mostly idle", remedy)
+
+
 def _step_fraction(facts: RunFacts, part: str) -> float:
     """Return the fraction of the step time that is spent in a phase."""
     total = sum(facts.share(phase) for phase in STEP)
     return facts.share(part) / total if total else 0.0
 
 
-COST_RULES: Sequence[Rule] = (slow_rank, starves, exchanges, saves_often, repeats)
+COST_RULES: Sequence[Rule] = (
+    slow_rank,
+    starves,
+    exchanges,
+    saves_often,
+    repeats,
+    idle_tensor_cores,
+)
 
 
 # Correctness comes before performance. Only the first match of each group is reported, because

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -13,7 +15,7 @@ from mpidl.backend.cupy_ops import CupyOps
 from mpidl.backend.examples import CASES
 from mpidl.backend.examples.compare import on_device
 from scripts.bench.gpu.bare import has
-from scripts.bench.gpu.steps import REAL, Example, build, stepper
+from scripts.bench.gpu.steps import REAL, Example, Session, build, run_epoch
 
 # Kernels that do little but move memory, with rows, columns and the third size of their case
 MOVING = {
@@ -30,14 +32,15 @@ MOVING = {
     "segment_affine": (1 << 18, 256, 1),
     "segment_dots": (1 << 18, 256, 1),
     "softmax_forward": (1 << 17, 1024, 2),
-    "softmax_cross_entropy": (1 << 12, 50304, 1),
+    "softmax_cross_entropy": (1 << 12, 50257, 1),
     "controlled_adam": (1 << 17, 512, 1),
 }
+EPOCH_STEPS, EPOCH_VALIDATIONS = 20, 2  # full batches; one half batch lies between them
 COPIED = 1 << 28  # elements
 PRODUCTS = {  # rows, inputs, outputs
     "GPT-2 small, qkv": (8192, 768, 2304),
     "GPT-2 small, wide": (8192, 768, 3072),
-    "GPT-2 small, words": (8192, 768, 50304),
+    "GPT-2 small, logits": (8192, 768, 50304),  # 50,257 tokens, padded
     "square": (8192, 8192, 8192),
 }
 
@@ -63,9 +66,14 @@ def measure_all(chosen: Callable[..., Any], args: Any, end: float) -> None:
     ops = CupyOps()
     half = (np.dtype(np.float32), *ops.half_types)[-1]
     print(f"{ops.describe()}, compute capability {'.'.join(map(str, ops.capability))}, {half}\n")
+    examples = chosen(REAL, args.models)
+    if _torch() is None:
+        print("no comparison: that needs a CUDA build of PyTorch\n")
+    times = _steps(ops, half, examples, row, end)
     _products(ops, half, row, end)
-    _steps(ops, half, chosen(REAL, args.models), row, args.compiled, end)
     _kernels(ops, half, row, end)
+    if _torch() is not None and not args.no_compile:  # last, because compiling takes minutes
+        _compiled_steps(ops, half, examples, times, row, end)
 
 
 def _products(ops: Any, half: Any, row: Callable[..., None], end: float) -> None:
@@ -111,51 +119,78 @@ def _torch_product(ops: Any, sizes: tuple[int, int, int], dtype: Any, work: floa
     return work / seconds
 
 
+Times = tuple[float, float]  # milliseconds of a step and of an epoch
+HEADINGS = ("batch", "step", "PyTorch", "ratio", "epoch", "PyTorch", "ratio")
+
+
 def _steps(
-    ops: Any, half: Any, examples: dict[str, Example], row: Any, compiled: bool, end: float
-) -> None:
-    row("steps, ms", "batch", "mpidl", "PyTorch", "ratio")
+    ops: Any, half: Any, examples: dict[str, Example], row: Any, end: float
+) -> dict[str, Times]:
+    """Print the times of mpidl and of eager PyTorch, and return mpidl's."""
+    row("training, ms", *HEADINGS)
+    times = {}
     for name, example in examples.items():
         if time.monotonic() > end:
             row(name, "no time left")
             continue
         try:
-            ours = _our_step(example, ops, half)
+            times[name] = _time(Session(example, build(example, ops, half)), example, ops)
         except Exception as error:  # the other tables are worth having
             row(name, example.batch, f"{type(error).__name__}: {error}"[:90])
             continue
-        theirs = _torch_step(example, ops, half, compiled)
-        ratio = theirs / ours if isinstance(theirs, float) else "-"
-        row(name, example.batch, ours, theirs, ratio)
+        finally:
+            gc.collect()
+            ops.trim_memory()
+        row(name, example.batch, *_compare(times[name], _time_torch(example, ops, half)))
     print()
+    return times
 
 
-def _our_step(example: Example, ops: Any, half: Any) -> float:
-    take = stepper(example, build(example, ops, half))
-    for _ in range(3):  # compiles, and captures the graph
-        take()()
-    seconds = measure(ops, take)
-    del take
-    ops.xp.get_default_memory_pool().free_all_blocks()
-    return seconds * 1e3
+def _compiled_steps(
+    ops: Any, half: Any, examples: dict[str, Example], times: dict[str, Times], row: Any, end: float
+) -> None:
+    print()
+    row("torch.compile, ms", *HEADINGS)
+    for name, ours in times.items():
+        if time.monotonic() > end:
+            row(name, "no time left: raise --minutes")
+        else:
+            theirs = _time_torch(examples[name], ops, half, compiled=True)
+            row(name, examples[name].batch, *_compare(ours, theirs))
 
 
-def _torch_step(example: Example, ops: Any, half: Any, compiled: bool) -> Any:
+def _compare(ours: Times, theirs: Times | str) -> list[Any]:
+    if isinstance(theirs, str):
+        return [ours[0], theirs, "-", ours[1], "-", "-"]
+    return [cell for a, b in zip(ours, theirs, strict=True) for cell in (a, b, b / a)]
+
+
+def _time(session: Any, example: Example, ops: Any) -> Times:
+    run_epoch(session, example.batch, 4, 1)  # compiles and tunes for all shapes
+    started = time.perf_counter()
+    run_epoch(session, example.batch, EPOCH_STEPS, EPOCH_VALIDATIONS)
+    epoch = time.perf_counter() - started
+    for _ in range(4):  # captures the graphs of both input buffers again
+        session.train()()
+    return 1e3 * measure(ops, session.train), 1e3 * epoch
+
+
+def _time_torch(example: Example, ops: Any, half: Any, *, compiled: bool = False) -> Times | str:
     torch = _torch()
     if torch is None:
         return "-"
     from mpidl.backend.numpy_ops import NumpyOps
-    from scripts.bench.gpu import torch_steps as gpu_torch
+    from scripts.bench.gpu.torch_steps import TorchSession
 
+    if len(example.shape) == 1:  # PyTorch's users pad the vocabulary for the tensor cores
+        example = replace(example, outputs=example.outputs + -example.outputs % 64)
     try:
         model, kind = build(example, NumpyOps()), getattr(torch, str(half))
-        step = gpu_torch.stepper(example, model, "cuda", kind, compiled=compiled)
-        for _ in range(3):
-            step()
-        return measure(ops, step) * 1e3
+        return _time(TorchSession(example, model, "cuda", kind, compiled=compiled), example, ops)
     except Exception as error:
         return type(error).__name__
     finally:
+        gc.collect()
         torch.cuda.empty_cache()
 
 

@@ -3,8 +3,9 @@
     python scripts/bench/gpu/run.py          # make bench-gpu
     python scripts/bench/gpu/run.py --dry    # without a GPU: what a step asks of the device
 
-It needs Python, NumPy and CuPy; no network, no MPI, and no installed mpidl. With PyTorch the same
-steps are timed by it in turn. Rates are medians; bytes are those of the arrays that a kernel is
+It needs Python 3.11, NumPy, ml_dtypes and CuPy, and for the comparison a CUDA build of PyTorch;
+no network, no MPI, and no installed mpidl. An epoch has a smaller last batch and a validation.
+Rates are medians; bytes are those of the arrays that a kernel is
 given, each counted once.
 """
 
@@ -27,7 +28,7 @@ def parse() -> argparse.Namespace:
     add = parser.add_argument
     add("--dry", action="store_true", help="count on the stand-in instead of timing a GPU")
     add("--models", default="", help="a comma list of these (default: all)")
-    add("--compiled", action="store_true", help="PyTorch's steps by torch.compile")
+    add("--no-compile", action="store_true", help="do not also time torch.compile")
     add("--minutes", type=float, default=7, help="begin nothing new after these (%(default)s)")
     return parser.parse_args()
 
@@ -58,7 +59,7 @@ def dry(names: str) -> None:
     fake_cupy.install()
     from mpidl.backend.cupy_ops import CupyOps
     from mpidl.backend.numpy_ops import NumpyOps
-    from scripts.bench.gpu.steps import REAL, SMALL, build, stepper
+    from scripts.bench.gpu.steps import REAL, SMALL, Session, build
     from tests.standin import device
     from tests.standin.counters import counted
 
@@ -67,7 +68,7 @@ def dry(names: str) -> None:
 
     row("a training step", "launches", "products", "other", "copies", "blocking", "PyTorch")
     for name, example in chosen(REAL, names).items():
-        take = stepper(example, build(example, CupyOps()), graphs="off")
+        take = Session(example, build(example, CupyOps()), graphs="off").train
         take(), take()
         with counted() as asked:
             take()
@@ -78,8 +79,8 @@ def dry(names: str) -> None:
             from scripts.bench.gpu import torch_steps as gpu_torch
 
             small = SMALL[name]  # it computes, and its calls are the same
-            step = gpu_torch.stepper(small, build(small, NumpyOps()), "cpu", torch.float32)
-            theirs = gpu_torch.count(step)
+            session = gpu_torch.TorchSession(small, build(small, NumpyOps()), "cpu", torch.float32)
+            theirs = gpu_torch.count(session.train)
         copies = asked.to_device + asked.to_host + asked.copies
         waits = sum(asked.waits.values())
         row(name, asked.launches, asked.products, asked.operations, copies, waits, theirs)

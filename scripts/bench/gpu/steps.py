@@ -12,10 +12,11 @@ import numpy as np
 
 from mpidl.models import MODELS
 from mpidl.nn import CrossEntropy, Model, MSELoss
+from mpidl.nn.logits import padded_logits
 from mpidl.optim import SGD
 from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.train.step.device_step import QueuedModelResults
-from mpidl.train.step.engine import StepBatch, StepOptions, StepParts, TrainingStep
+from mpidl.train.step.engine import StepBatch, StepOptions, StepParts, TrainingStep, make_room
 
 MOMENTUM = 0.9
 RATE = 1e-3
@@ -48,13 +49,13 @@ class Example:
 # As they are trained on GPUs, and small enough to be counted without one
 REAL = {
     "ResNet-50": Example("resnet50", (224, 224, 3), 1000, 128, {"synchronized": False}),
-    "GPT-2 small": Example("gpt", (1024,), 50304, 8, {"width": 768, "depth": 12, "heads": 12}),
+    "GPT-2 small": Example("gpt", (1024,), 50257, 8, {"width": 768, "depth": 12, "heads": 12}),
     "U-Net": Example("unet", (256, 256, 3), 2, 16),
     "FNO": Example("fno", (128, 128, 1), 1, 64),
 }
 SMALL = {
     "ResNet-50": Example("resnet50", (32, 32, 3), 10, 2, {"synchronized": False}),
-    "GPT-2 small": Example("gpt", (16,), 64, 2, {"width": 48, "depth": 12, "heads": 12}),
+    "GPT-2 small": Example("gpt", (16,), 257, 2, {"width": 48, "depth": 12, "heads": 12}),
     "U-Net": Example("unet", (16, 16, 3), 2, 2, {"channels": (8, 16, 32, 64), "groups": 4}),
     "FNO": Example("fno", (16, 16, 1), 1, 2, {"width": 8, "modes": 4}),
 }
@@ -95,6 +96,7 @@ class Alone(SynchronousStrategy):
 
     def step(self, scalars: StepScalars, update: Callable[[], None]) -> StepScalars:
         """Update at once."""
+        self.sums = scalars
         update()
         return scalars
 
@@ -126,24 +128,56 @@ def draw(example: Example, model: Model) -> tuple[Any, Any]:
     return x, rng.integers(0, example.outputs, (example.batch, *model.output_shape[:-1]))
 
 
-def stepper(
-    example: Example, model: Model, graphs: str = "auto"
-) -> Callable[[], Callable[[], Any]]:
-    """A function that queues a training step, and returns what waits for its loss."""
-    ops = model.ops
-    strategy = Alone(model.parameters)
-    optimizer = SGD(model.parameters, ops, momentum=MOMENTUM)
-    loss = MSELoss(ops) if example.regression else CrossEntropy(ops)
-    options = StepOptions(graphs=graphs)
-    parts = StepParts(results=QueuedModelResults)
-    step = TrainingStep(model, loss, strategy, optimizer, ONE, options, _parts=parts)  # type: ignore[arg-type]
-    x, y = draw(example, model)
+class Session:
+    """Training steps and validation passes of an example on mpidl.
 
-    def take(number: list[int] = [0]) -> Callable[[], Any]:  # noqa: B006
-        batch = StepBatch(
-            iter([(ops.stage(x, "x"), ops.stage(y, "y"))]), example.batch, example.batch
+    Args:
+        graphs: The setting `backend.graphs`.
+    """
+
+    def __init__(self, example: Example, model: Model, graphs: str = "auto") -> None:
+        ops = model.ops
+        self.model = model
+        self._loss = MSELoss(ops) if example.regression else CrossEntropy(ops)
+        optimizer = SGD(model.parameters, ops, momentum=MOMENTUM)
+        options = StepOptions(graphs=graphs)
+        parts = StepParts(results=QueuedModelResults) if ops.memory else StepParts()
+        strategy = Alone(model.parameters)
+        self._step = TrainingStep(
+            model, self._loss, strategy, optimizer, ONE, options, _parts=parts
         )
-        number[0] += 1
-        return step.take(iter([batch]), RATE, step=number[0])
+        self._x, self._y = draw(example, model)
+        self._count = 0
 
-    return take
+    def train(self, samples: int | None = None) -> Callable[[], StepScalars]:
+        """Enqueue a step on the first `samples` of the batch; the result waits for its loss."""
+        ops = self.model.ops
+        x, y = self._x[:samples], self._y[:samples]
+        batch = StepBatch(iter([(ops.stage(x, "x"), ops.stage(y, "y"))]), len(x), len(x))
+        self._count += 1
+        return self._step.take(iter([batch]), RATE, step=self._count)
+
+    def validate(self) -> float:
+        """Return the mean loss of the batch, computed as in a run's validation."""
+        ops = self.model.ops
+        make_room(self._step)
+        x, y = ops.to_device(self._x), ops.to_device(self._y)
+        with padded_logits(self.model, self._loss, y, overwrite=False):
+            result = self._loss(self.model.forward(x)[0], y, 1)
+        return result.total / result.count
+
+
+def run_epoch(session: Any, batch: int, steps: int, validations: int) -> list[float]:
+    """Run full steps, a last step of half a batch, and validation passes; return their losses.
+
+    Args:
+        session: A `Session`, or its counterpart for PyTorch.
+    """
+    losses = []
+    pending = session.train()
+    for samples in [batch] * (steps - 1) + [max(1, batch // 2)]:
+        following = session.train(samples)  # as a run does, read each loss one step late
+        losses.append(float(pending().mean_loss))
+        pending = following
+    losses.append(float(pending().mean_loss))
+    return losses + [session.validate() for _ in range(validations)]

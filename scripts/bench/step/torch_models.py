@@ -116,7 +116,7 @@ class TwinSpectral(nn.Module):
         x = x.permute(0, 2, 3, 1) if images else x
         size = x.shape[1:-1]
         axes = tuple(range(1, 1 + len(size)))
-        spectrum = torch.fft.rfftn(x, dim=axes)
+        spectrum = torch.fft.rfftn(x.to(self.weight.dtype), dim=axes)  # cuFFT has no bfloat16
         w = torch.complex(self.weight[0], self.weight[1])
         made = spectrum.new_zeros(*spectrum.shape[:-1], w.shape[-1])
         if images:

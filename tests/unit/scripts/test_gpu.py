@@ -67,13 +67,14 @@ def test_all_tables_have_their_numbers(
     monkeypatch.setattr(gpu_rates, "COPIED", 1 << 10)
     monkeypatch.setattr(gpu_rates, "PRODUCTS", {"square": (8, 8, 8)})
     monkeypatch.setattr(gpu_rates, "REAL", {"FNO": SMALL["FNO"]})
+    monkeypatch.setattr(gpu_rates, "EPOCH_STEPS", 2)
     small = {name: (4, 64, third) for name, (_, _, third) in gpu_rates.MOVING.items()}
     monkeypatch.setattr(gpu_rates, "MOVING", small)
-    args = argparse.Namespace(models="", compiled=False)
+    args = argparse.Namespace(models="", no_compile=False)
     gpu_rates.measure_all(gpu.chosen, args, time.monotonic() + 60)
     lines = capsys.readouterr().out.splitlines()
     rows = {line[:24].strip(): line[24:].split() for line in lines if line}
-    assert float(rows["square"][0]) > 0 and float(rows["FNO"][1]) > 0
+    assert float(rows["square"][0]) > 0 and float(rows["FNO"][1]) > 0 and float(rows["FNO"][4]) > 0
     assert all(float(rows[name][1]) > 0 for name in small)
 
 

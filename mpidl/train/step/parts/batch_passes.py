@@ -147,6 +147,7 @@ class ModelPasses(BatchPasses):
 
     def __init__(self, step: StepComponents, options: StepOptions) -> None:
         super().__init__(step, options)
+        self._eager_reason = ""
         self.runner = self._make_runner(options)
 
     def _make_runner(self, options: StepOptions) -> TrainingPasses | ClippedPasses:
@@ -164,9 +165,9 @@ class ModelPasses(BatchPasses):
         return runner
 
     def explain_eager(self, options: StepOptions, reason: str) -> None:
-        """Log why the step is not captured, if it could be on this backend."""
+        """Log in the first step why it is not captured, if it could be on this backend."""
         if options.graphs != "off" and self.step.model.ops.captures and self.step.context.is_root:
-            log_eager(reason)
+            self._eager_reason = reason
 
     def run_passes(self, batch: StepBatch, step: int) -> StepScalars:
         divisor = self.divisor(batch)
@@ -199,6 +200,9 @@ class ModelPasses(BatchPasses):
         self, micro_batch: MicroBatch | None, divisor: int
     ) -> LossResult | PassSums | None:
         """Compute the gradients of one micro-batch; zeros if it is empty."""
+        if self._eager_reason:
+            log_eager(self._eager_reason)
+            self._eager_reason = ""
         if micro_batch is None:
             self.zero_gradients()
             return None

@@ -1,4 +1,4 @@
-"""Lets tests and benchmarks of GPUs run where only CuPy and NumPy are installed.
+"""Lets tests and benchmarks of GPUs run where only CuPy, NumPy and ml_dtypes are installed.
 
 Machines with GPUs that are lent for an hour often have no network. What `mpidl.nn`, `mpidl.optim`
 and the steps of `mpidl.train` need of other packages is little; `prepare` puts a plain replacement
