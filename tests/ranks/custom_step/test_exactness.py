@@ -80,9 +80,7 @@ def test_only_a_loss_that_depends_on_the_split_gets_a_warning(train, context, ca
 
 
 @full
-@pytest.mark.parametrize(
-    "strategy", ["local_sgd", pytest.param("hogwild", marks=pytest.mark.host_only)]
-)
+@pytest.mark.parametrize("strategy", ["local_sgd", "hogwild"])
 def test_strategies_without_a_global_batch(train, strategy):
     run = train("Forces", sync={"strategy": strategy}, optim={"lr": 0.02, "momentum": 0})
     assert run.evaluations[-1]["loss"] < run.evaluations[0]["loss"]

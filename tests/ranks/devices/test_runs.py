@@ -54,7 +54,7 @@ CASES = {
     "zero_configured": model("Configured") | {"sync": STAGE_3},
     "zero3": {"sync": STAGE_3},
     **{name: {"sync": {"strategy": name}} for name in ("local_sgd", "gossip", "robust")},
-    **{name: compressed(name) for name in ("fp16", "topk", "sign", "powersgd")},
+    **{name: compressed(name) for name in ("fp16", "bf16", "int8", "topk", "sign", "powersgd")},
     "privacy": {"privacy": {"noise": 1.0, "clip": 1.0, "seed": 1}},
     "augment": {"augment": {"flip": {}, "crop": {"padding": 1}, "mixup": {}}},
 }
@@ -72,7 +72,7 @@ def folder(context, tmp_path):
 def test_equals_numpy(context, folder, case):
     expected, wanted = train(context, folder / "numpy", "numpy", CASES[case])
     actual, got = train(context, folder / "torch", TORCH, CASES[case])
-    assert_same(expected, actual, 1e-3 if case in ("fp16", "powersgd") else 2e-5)
+    assert_same(expected, actual, 1e-3 if case in ("fp16", "bf16", "int8", "powersgd") else 2e-5)
     assert len(got.steps) == len(wanted.steps)
     for first, second in zip(wanted.steps, got.steps, strict=True):
         assert (second.loss, second.lr) == pytest.approx((first.loss, first.lr), rel=1e-3)
@@ -110,6 +110,16 @@ def test_a_parameter_server_learns(context, folder, overlap):
     sections = {"sync": sync, "train": {"epochs": 6}}
     evaluations = train(context, folder, TORCH, sections)[1].evaluations
     assert evaluations[-1].loss < 0.8 * evaluations[0].loss
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("strategy", ["hogwild", "async_gossip", "one_sided_server"])
+def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
+    sections = {"sync": {"strategy": strategy}, "train": {"epochs": 3}}
+    first = train(context, folder, TORCH, sections)[1].evaluations
+    sections["train"] = {"epochs": 6}
+    last = train(context, folder, TORCH, sections, resume=True)[1].evaluations
+    assert last[0].loss < first[0].loss and last[-1].loss < 0.8 * first[0].loss
 
 
 @pytest.mark.full

@@ -36,6 +36,11 @@ CASES: list[tuple[str, dict[str, Any]]] = [
     *(("zero", {"stage": stage}) for stage in (1, 2, 3)),
     ("local_sgd", {"steps": 2}),
     ("gossip", {}),
+    ("gossip", {"push_sum": True, "graph": "exponential"}),
+    *(  # with the same buckets on both backends
+        ("allreduce", {"compression": {"name": name}, "overlap": "layers"})
+        for name in ("fp16", "sign", "powersgd")
+    ),
 ]
 
 
@@ -155,3 +160,51 @@ def test_a_rank_without_samples_keeps_nobody_waiting(
     monkeypatch.setenv("MPIDL_NCCL", "1")
     with pytest.raises(MpidlError, match="gone"):
         train(context, CupyOps(context.rank + 1), "zero", {"stage": 2}, 2, broken=3)
+
+
+def train_asynchronously(context, ops, name, settings, only_rank=None):
+    """Return the parameters after two epochs, whose steps `only_rank` or any worker takes."""
+    model = Model(build_layers("mlp", (12,), 5, {"hidden": (20,)}), (12,), ops)
+    kind = STRATEGIES[name]
+    run = RunInfo(ranks=context.size, host_memory=ops.name == "numpy")
+    strategy = kind(model.parameters, context, kind.Options.read(settings, Place()), run)
+    optimizer = SGD(strategy.shard, ops, momentum=0.0)
+    strategy.initialize(0)
+    strategy.start()
+    step = TrainingStep(model, CrossEntropy(ops), strategy, optimizer, context, StepOptions())
+    x = np.random.default_rng(0).standard_normal((BATCH, 12)).astype(np.float32)
+    staged = ops.to_device(x), ops.to_device(np.arange(BATCH))
+    losses = []
+    for _ in range(2):
+        strategy.begin_epoch(STEPS * strategy.workers)
+        strategy.serve()
+        while only_rank in (None, context.rank) and strategy.next_step() is not None:
+            losses.append(step.run(iter([StepBatch([staged], BATCH, BATCH)]), 0.1).mean_loss)
+        strategy.end_epoch()
+        strategy.synchronize()
+    return np.array(ops.to_host(strategy.values())), losses
+
+
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("hogwild", {}),
+        ("hogwild", {"sparse": True}),
+        ("async_gossip", {}),
+        ("one_sided_server", {}),
+    ],
+)
+def test_asynchronous_strategies_train_on_gpus(context, name, settings):
+    """With one active worker, the result is deterministic and must equal that of CPUs."""
+    from mpidl.backend.cupy_ops import CupyOps
+
+    expected, _ = train_asynchronously(context, NumpyOps(), name, settings, only_rank=0)
+    with only_gpu(context.rank + 1):
+        ops = CupyOps(context.rank + 1)
+        actual, _ = train_asynchronously(context, ops, name, settings, only_rank=0)
+        values, losses = train_asynchronously(context, ops, name, settings)
+    np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-5)
+    assert len(set(context.allgather_object(values.tobytes(), bytes))) == 1
+    every = np.concatenate(context.allgather_object(losses, list[float]))
+    assert min(every) < 0.7 * max(every)

@@ -10,6 +10,7 @@ from mpidl.backend.examples.compare import try_kernel
 from mpidl.backend.plain import PLAIN
 from mpidl.backend.table import OPTIM
 from mpidl.backend.tensors import kernels
+from mpidl.backend.tensors.compress import COMPRESSION
 from mpidl.errors import BackendError
 from mpidl.modeling.inputs import Scale
 from mpidl.nn import LOSSES
@@ -26,6 +27,29 @@ def test_kernels_agree_with_numpy(torch_ops, monkeypatch, name, dtype):
     for seed in range(24):
         sizes = rng.integers([0, 1, 1], [70 if seed else 1, 70, 6]).tolist()
         assert try_kernel(torch_ops, name, dtype, (*sizes, seed)) <= 1, (sizes, seed)
+
+
+@pytest.mark.parametrize("name", sorted(set(COMPRESSION) - {"int8_pack"}))
+def test_compression_kernels_agree_with_numpy(torch_ops, name):
+    rng = np.random.default_rng(0)
+    for seed in range(12):
+        sizes = rng.integers([0, 1, 1], [70 if seed else 1, 70, 6]).tolist()
+        assert try_kernel(torch_ops, name, np.float32, (*sizes, seed)) <= 1, (sizes, seed)
+
+
+def test_int8_packets_equal_those_of_the_c_kernel(torch_ops):
+    cpu = create_ops("numpy")
+    if not cpu.has_c_kernels:
+        pytest.skip("the C kernels are not built")
+    x = np.random.default_rng(0).standard_normal(1000).astype(np.float32)
+    x[:64], x[70], x[200] = 0, np.inf, np.nan
+    packets = []
+    for ops in cpu, torch_ops:
+        scales, codes = ops.xp.empty(16, np.float32), ops.xp.empty(1000, np.int8)
+        ops.int8_pack(ops.to_device(x), 64, 0xF1234567, scales, codes)
+        packets.append((ops.to_host(scales), ops.to_host(codes)))
+    for expected, actual in zip(*packets, strict=True):
+        np.testing.assert_array_equal(actual, expected)
 
 
 @pytest.mark.parametrize("name", [name for name in OPTIM if name.startswith("controlled_")])

@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from html.parser import HTMLParser
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,11 +15,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from mpidl.checkpoint.origin import TENSOR_CORES
 from mpidl.cli.main import main
 from mpidl.errors import DataError
 from mpidl.observe.chart import Chart, Line
 from mpidl.report import page
-from mpidl.report.advice import advise, explain, slow_rank
+from mpidl.report.advice import advise, explain, idle_tensor_cores, slow_rank
 from mpidl.report.facts import Rank, RunFacts, read_facts
 from mpidl.report.svg import draw_chart, thin
 from tests.support.raising import raises
@@ -316,3 +318,20 @@ def test_the_report_shows_the_confusion_matrix_with_class_names(
     (a, b), (c, d) = json.loads(capsys.readouterr().out.splitlines()[-1])["confusion_matrix"]
     text = Page(render([read_facts(Path("run"))])).text
     assert f"<elm>{a}{b}oak{c}{d}" in text and "soil (2 categories)" in text
+
+
+@pytest.mark.parametrize(
+    ("supported", "precision", "terms"),
+    [
+        ("bfloat16", "float32", ['train.precision = "bfloat16"', "backend.tf32"]),
+        ("float16", "float32", ['train.precision = "float16"']),
+        ("bfloat16", "bfloat16", []),
+        ("", "float32", []),
+    ],
+)
+def test_idle_tensor_cores_are_named(tmp_path, supported, precision, terms):
+    origin = SimpleNamespace(environment={TENSOR_CORES: supported} if supported else {})
+    meta = SimpleNamespace(origins=[origin])
+    advice = idle_tensor_cores(RunFacts(tmp_path, {"train.precision": precision}, [], meta=meta))
+    assert (advice is not None) == bool(terms)
+    assert all(term in advice.remedy for term in terms)

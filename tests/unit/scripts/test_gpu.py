@@ -127,3 +127,35 @@ def test_one_gpu_has_nothing_to_exchange(capsys: pytest.CaptureFixture[str]) -> 
 
     gpu_exchange.measure(gpu.row, time.monotonic() + 60)
     assert "nothing" in capsys.readouterr().out
+
+
+@pytest.mark.full
+def test_whole_steps_are_compared_with_the_cpu(tmp_path):
+    done = run("test_gpu.py", "--dry", "--steps", "FNO", folder=tmp_path)
+    assert done.returncode == 0 and done.stdout.count("ok ") == 2, done.stdout + done.stderr
+
+
+def test_an_incomplete_run_does_not_pass(tmp_path, monkeypatch, capsys):
+    from scripts import test_gpu
+
+    def run_pytest(text, seconds):
+        (tmp_path / "test_sample.py").write_text(text)
+        code = (
+            "import sys, time, pytest; from scripts.test_gpu import BareMachine as Plugin; "
+            "pytest.hookimpl(hookwrapper=True)(Plugin.pytest_make_collect_report); "
+            f"plugin = Plugin(time.monotonic() + {seconds}); "
+            "sys.exit(plugin.judge(pytest.main(['-q', '.'], plugins=[plugin])))"
+        )
+        variables = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        command = [sys.executable, "-B", "-c", code]
+        return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True).returncode
+
+    passing = "def test_a(): pass\ndef test_b(): pass\n"
+    assert run_pytest(passing, 1000) == test_gpu.PASSED
+    assert run_pytest(passing, -1) == test_gpu.INCOMPLETE
+    assert run_pytest("def test_a(): assert 0\n" + passing[19:], -1) == test_gpu.FAILED
+    (tmp_path / "test_other.py").write_text("import a_missing_package")
+    assert run_pytest(passing, 1000) == test_gpu.INCOMPLETE
+    monkeypatch.setattr(test_gpu, "has", lambda name: name != "hypothesis")
+    assert test_gpu.run_tests("", 0) == test_gpu.INCOMPLETE
+    assert "hypothesis" in capsys.readouterr().out

@@ -63,11 +63,10 @@ def test_at_least_one_rank_trains(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_shared_host_memory_is_refused_on_gpus(name: str) -> None:
+def test_every_strategy_accepts_gpus_unless_a_subclass_needs_the_host(name: str) -> None:
     kind = STRATEGIES[name]
     run = replace(RUN, host_memory=False)
-    if issubclass(kind, AsynchronousStrategy) and kind.host_only:
+    kind.check(kind.Options(), run)
+    if issubclass(kind, AsynchronousStrategy):
         with raises(ConfigError, "host memory", setting="sync.strategy"):
-            kind.check(kind.Options(), run)
-    else:
-        kind.check(kind.Options(), run)
+            type("Custom", (kind,), {"host_only": True}).check(kind.Options(), run)

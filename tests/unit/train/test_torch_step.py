@@ -79,4 +79,4 @@ def test_gpu_graphs_are_left_out_where_pytorch_computes(ops: Any, context: Any) 
             for number in range(3):
                 step.run(iter([batch(step, number)]), 0.01, step=number)
             assert not step._passes.runner.graphs
-            assert not (step.is_queued and step._TrainingStep__results._graphs)
+            assert step._passes.graphs is None

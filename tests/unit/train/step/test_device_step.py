@@ -202,3 +202,13 @@ def test_who_takes_steps_like_this(gpu_ops: Any, context: Any) -> None:
     assert can_queue(gpu_ops, strategy, optimizer, StepOptions())
     assert not can_queue(gpu_ops, local, optimizer, StepOptions())
     assert not can_queue(NumpyOps(), strategy, optimizer, StepOptions())
+
+
+@pytest.mark.parametrize("kind", [TrainingStep, queued_step])
+def test_a_step_that_cannot_be_captured_names_the_layer_once(
+    gpu_ops, context, kind, monkeypatch, capsys
+):
+    monkeypatch.setattr(Dense, "capturable", False)
+    for graphs, notes in ("auto", 1), ("off", 0):
+        train(make(kind, gpu_ops, context, graphs=graphs), 3)
+        assert capsys.readouterr().err.count("no CUDA graphs (the layer dense1") == notes

@@ -55,7 +55,7 @@ def train(
         [],
     )
     # a last, smaller batch; a larger one moves the layers' memory
-    for step, count in enumerate([3, 3, 2, 3, 11, 3]):
+    for step, count in enumerate([3, 3, 2, 3, 11, 3, 3]):
         model.runtime.step = step
         drawn = (
             rng.integers(0, 10, (count, *shape))
@@ -82,8 +82,8 @@ def train(
 def test_graphs_train_as_single_launches_do(gpu_ops: Any, which: int, dtype: Any) -> None:
     losses, values, _ = train(gpu_ops, which, graphs=False, dtype=dtype)
     wanted, expected, passes = train(gpu_ops, which, graphs=True, dtype=dtype)
-    # one for each number of samples, and one more for those whose memory has moved
-    assert passes.graphs and len(passes._captured) == 4
+    # the graph of the first batches was dropped when their memory moved
+    assert passes.graphs and len(passes.cache.graphs) == 1
     np.testing.assert_allclose(losses, wanted, rtol=1e-6)
     np.testing.assert_allclose(values, expected, rtol=1e-5, atol=1e-6)
 
@@ -128,10 +128,10 @@ def test_a_graph_is_only_for_samples_where_it_has_found_them(gpu_ops: Any) -> No
         model = Model([Dense(8, relu=True), Dense(3)], (5,), gpu_ops)
         model.parameters.initialize(1)
         passes = TrainingPasses(model, CrossEntropy(gpu_ops), graphs=graphs)
-        for low in (0, 4, 0, 4):
+        for low in (0, 4) * 3:
             passes.run(x[low : low + 4], labels[low : low + 4], 4, None)
             gradients.append(gpu_ops.to_host(model.parameters.gradients).copy())
-    np.testing.assert_array_equal(gradients[:4], gradients[4:])
+    np.testing.assert_array_equal(gradients[:6], gradients[6:])
     assert not np.array_equal(gradients[0], gradients[1])
 
 
@@ -145,7 +145,8 @@ def test_a_pass_in_flight_is_not_overwritten_unnoticed_by_a_graph(gpu_ops: Any) 
     )
     x, other = (gpu_ops.to_device(rng.standard_normal((4, 5)).astype(np.float32)) for _ in range(2))
     labels = gpu_ops.to_device(rng.integers(0, 3, 4))
-    passes.run(x, labels, 4, None)
+    for _ in range(2):
+        passes.run(x, labels, 4, None)
     wanted = gpu_ops.to_host(model.parameters.gradients).copy()
     y, backward = model.forward(other, train=True)
     passes.run(x, labels, 4, None)
