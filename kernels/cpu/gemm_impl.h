@@ -6,7 +6,7 @@
 #define DEPTH                                                                                \
     256       /* of a block: a tile of A or a panel of B of this depth stays in the L1 cache \
                */
-#define FEW 8 /* packing does not pay off for this few uses */
+#define MAX_UNPACKED_PANELS 8 /* packing does not pay off for this few uses */
 /* A block has WIDTH columns of B, which stay in the L2 cache, and at most CHUNK rows of A. Its rows
  * are multiplied with all its panels in bands of BAND rows. */
 #if VECTOR_BYTES == 64 /* a panel of B stays in the L1 cache, and the tiles of A pass by */
@@ -57,20 +57,20 @@ static void NAME(pack_rows)(const REAL *a, long a_row, long depth, REAL *packed)
         for (long r = 0; r < TILE_ROWS; r++) packed[k * TILE_ROWS + r] = a[r * a_row + k];
 }
 
-#define NEAR 8 /* steps of k per block, so that adjacent data is read while cached */
+#define K_BLOCK 8 /* steps of k per block, so that adjacent data is read while cached */
 
 /* Pack `tiles` tiles of a column-contiguous A as [tile][k][TILE_ROWS]. */
 static void NAME(pack_columns)(const REAL *a, long a_k, long tiles, long depth, REAL *packed) {
     /* A whole vector is copied faster. It reaches into the next column, so there must be one. */
     const int may_spill = GROUPS == 1 && a_k >= LANES;
-    for (long k0 = 0; k0 < depth; k0 += NEAR)
+    for (long k0 = 0; k0 < depth; k0 += K_BLOCK)
         for (long t = 0; t < tiles; t++) {
             const REAL *from = a + k0 * a_k + t * TILE_ROWS;
             REAL *to = packed + (t * depth + k0) * TILE_ROWS;
-            if (may_spill && k0 + NEAR < depth)
-                UNROLLED(k, NEAR) *(VEC *)(to + k * TILE_ROWS) = *(const VEC *)(from + k * a_k);
+            if (may_spill && k0 + K_BLOCK < depth)
+                UNROLLED(k, K_BLOCK) *(VEC *)(to + k * TILE_ROWS) = *(const VEC *)(from + k * a_k);
             else
-                for (long k = 0; k < MIN(NEAR, depth - k0); k++)
+                for (long k = 0; k < MIN(K_BLOCK, depth - k0); k++)
                     memcpy(to + k * TILE_ROWS, from + k * a_k, TILE_ROWS * sizeof(REAL));
         }
 }
@@ -324,9 +324,9 @@ typedef struct {
 static void NAME(pack_b)(const NAME(gemm_t) * g, NAME(gemm_block) x, REAL *packed) {
     const REAL *b = g->b + x.k * g->b_k + x.j * g->b_col;
     const long b_k = g->b_k, whole = g->b_col == 1 ? x.cols / PANEL * PANEL : 0;
-    for (long k0 = 0; k0 < x.depth; k0 += NEAR)
+    for (long k0 = 0; k0 < x.depth; k0 += K_BLOCK)
         for (long j = 0; j < whole; j += PANEL)
-            for (long k = k0; k < MIN(k0 + NEAR, x.depth); k++)
+            for (long k = k0; k < MIN(k0 + K_BLOCK, x.depth); k++)
                 UNROLLED(v, TILE_VECTORS)
                     *(VEC *)(packed + j * x.depth + k * PANEL + v * LANES) =
                         *(const VEC *)(b + k * b_k + j + v * LANES);
@@ -345,7 +345,7 @@ static int NAME(reads_a_in_place)(const NAME(gemm_t) * g, long cols) {
     /* Lines that are a multiple of 2 KiB apart evict each other from the L1 cache. */
     const int collides =
         MAX(g->a_row, g->a_k) * REAL_BYTES % 2048 == 0 && (g->a_k == 1 || cols > 2 * PANEL);
-    return cols <= FEW * PANEL && (g->a_row == 1 || g->a_k == 1) && !collides;
+    return cols <= MAX_UNPACKED_PANELS * PANEL && (g->a_row == 1 || g->a_k == 1) && !collides;
 }
 
 /* Compute one block. An operand that is used only a few times is read unpacked. B is packed if
@@ -569,8 +569,8 @@ int NAME(gemm)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, lon
 }
 #undef GROUPS
 #undef WIDTH
-#undef FEW
-#undef NEAR
+#undef MAX_UNPACKED_PANELS
+#undef K_BLOCK
 #undef DEPTH
 #undef CHUNK
 #undef BAND

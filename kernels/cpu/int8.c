@@ -101,15 +101,15 @@ static void vnni_panel(long rows, const uint8_t *q, const long *start, const flo
 #undef CALL
 #endif
 
-/* sum (rows, 32) += q times a panel, for at most FEW rows. */
-enum { FEW = 3 };
+/* sum (rows, 32) += q times a panel, for at most ROW_BLOCK rows. */
+enum { ROW_BLOCK = 3 };
 typedef void panel_sum(long rows, int32_t (*sum)[COLUMNS], const uint8_t *q, const long *start,
                        const matrix *m, const int8_t *w);
 
 #ifdef HAS_VEX_DOTS
 ALWAYS_INLINE void vex_rows(const int rows, int32_t (*sum)[COLUMNS], const uint8_t *q,
                             const long *start, const matrix *m, const int8_t *w) {
-    ints8 part[FEW][4];
+    ints8 part[ROW_BLOCK][4];
 #pragma GCC unroll 3
     for (int r = 0; r < rows; r++)
 #pragma GCC unroll 4
@@ -142,11 +142,11 @@ static void add_vex(long rows, int32_t (*sum)[COLUMNS], const uint8_t *q, const 
 #ifdef __AVX2__
 ALWAYS_INLINE void add_half(const int rows, int32_t (*sum)[COLUMNS], const uint8_t *q,
                             const long *start, const matrix *m, const int8_t *w) {
-    __m256i part[FEW][4]; /* of 4 columns each: two halves of each sum */
+    __m256i part[ROW_BLOCK][4]; /* of 4 columns each: two halves of each sum */
     for (int r = 0; r < rows; r++)
         for (int j = 0; j < 4; j++) part[r][j] = _mm256_setzero_si256();
     for (long g = 0; g < m->groups; g++, w += COLUMNS * GROUP) {
-        __m256i x[FEW];
+        __m256i x[ROW_BLOCK];
 #pragma GCC unroll 3
         for (int r = 0; r < rows; r++) {
             int32_t four;
@@ -209,9 +209,9 @@ ALWAYS_INLINE void few_rows(panel_sum *add, long rows, const uint8_t *q, const l
     const int8_t *w = m->w + column * m->groups * GROUP;
     float shift[COLUMNS];
     find_shift(m, column, shift);
-    for (long low = 0; low < rows; low += FEW) {
-        const long count = rows - low < FEW ? rows - low : FEW;
-        int32_t sum[FEW][COLUMNS];
+    for (long low = 0; low < rows; low += ROW_BLOCK) {
+        const long count = rows - low < ROW_BLOCK ? rows - low : ROW_BLOCK;
+        int32_t sum[ROW_BLOCK][COLUMNS];
         for (long r = 0; r < count; r++) memcpy(sum[r], m->base + column, sizeof sum[r]);
         add(count, sum, q, start + low, m, w);
         put_rows(count, sum, scale + low, m, column, shift, out + low * m->cols);

@@ -121,8 +121,7 @@ extern "C" __global__ void half_pack(const float *x, u16 *out, i64 n, int bfloat
 }
 
 // y = x, or y += sign * x if sign is not 0.
-extern "C" __global__ void half_unpack(const u16 *x, float *y, i64 n, int bfloat16,
-                                       int sign) {
+extern "C" __global__ void half_unpack(const u16 *x, float *y, i64 n, int bfloat16, int sign) {
     FOR_EACH(i, n) {
         const float value = bfloat16 ? bf16_value(x[i]) : f16_value(x[i]);
         y[i] = sign ? y[i] + (float)sign * value : value;

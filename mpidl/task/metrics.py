@@ -246,10 +246,10 @@ class ConfusionMatrix(Metric):
         xp = array_module(outputs)
         true = targets.reshape(-1)
         pairs = true * self.classes + outputs.argmax(axis=-1).reshape(-1)
-        pairs = xp.where(true >= 0, pairs, self.size - 1)  # a spare bin for ignored targets
         if is_device(pairs) and pairs.size < self.size:  # the pairs are the smaller copy
             xp, pairs = np, to_host(pairs)
-        sums[:-1] += to_host(xp.bincount(pairs, minlength=self.size))[:-1]
+        bins = xp.clip(pairs, -1, self.size - 2) + 1  # bin 0 gets the ignored, negative targets
+        sums[:-1] += to_host(xp.bincount(bins, minlength=self.size))[1:]
         sums[-1] += true.size
 
     def present(self, sums: Sums) -> float:

@@ -10,15 +10,15 @@ BFLOAT16 = {"train.precision": "bfloat16"}
 # Upper limits for a step in bfloat16: launches, GB of memory traffic, and the fraction of that
 # traffic in CuPy's own kernels, which move one element per thread
 LIMITS = {
-    "cnn": (45, 0.2, 0.02),
-    "resnet50": (640, 45, 0.02),
-    "vit": (300, 25, 0.02),
-    "gpt2": (285, 43, 0.001),
-    "unet": (200, 20, 0.002),
+    "cnn": (35, 0.11, 0.001),
+    "resnet50": (530, 49, 0.004),
+    "vit": (315, 26, 0.008),
+    "gpt2": (280, 42, 0.002),
+    "unet": (195, 20, 0.002),
     "volume": (110, 10.5, 0.001),
-    "fno": (140, 26.5, 0.002),
-    "lstm": (2200, 10, 0.1),
-    "encoder": (500, 30, 0.2),
+    "fno": (140, 26, 0.002),
+    "lstm": (2100, 7.1, 0.04),
+    "encoder": (460, 22, 0.04),
 }
 A100_MILLISECONDS = {"gpt2": 75, "unet": 28.3, "volume": 26.2, "fno": 19.6}  # of the cost model
 

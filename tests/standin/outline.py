@@ -73,6 +73,10 @@ class LibraryProducts:
     def __call__(self, *args: Any, **how: Any) -> bool:
         return True
 
+    def add_product(self, *args: Any) -> bool:
+        """Accept a fused residual addition."""
+        return True
+
     def is_worth_copying(self, x: Any, count: int) -> bool:
         """Matrices are taken as they are."""
         return False
@@ -88,6 +92,9 @@ class Notes:
     def __init__(self) -> None:
         self.launches: list[tuple[str, int, int]] = []
         self.tickets = outline((TICKETS,), np.uint32)
+
+    def check(self, name: str, args: tuple[Any, ...]) -> None:
+        """Accept any arguments."""
 
     def __call__(self, name: str, *args: Any) -> None:
         from mpidl.backend.cuda.launch import cover

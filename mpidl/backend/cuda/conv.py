@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from functools import lru_cache
-from typing import Any, NamedTuple
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -14,6 +14,10 @@ from mpidl.backend.contract.basic import accumulator
 from mpidl.backend.contract.conv import ConvGeometry, ConvOps
 from mpidl.backend.cuda.grouped import Direction, GroupedTiling, tile_grouped
 from mpidl.backend.cuda.stem import pack_stem
+from mpidl.backend.table import KERNELS
+
+if TYPE_CHECKING:
+    from mpidl.backend.cuda.launch import KernelLauncher
 
 ROWS, DEPTH = 128, 64  # rows per tile, bytes of K per pipeline stage; see kernels/cuda/tiles.cuh
 LEAST = 8  # minimum number of pipeline stages per split-K block
@@ -259,16 +263,21 @@ def _as_3d(g: Any) -> Any:
     return ConvGeometry((1, height, width), channels, channels, *windows).record(n)
 
 
-# Launchers of the table's 2-D max pooling entries, which all run the kernels for 1 to 3 axes
+def _pool(name: str, launch: KernelLauncher, *args: Any) -> None:
+    """Run one of the table's 2-D max pooling entries with the kernels for one to three axes."""
+    launch.check(name, args)  # most arguments of these kernels are optional
+    named = {
+        argument.name: arg for argument, arg in zip(KERNELS[name].arguments, args, strict=True)
+    }
+    x, out, argmax, g = named.get("x"), named["out"], named.get("place"), _as_3d(named["g"])
+    if "dy" in named:
+        saved = x, named.get("y"), argmax
+        launch("max_pool_backward", named["dy"], *saved, out, g, named.get("relu", 0))
+    else:
+        launch("max_pool", x, out, argmax, g)
+
+
 POOLING: dict[str, Callable[..., None]] = {
-    "maxpool2d_forward": lambda launch, x, out, g: launch("max_pool", x, out, None, _as_3d(g)),
-    "maxpool_forward": lambda launch, x, out, argmax, g: launch(
-        "max_pool", x, out, argmax, _as_3d(g)
-    ),
-    "maxpool2d_backward": lambda launch, dy, x, y, out, g, relu: launch(
-        "max_pool_backward", dy, x, y, None, out, _as_3d(g), relu
-    ),
-    "maxpool_backward": lambda launch, dy, argmax, out, g: launch(
-        "max_pool_backward", dy, None, None, argmax, out, _as_3d(g), 0
-    ),
+    name: partial(_pool, name)
+    for name in ("maxpool2d_forward", "maxpool2d_backward", "maxpool_forward", "maxpool_backward")
 }

@@ -71,8 +71,11 @@ class DroppedAttention(Attention):
         memory, shape = self._layer.workspace, (n, heads, tokens, k.shape[2])
         weights = memory.get("shares", shape, q.dtype)
         kept = memory.get("kept", shape, q.dtype)
-        _matmul(ops, q, k.transpose(0, 1, 3, 2), weights)
-        ops.xp.multiply(weights, dim**-0.5, out=weights)
+        if ops.fuses_glue:  # the queries are fewer than the scores
+            _matmul(ops, q * q.dtype.type(dim**-0.5), k.transpose(0, 1, 3, 2), weights)
+        else:
+            _matmul(ops, q, k.transpose(0, 1, 3, 2), weights)
+            ops.xp.multiply(weights, dim**-0.5, out=weights)
         if causal:
             last_visible = ops.xp.arange(shape[3] - tokens, shape[3]).reshape(tokens, 1)
             future = ops.xp.arange(shape[3]) > last_visible
@@ -96,7 +99,10 @@ class DroppedAttention(Attention):
         self._drop(ops, dweights, dweights)
         rows = (-1, shape[3])
         ops.softmax_backward(dweights.reshape(rows), weights.reshape(rows), dweights.reshape(rows))
-        ops.xp.multiply(dweights, q.shape[3] ** -0.5, out=dweights)
+        if ops.fuses_glue:
+            q, k = (array * array.dtype.type(q.shape[3] ** -0.5) for array in (q, k))
+        else:
+            ops.xp.multiply(dweights, q.shape[3] ** -0.5, out=dweights)
         _matmul(ops, dweights, k, dq)
         _matmul(ops, dweights.transpose(swap), q, dk)
 

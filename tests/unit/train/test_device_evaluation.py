@@ -40,7 +40,7 @@ def make_evaluation(ops, context):
 @pytest.mark.skipif(os.environ.get("MPIDL_TEST_GPU") == "1", reason="limits the mock GPU's memory")
 def test_a_batch_that_does_not_fit_is_split(gpu_ops, context, monkeypatch):
     expected, run = make_evaluation(NumpyOps(), context)(), make_evaluation(gpu_ops, context)
-    monkeypatch.setattr("mpidl.modeling.evaluate.pass_size", lambda *args: 512)
+    monkeypatch.setattr("mpidl.data.loading.sampler.SMALLEST_BATCH", 512)
     gpu_ops.trim_memory()
     before, sizes, forward = memory.default.used_bytes(), [], Model.forward
 
