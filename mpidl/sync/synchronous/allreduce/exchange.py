@@ -102,7 +102,7 @@ class BucketExchange:
     def _sum_compressed(self, part: Array, bucket: Bucket, compressor: Compressor) -> None:
         layouts = bucket.layouts(self.parameters)
         on_device = compressor._stays_on_device(part, self.group)
-        reduce = compressor._enqueue if on_device else compressor.reduce
+        reduce: Callable[..., None] = compressor._enqueue if on_device else compressor.reduce
         with nullcontext(part) if on_device else _view_for(compressor, part) as values:
             if len(layouts) > 1:
                 for among, layout in layouts.items():
