@@ -118,7 +118,6 @@ class Ops(
         captures: Whether `capture` creates a CUDA graph.
         records: Whether the method `record` really records kernel calls, so that they can be
             replayed faster.
-        fast_precision: The `train.precision` that uses the tensor cores of the GPU, or "".
         pools: Whether freed memory is reused immediately, in stream order.
         pass_samples: Maximum batch size of an inference-only forward pass.
         pass_bytes: Maximum total size in bytes of the inputs, activations and outputs of an
@@ -133,7 +132,7 @@ class Ops(
     captures = False
     records = False
     pools = False
-    fast_precision = ""
+    fast_precision = ""  # the `train.precision` that uses the tensor cores of the GPU, if any
     folds_norms = False  # whether inference uses `conv_norm_forward`, and reuses activations
     pass_samples = 256
     pass_bytes = 128 << 20

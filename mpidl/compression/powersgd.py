@@ -138,7 +138,7 @@ def _matmul(a: Any, b: Any, out: Any = None) -> Any:
 
 
 def _orthonormalize(factor: Any) -> Any:
-    """Return orthonormal columns that span those of `factor`, which a GPU overwrites."""
+    """Return an orthonormal basis of the columns of `factor`. A GPU overwrites `factor`."""
     if not is_device(factor):
         return np.linalg.qr(factor)[0].astype(np.float32)
     ops_for(factor).launch("orthonormalize", factor, *factor.shape)

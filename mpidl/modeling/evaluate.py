@@ -277,7 +277,7 @@ def evaluate(
             for _ in range(most - len(pieces)):
                 through.forward(inputs.features(samples.read(0, 1)))
     if model.ops.allocations != allocations and model.ops.is_memory_tight():
-        passes.release_memory()  # the workspaces have outgrown those of training
+        passes.release_memory()  # the workspaces are larger than training needs
     if only is not None:
         return Evaluation(math.nan, 0, {}, math.nan)
     if rows is not None:

@@ -227,7 +227,7 @@ class Layer(ABC):
 
     @property
     def _overwrites_gradient(self) -> bool:
-        """Whether the backward pass may overwrite or return the gradient that it receives."""
+        """Return whether the backward pass may overwrite or return the gradient it receives."""
         return True
 
     def _take_output_addend(self, shape: Shape) -> Array | None:

@@ -28,13 +28,13 @@ class Launcher(ABC):
         xp: The numpy or cupy module.
         half_types: The 16-bit dtypes supported for activations and weight copies.
         largest_head: Maximum attention head dimension, or 0 for no limit.
-        fuses_glue: Whether residual additions are fused into the kernels of neighboring layers,
-            and logits are padded for the matmuls and overwritten by their gradient.
     """
 
     xp: Any
     half_types: tuple[np.dtype[Any], ...] = ()
     largest_head = 0
+    # Whether residual additions are fused into the kernels of neighboring layers, and logits are
+    # padded for the matmuls and overwritten by their gradient
     fuses_glue = False
 
     @abstractmethod

@@ -52,7 +52,7 @@ class Graphs:
 
     @property
     def nbytes(self) -> int:
-        """The size of the memory pool of the graphs."""
+        """Return the size of the memory pool of the graphs."""
         return int(self._pool.total_bytes())
 
     def capture(self, work: Work) -> Work:

@@ -6,7 +6,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from mpidl.comm.transport import empty_pinned_like, is_device, settle
+from mpidl.comm.transport import current_stream, empty_pinned_like, is_device
 from mpidl.nn import FlatParameters
 
 
@@ -27,7 +27,7 @@ class HostMirror:
 
     @property
     def values(self) -> NDArray[Any]:
-        """The host array, (n,)."""
+        """Return the host array, (n,)."""
         buffer: Any = self._parameters.values
         values: NDArray[Any] = buffer if self._pinned is None else self._pinned
         return values
@@ -37,7 +37,7 @@ class HostMirror:
         if self.is_copy:
             buffer: Any = self._parameters.values
             buffer.set(self.values)
-            settle(buffer)
+            current_stream(buffer).synchronize()
 
     def download(self) -> NDArray[Any]:
         """Copy the parameters to `values` after the queued kernels, and return `values`."""

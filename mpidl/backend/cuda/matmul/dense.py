@@ -92,13 +92,12 @@ class DeviceDenseOps(DenseOps):
             self.copy_rows(rows, out)
 
     def matmul_add(self, a: Array, b: Array, bias: Array | None, addend: Array, out: Array) -> None:
-        products, fast_paths = self._products, self.fast_paths
         is_fused = (
-            products is not None
-            and fast_paths["cublaslt"]
-            and fast_paths["fused_residual"]
+            self._products is not None
+            and self.fast_paths["cublaslt"]
+            and self.fast_paths["fused_residual"]
             and (bias is None or bias.dtype == out.dtype)
-            and products.add_product(a, b, bias, addend, out)
+            and self._products.add_product(a, b, bias, addend, out)
         )
         if not is_fused:
             super().matmul_add(a, b, bias, addend, out)

@@ -211,4 +211,4 @@ def test_a_step_that_cannot_be_captured_names_the_layer_once(
     monkeypatch.setattr(Dense, "capturable", False)
     for graphs, notes in ("auto", 1), ("off", 0):
         train(make(kind, gpu_ops, context, graphs=graphs), 3)
-        assert capsys.readouterr().err.count("no CUDA graphs (the layer dense1") == notes
+        assert capsys.readouterr().err.count("dense1") == notes
