@@ -12,7 +12,7 @@ from mpidl.accelerator.array import TensorArray, tensor_module
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import objects
-from mpidl.comm.transport import is_device, mark
+from mpidl.comm.transport import array_module, is_device, mark
 from mpidl.errors import NumericsError
 
 # A prime, so that the rows of a weight matrix do not line up with the columns of the checksum.
@@ -51,7 +51,9 @@ def _fold(array: Any) -> list[Any]:
     if is_device(raw) and (raw.tensor.storage_offset() if is_tensor else raw.data.ptr) % 4:
         raw = raw.copy()  # GPUs cannot load unaligned words
     word = np.int32 if is_tensor else np.uint32  # the same bits; PyTorch cannot add the second
-    folded = raw[:split].view(word).reshape(rows, _COLUMNS).sum(axis=0, dtype=word)
+    # A zeroed result is also defined in a traced run, whose kernels are not executed.
+    out = {} if is_tensor else {"out": array_module(raw).zeros(_COLUMNS, word)}
+    folded = raw[:split].view(word).reshape(rows, _COLUMNS).sum(axis=0, dtype=word, **out)
     return [folded.view(np.uint8), raw[split:]]
 
 
