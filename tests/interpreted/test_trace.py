@@ -5,7 +5,7 @@ import pytest
 from tests.softgpu.costs import GPUS, count, estimate
 from tests.softgpu.trace import MODELS, trace
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 BFLOAT16 = {"train.precision": "bfloat16"}
 # Upper limits for a step in bfloat16: launches, GB of memory traffic, and the fraction of that
 # traffic in CuPy's own kernels, which move one element per thread
