@@ -85,8 +85,8 @@ ModelRanks = Annotated[
     str,
     Flag(
         metavar="AXIS=RANKS,...",
-        text="for a model that does not fit on one rank: tensor=2 or pipeline=4; for a PyTorch "
-        "module in a batch job, shard=4 (docs/how-to/large-models.md)",
+        text="for a model that does not fit on one rank: tensor=2 or pipeline=4; for another "
+        "PyTorch module in a batch job, shard=4 (docs/how-to/large-models.md)",
     ),
 ]
 SignerName = Annotated[
@@ -179,20 +179,19 @@ def opened_model(args: ModelCommand, context: Context) -> Iterator[Opened | None
     """
     from mpidl.comm.signals import StopRequest
     from mpidl.inference.model_group import ModelGroup, read_sizes
-    from mpidl.inference.source import ModelOptions, check_divided
+    from mpidl.inference.source import ModelOptions
 
     if not args.parallel:
         yield _open_replica(args, context), context
         return
     with context.fail_together("reading the command line"):
         config = read_sizes(args.parallel)
-        options = check_divided(getattr(args, "model", ModelOptions()))
+    options = getattr(args, "model", ModelOptions())
     group, error = ModelGroup(context, config), None
     if group.is_lead:
         try:
             with group.leads.fail_together("opening the model"):  # one group may fail alone
-                predictor = group.open(args.checkpoint, args.backend)
-            predictor.options = options
+                predictor = group.open(args.checkpoint, args.backend, options)
             yield predictor, group.leads
         except MpidlError as caught:
             if not caught.agreed:  # the other leaders have not seen it, so abort the job

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Protocol
 
@@ -32,10 +32,13 @@ def find_language_model(model: Any) -> Any:
 
 
 class GenerationEngine(Protocol):
-    """The interface that `Engine` and `TransformersEngine` share."""
+    """The interface that `BatchingEngine` and `TransformersEngine` share."""
 
     length: int
     passes: int
+
+    @property
+    def capacity(self) -> int: ...
 
     @property
     def busy(self) -> bool: ...
@@ -102,8 +105,13 @@ class TextGenerator:
 
     @property
     def is_serial(self) -> bool:
-        """Whether each forward pass has only one sequence."""
+        """Whether the engine is `TransformersEngine`, with one sequence in each forward pass."""
         return getattr(self._engine, "batch_size", 0) == 1
+
+    @property
+    def depends_on_batch(self) -> bool:
+        """Whether requests that are submitted together can change each other's rounding."""
+        return bool(getattr(self._engine, "batch_size", 0) > 1)
 
     def request(
         self,
@@ -148,38 +156,95 @@ class TextGenerator:
                 string of one token matches only that token.
             on_text: Called with the index of a request and each new piece of its text.
         """
-        engine, (stop_tokens, stop) = self._engine, self._split_stop(stop)
-        streams = [Stream(self.coder, stop, request.before) for request in requests]
-        tokens: list[list[int]] = [[] for _ in requests]
-        reasons: dict[int, Reason] = {}
-        indices: dict[int, int] = {}
+        running = RunningCompletions(self.coder, self._engine, stop, on_text)
+        completions: dict[int, Completion] = {}
         try:
-            for index in sorted(range(len(requests)), key=lambda i: -len(requests[i].prompt)):
-                request = requests[index]
-                indices[engine.submit(replace(request, stop=request.stop | stop_tokens))] = index
-            while engine.busy:
-                written, ended = engine.step()
-                phases.note_progress()
-                reasons |= {indices[finished.number]: finished.reason for finished in ended}
-                for number, token in written:
-                    index = indices[number]
-                    tokens[index].append(token)
-                    text = streams[index].add(token) if stop or on_text else ""
-                    if text and on_text:
-                        on_text(index, text)
-                    if streams[index].stopped:
-                        reasons[index] = "stop"
-                        engine.cancel(number)
+            running.submit(dict(enumerate(requests)))
+            while running.count:
+                completions |= running.step()
         finally:
-            for number in indices if engine.busy else ():
-                engine.cancel(number)
-        for index, stream in enumerate(streams):
-            if on_text and (text := stream.rest()):
-                on_text(index, text)
-        return [
-            Completion(self._decode(request, new, stop), len(new), len(request.prompt), reasons[i])
-            for i, (request, new) in enumerate(zip(requests, tokens, strict=True))
-        ]
+            running.cancel()
+        return [completions[index] for index in range(len(requests))]
+
+
+@dataclass
+class _Draft:
+    """A completion that is being generated."""
+
+    key: int
+    request: PromptRequest
+    stream: Stream
+    tokens: list[int] = field(default_factory=list)
+
+
+class RunningCompletions:
+    """Turns the tokens of an engine into completions, which callers identify by their own keys.
+
+    Args:
+        stop: See `TextGenerator.complete`.
+        on_text: Called with a key and each new piece of its text.
+    """
+
+    def __init__(
+        self,
+        coder: Coder | Processor,
+        engine: GenerationEngine,
+        stop: Sequence[str] = (),
+        on_text: Callable[[int, str], Any] | None = None,
+    ) -> None:
+        self.coder = coder
+        self._engine = engine
+        self._stop_tokens, self._stop = self._split_stop(stop)
+        self._on_text = on_text
+        self._drafts: dict[int, _Draft] = {}  # by the engine's id
+
+    @property
+    def count(self) -> int:
+        """The number of unfinished requests."""
+        return len(self._drafts)
+
+    def submit(self, requests: Mapping[int, PromptRequest]) -> None:
+        """Queue requests, the longest prompt first."""
+        for key, request in sorted(requests.items(), key=lambda item: -len(item[1].prompt)):
+            number = self._engine.submit(replace(request, stop=request.stop | self._stop_tokens))
+            stream = Stream(self.coder, self._stop, request.before)
+            self._drafts[number] = _Draft(key, request, stream)
+
+    def drop(self, number: int) -> int:
+        """Forget a request for which the engine has reported an error, and return its key."""
+        return self._drafts.pop(number).key
+
+    def cancel(self) -> None:
+        """Cancel all unfinished requests."""
+        while self._drafts:
+            self._engine.cancel(self._drafts.popitem()[0])
+
+    def step(self) -> dict[int, Completion]:
+        """Run one pass, and return the completions that it has finished."""
+        written, ended = self._engine.step()
+        phases.note_progress()
+        reasons: dict[int, Reason] = {finished.number: finished.reason for finished in ended}
+        for number, token in written:
+            draft = self._drafts[number]
+            draft.tokens.append(token)
+            if self._stop or self._on_text:
+                self._show(draft.key, draft.stream.add(token))
+            if draft.stream.stopped:
+                reasons[number] = "stop"
+                self._engine.cancel(number)
+        completions = {}
+        for number, reason in reasons.items():
+            draft = self._drafts.pop(number)
+            if self._on_text:
+                self._show(draft.key, draft.stream.rest())
+            text = self._decode(draft.request, draft.tokens, self._stop)
+            counts = len(draft.tokens), len(draft.request.prompt)
+            completions[draft.key] = Completion(text, *counts, reason)
+        return completions
+
+    def _show(self, key: int, text: str) -> None:
+        if text and self._on_text:
+            self._on_text(key, text)
 
     def _split_stop(self, stop: Sequence[str]) -> tuple[set[int], list[str]]:
         """Return the stop tokens and the stop strings."""

@@ -274,7 +274,9 @@ STEPS: dict[type[nn.Layer], Step] = {
 }
 
 
-def empty_rows(columns: int, trash: int, count: int = ROWS) -> dict[str, Indices]:
+def empty_rows(
+    columns: int, trash: int, count: int = ROWS, sequences: int = ROWS
+) -> dict[str, Indices]:
     """Return the host input arrays of a decoding pass, filled with padding.
 
     Args:
@@ -285,7 +287,7 @@ def empty_rows(columns: int, trash: int, count: int = ROWS) -> dict[str, Indices
     zeros = {name: np.zeros(count, np.int64) for name in names}
     return zeros | {
         "slots": np.full(count, trash, np.int64),
-        "table": np.zeros((ROWS, columns), np.int64),
+        "table": np.zeros((sequences, columns), np.int64),
     }
 
 

@@ -1,23 +1,27 @@
 """Continuous batching with a paged KV cache and prefix caching (Kwon et al., 2023).
 
-Each pass has `ROWS` rows: one per decoding sequence, with the rest filled by pending prompt tokens.
-On GPUs, prompts get separate prefill passes (`mpidl.generation.passes`). If the cache is full, the
-newest sequence is preempted and recomputed later.
+Each pass has a fixed number of rows: one per decoding sequence, with the rest filled by pending
+prompt tokens. On GPUs and for transformers models, prompts get separate prefill passes. If the
+cache is full and cannot grow, the newest sequence is preempted and recomputed later. In a pipeline,
+several passes are in flight at once, each with its own sequences.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections import OrderedDict, deque
+import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 
-from mpidl.errors import ConfigError
+from mpidl.errors import BackendError, ConfigError
+from mpidl.generation.blocks import BLOCK as BLOCK
+from mpidl.generation.blocks import ROOT, BlockPool
 from mpidl.generation.decoder import (
-    ROWS,
     Cache,
     CacheKind,
     Decoder,
@@ -31,96 +35,8 @@ from mpidl.generation.sampling import Sampling
 from mpidl.nn import Embedding, Model
 from mpidl.parallel.layers.sharded import DividedVocabulary
 
-Key = tuple[int, tuple[int, ...]]  # the contents before, and the tokens of this block
-ROOT = -1
-
-
-class BlockPool:
-    """Allocates KV cache blocks of `block` tokens, and shares blocks between equal prefixes.
-
-    The prefix cache looks up a full block by its tokens and by a unique id of the preceding block's
-    content. These ids are never reused, so evicting a block also makes the blocks after it
-    unreachable. A block that no sequence uses stays cached until its memory is needed.
-    """
-
-    def __init__(self, count: int, block: int) -> None:
-        self.count = count
-        self.block = block
-        self._users = [0] * count
-        self._empty = list(range(count - 1, -1, -1))
-        self._unused: OrderedDict[int, None] = OrderedDict()  # known, without users; oldest first
-        self._known: dict[Key, int] = {}
-        self._keys: dict[int, Key] = {}
-        self._contents: dict[int, int] = {}  # block -> number of what it holds
-        self._numbers = itertools.count()
-
-    @property
-    def free(self) -> int:
-        """Return the number of blocks that can be allocated."""
-        return len(self._empty) + len(self._unused)
-
-    def take(self) -> int | None:
-        """Allocate a block, evicting a cached one if necessary; None if all are in use."""
-        if self._empty:
-            number = self._empty.pop()
-        elif self._unused:
-            number, _ = self._unused.popitem(last=False)
-        else:
-            return None
-        self._forget(number)
-        self._users[number] = 1
-        return number
-
-    def _forget(self, number: int) -> None:
-        self._contents.pop(number, None)
-        key = self._keys.pop(number, None)
-        if key is not None and self._known.get(key) == number:
-            del self._known[key]
-
-    def give_back(self, number: int) -> None:
-        """Release one reference to a block."""
-        self._users[number] -= 1
-        if self._users[number]:
-            return
-        if number in self._keys:
-            self._unused[number] = None
-        else:
-            self._empty.append(number)
-
-    def learn(self, number: int, before: int, tokens: Sequence[int]) -> None:
-        """Register a full block in the prefix cache.
-
-        Args:
-            before: The preceding block, or ROOT for the first.
-        """
-        key = (ROOT if before == ROOT else self._contents[before]), tuple(tokens)
-        known = self._known.get(key)
-        if known is not None:
-            self._contents[number] = self._contents[known]
-        elif number not in self._keys:
-            self._contents[number] = next(self._numbers)
-            self._known[key] = number
-            self._keys[number] = key
-
-    def find(self, tokens: Sequence[int]) -> list[int]:
-        """Acquire and return the cached blocks of the longest prefix of `tokens`.
-
-        The last token is never included, because its logits must be computed.
-        """
-        blocks: list[int] = []
-        before = ROOT
-        for start in range(0, len(tokens) - self.block, self.block):
-            number = self._known.get((before, tuple(tokens[start : start + self.block])))
-            if number is None:
-                break
-            self._users[number] += 1
-            self._unused.pop(number, None)
-            blocks.append(number)
-            before = self._contents[number]
-        return blocks
-
-
-BLOCK = 16  # tokens
+FIRST_BLOCKS = 64  # of a cache that grows on demand
+PREFILL_TOKENS = 512  # that may be computed between two decoding passes
 MakeDecoder = Callable[[int, int, CacheKind], PassesTokens]
 Reason = Literal["length", "stop", "cancelled"]
 _Kind = Literal["all", "prompts", "written"]  # of tokens that a pass computes
@@ -167,13 +83,15 @@ class _Sequence:
     Attributes:
         tokens: The prompt followed by the generated tokens.
         computed: Tokens whose keys and values are in the cache.
-        blocks: The cache blocks of this sequence.
+        started: Like `computed`, but including the passes in flight.
+        blocks: The cache blocks of this sequence. Releasing them replaces the list.
     """
 
     number: int
     request: Request
     tokens: list[int]
     computed: int = 0
+    started: int = 0
     blocks: list[int] = field(default_factory=list)
 
     @property
@@ -183,10 +101,37 @@ class _Sequence:
 
     def left(self, kind: _Kind) -> int:
         """Return how many uncached tokens may go into a prefill, decode or mixed pass (`kind`)."""
-        of_prompt = max(len(self.request.prompt) - self.computed, 0)
+        of_prompt = max(len(self.request.prompt) - self.started, 0)
         if kind == "prompts":
             return of_prompt
-        return 0 if kind == "written" and of_prompt else len(self.tokens) - self.computed
+        return 0 if kind == "written" and of_prompt else len(self.tokens) - self.started
+
+
+class _Entry(NamedTuple):
+    """The tokens of one sequence in a pass.
+
+    Attributes:
+        blocks: The sequence's list of blocks when the pass was planned.
+        samples: Whether the pass samples the next token of the sequence.
+    """
+
+    sequence: _Sequence
+    tokens: int
+    blocks: list[int]
+    samples: bool
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the sequence has been neither cancelled nor preempted since."""
+        return self.sequence.blocks is self.blocks
+
+
+class _Flight(NamedTuple):
+    """A pass that has been started, and the function that waits for its tokens."""
+
+    entries: list[_Entry]
+    kind: _Kind
+    wait: Callable[[], list[int]]
 
 
 def check_request(request: Request, vocabulary: int, length: int) -> None:
@@ -215,7 +160,336 @@ def context_length(model: Model) -> int:
     return int(model.ends.input_shape[0]) + max(extra, default=0)
 
 
-class Engine:
+class BatchingEngine:
+    """Schedules the forward passes of many requests, for any kind of model.
+
+    A completion does not depend on the other requests, unless the device's kernels make it so.
+
+    Args:
+        length: The context length in tokens.
+        blocks: The limit of a cache that grows, which only a single sequence may exceed; 0 means
+            no limit. It is ignored if `passes` has a cache of fixed size.
+        on_error: See `Engine`.
+    """
+
+    def __init__(
+        self,
+        passes: DecodingPasses,
+        length: int,
+        vocabulary: int,
+        blocks: int = 0,
+        on_error: Callable[[int, Exception], None] | None = None,
+    ) -> None:
+        self.length = length
+        self.vocabulary = vocabulary
+        self.pool = BlockPool(passes.fixed_blocks, BLOCK)
+        self.passes = 0
+        self.preempted = 0
+        self._passes = passes
+        self._on_error = on_error
+        self._max_blocks = passes.fixed_blocks or blocks or sys.maxsize
+        self._max_input = length - passes.reserved_positions
+        self._prefilled = 0  # rows since the last decoding pass
+        self._numbers = itertools.count()
+        self._waiting: deque[_Sequence] = deque()
+        self._running: list[_Sequence] = []  # in the order in which they came
+        self._flights: deque[_Flight] = deque()
+
+    @property
+    def busy(self) -> bool:
+        """Return whether any request is waiting or running."""
+        return bool(self._waiting or self._running)
+
+    @property
+    def capacity(self) -> int:
+        """The number of requests that fill all passes in flight."""
+        return self._passes.rows * self._passes.depth
+
+    def expect(self, requests: int) -> None:
+        """Announce the size of a job before its first request; see `DecodingPasses.expect`."""
+        self._passes.expect(requests)
+
+    def check(self, request: Request) -> None:
+        """Raise `ConfigError` if the prompt or `max_tokens` is invalid."""
+        check_request(request, self.vocabulary, self._max_input)
+
+    def submit(self, request: Request) -> int:
+        """Queue a request and return its id.
+
+        Raises:
+            ConfigError: The prompt or `max_tokens` is invalid.
+        """
+        self.check(request)
+        tokens = [int(token) for token in (*request.prompt, *request.written)]
+        number = next(self._numbers)
+        self._waiting.append(_Sequence(number, request, tokens))
+        return number
+
+    def cancel(self, number: int) -> None:
+        """Cancel a request and free its cache blocks."""
+        for sequence in [s for s in self._running if s.number == number]:
+            self._release(sequence)
+        self._waiting = deque(s for s in self._waiting if s.number != number)
+
+    def run(self) -> Iterator[Finished]:
+        """Run until all requests are done, yielding each as it finishes."""
+        while self.busy:
+            yield from self.step()[1]
+
+    def step(self) -> tuple[list[tuple[int, int]], list[Finished]]:
+        """Finish one pass; return the new (request id, token) pairs and the finished requests."""
+        while len(self._flights) < self._passes.depth:
+            self._admit()
+            entries, kind = self._plan()
+            if not entries:
+                break
+            self._flights.append(self._start(entries, kind))
+        if not self._flights:
+            return [], []
+        entries, tokens = self._finish(self._flights.popleft())
+        chosen = iter(tokens)
+        written: list[tuple[int, int]] = []
+        ended: list[Finished] = []
+        for entry in entries:
+            sequence = entry.sequence
+            token = next(chosen) if entry.samples else None
+            if not entry.is_current:
+                continue
+            self._advance(sequence, entry.tokens)
+            if token is None:
+                continue
+            reason = self._end(sequence, token)
+            if reason != "stop":
+                sequence.tokens.append(token)
+                written.append((sequence.number, token))
+            if reason is not None:
+                self._release(sequence)
+                ended.append(Finished(sequence.number, tuple(sequence.written), reason))
+        return written, ended
+
+    def _start(self, entries: list[_Entry], kind: _Kind) -> _Flight:
+        self.passes += 1
+        wait = self._passes.start(self._rows(entries, kind), self._ask(entries))
+        for entry in entries:
+            entry.sequence.started += entry.tokens
+        return _Flight(entries, kind, wait)
+
+    def _finish(self, flight: _Flight) -> tuple[list[_Entry], list[int]]:
+        """Wait for a pass; return the entries that have succeeded, and their sampled tokens."""
+        try:
+            return flight.entries, flight.wait()
+        except Exception:
+            self._discard_flights()
+            if self._on_error is None:
+                raise
+        # Repeat the pass for one sequence at a time, and drop the sequences that fail.
+        remaining, tokens = [], []
+        for entry in filter(lambda entry: entry.is_current, flight.entries):
+            try:
+                tokens += self._start([entry], flight.kind).wait()
+            except Exception as error:
+                self._fail(entry.sequence, error)
+            else:
+                remaining.append(entry)
+        return remaining, tokens
+
+    def _discard_flights(self) -> None:
+        """Discard the passes after a failed one, whose keys and values they may have needed."""
+        while self._flights:
+            with suppress(Exception):  # the pass is repeated
+                self._flights.popleft().wait()
+        for sequence in self._running:
+            sequence.started = sequence.computed
+
+    def _fail(self, sequence: _Sequence, error: Exception) -> None:
+        self.cancel(sequence.number)
+        if self._on_error is None:
+            raise error
+        self._on_error(sequence.number, error)
+
+    def _end(self, sequence: _Sequence, token: int) -> Reason | None:
+        """Return why `token` ends a sequence, or None if it does not."""
+        if token in sequence.request.stop:
+            return "stop"
+        return "length" if len(sequence.written) + 1 >= self._limit(sequence.request) else None
+
+    def _limit(self, request: Request) -> int:
+        """Return the number of tokens after which a completion ends."""
+        return min(request.max_tokens, self._max_input + 1 - len(request.prompt))
+
+    def _admit(self) -> None:
+        """Start waiting requests while there are free rows and cache blocks."""
+        while self._waiting and self._has_rows():
+            sequence = self._waiting[0]
+            needed = -(-len(sequence.tokens) // BLOCK)
+            can_grow = self.pool.count < self._max_blocks
+            if self._running and self.pool.free < needed and not can_grow:
+                return
+            blocks = self.pool.find(sequence.tokens[: self._known(sequence)])
+            if self._awaits_prefix(sequence, len(blocks) * BLOCK):
+                self._give_back(blocks)
+                return
+            self._waiting.popleft()
+            sequence.blocks = blocks
+            sequence.computed = sequence.started = len(blocks) * BLOCK
+            self._running.append(sequence)
+
+    def _has_rows(self) -> bool:
+        """Return whether a further sequence would get a decoding row, or fill a prefill pass."""
+        if len(self._running) < self.capacity:
+            return True
+        pending = sum(sequence.left("prompts") for sequence in self._running)
+        return 0 < pending < self._passes.prompt_rows and len(self._running) < 2 * self.capacity
+
+    def _awaits_prefix(self, sequence: _Sequence, cached: int) -> bool:
+        """Return whether a running sequence is about to compute the next block of this prompt."""
+        end = cached + BLOCK
+        return end < len(sequence.request.prompt) and any(
+            other.computed < end <= len(other.request.prompt)
+            and other.tokens[:end] == sequence.tokens[:end]
+            for other in self._running
+        )
+
+    def _known(self, sequence: _Sequence) -> int:
+        """Return how many of a sequence's tokens may be shared through the prefix cache.
+
+        If prefill runs in separate passes, only the prompt may be shared.
+        """
+        return len(sequence.request.prompt if self._passes.prompt_rows else sequence.tokens)
+
+    def _plan(self) -> tuple[list[_Entry], _Kind]:
+        """Choose the tokens of the next pass. Prefill comes first while decoding rows are free."""
+        prompt_rows = self._passes.prompt_rows
+        if not prompt_rows:
+            return self._fill("all"), "all"
+        decoding = sum(not sequence.left("prompts") for sequence in self._running)
+        kinds: list[_Kind] = ["prompts", "written"]
+        if decoding >= self.capacity or self._prefilled >= PREFILL_TOKENS:
+            kinds.reverse()
+        for kind in kinds:
+            if entries := self._fill(kind):
+                self._prefilled = self._prefilled + prompt_rows if kind == "prompts" else 0
+                break
+        return entries, kind
+
+    def _count_rows(self, kind: _Kind) -> int:
+        return self._passes.prompt_rows if kind == "prompts" else self._passes.rows
+
+    def _fill(self, kind: _Kind) -> list[_Entry]:
+        """Choose the tokens of a forward pass, giving priority to decoding sequences."""
+        rows = self._count_rows(kind)
+        entries: list[_Entry] = []
+        for sequence in sorted(self._running, key=lambda s: len(s.tokens) - s.started > 1):
+            if len(entries) == self._passes.rows:
+                break
+            count = min(rows, sequence.left(kind))
+            end = sequence.started + count
+            # It may have been preempted earlier in this loop.
+            if count and sequence in self._running and self._make_room(sequence, end, entries):
+                entries.append(
+                    _Entry(sequence, count, sequence.blocks, end == len(sequence.tokens))
+                )
+                rows -= count
+        return entries
+
+    def _make_room(self, sequence: _Sequence, tokens: int, entries: Sequence[_Entry]) -> bool:
+        """Allocate KV cache blocks for `tokens` tokens, preempting newer sequences if necessary.
+
+        Returns:
+            False if there are not enough blocks, so that the sequence must wait.
+        """
+        while len(sequence.blocks) * BLOCK < tokens:
+            number = self.pool.take()
+            if number is not None:
+                sequence.blocks.append(number)
+                continue
+            if self._grow():
+                continue
+            if len(self._running) == 1:
+                what = f"out of memory for the KV cache of a sequence of {tokens:,} tokens"
+                remedy = "shorten the prompt or the completion, or use more ranks with --parallel"
+                self._fail(sequence, BackendError(what, remedy=remedy))
+                return False
+            last = self._running[-1]
+            if last is sequence or any(entry.sequence is last for entry in entries):
+                return False  # an older sequence will finish, or preempt this one
+            self._release(last)
+            self._waiting.appendleft(last)
+            self.preempted += 1
+        return True
+
+    def _grow(self) -> bool:
+        """Enlarge the cache by a quarter, or by less if memory is short; return whether it grew."""
+        count = self.pool.count
+        extra = max(count // 4, FIRST_BLOCKS)
+        if len(self._running) > 1 or count < self._max_blocks:
+            extra = min(extra, self._max_blocks - count)
+        while extra > 0:
+            if self._passes.reserve(count + extra):
+                self.pool.grow(count + extra)
+                return True
+            self._max_blocks = count
+            extra //= 4
+        return False
+
+    def _release(self, sequence: _Sequence) -> None:
+        """Remove a sequence from the running ones, and free its cache blocks.
+
+        A pass in flight may still use them: each stage runs it before any later pass.
+        """
+        self._running.remove(sequence)
+        self._give_back(sequence.blocks)
+        sequence.blocks = []
+        sequence.computed = sequence.started = 0
+
+    def _give_back(self, blocks: list[int]) -> None:
+        for number in reversed(blocks):  # so that a prefix is evicted after its continuations
+            self.pool.give_back(number)
+
+    def _advance(self, sequence: _Sequence, count: int) -> None:
+        """Mark `count` more tokens as cached, and register newly full blocks."""
+        before = sequence.computed
+        sequence.computed += count
+        until = min(sequence.computed, self._known(sequence))
+        for index in range(before // BLOCK, until // BLOCK):
+            previous = sequence.blocks[index - 1] if index else ROOT
+            tokens = sequence.tokens[index * BLOCK : (index + 1) * BLOCK]
+            self.pool.learn(sequence.blocks[index], previous, tokens)
+
+    def _ask(self, entries: Sequence[_Entry]) -> list[WantedToken]:
+        """Return a sampling request for each sequence that needs a new token after this pass."""
+        asked = []
+        ends = itertools.accumulate(entry.tokens for entry in entries)
+        for (sequence, _, _, samples), end in zip(entries, ends, strict=True):
+            request = sequence.request
+            if samples:
+                position = end - 1, request.sampling, len(sequence.written), sequence.tokens
+                asked.append(WantedToken(*position, self._limit(request), request.stop))
+        return asked
+
+    def _rows(self, entries: Sequence[_Entry], kind: _Kind) -> dict[str, Indices]:
+        if self._passes.fixed_blocks:  # a captured graph needs a table of fixed shape
+            columns = -(-self.length // BLOCK)
+        else:
+            columns = max(len(entry.blocks) for entry in entries)
+        trash = self._passes.fixed_blocks * BLOCK
+        host = empty_rows(columns, trash, self._count_rows(kind), self._passes.rows)
+        row = 0
+        for owner, (sequence, count, _, _) in enumerate(entries):
+            blocks = np.array(sequence.blocks, np.int64)
+            host["table"][owner, : len(blocks)] = blocks
+            at = np.arange(sequence.started, sequence.started + count)
+            here = slice(row, row + count)
+            host["tokens"][here] = sequence.tokens[sequence.started : sequence.started + count]
+            host["positions"][here] = at
+            host["slots"][here] = blocks[at // BLOCK] * BLOCK + at % BLOCK
+            host["owner"][here] = owner
+            host["visible"][here] = at + 1
+            row += count
+        return host
+
+
+class Engine(BatchingEngine):
     """Generates completions for many requests with continuous batching.
 
     Args:
@@ -243,235 +517,22 @@ class Engine:
         make_decoder: MakeDecoder | None = None,
         on_error: Callable[[int, Exception], None] | None = None,
     ) -> None:
-        self.length = context_length(model)
-        self._on_error = on_error
-        columns = -(-self.length // BLOCK)
+        length = context_length(model)
+        columns = -(-length // BLOCK)
         blocks = blocks or 16 * columns
         if blocks < columns:
             raise ConfigError(
-                f"a KV cache of {blocks} blocks cannot hold one sequence of {self.length} tokens",
+                f"a KV cache of {blocks} blocks cannot hold one sequence of {length} tokens",
                 where="blocks",
                 remedy=f"use at least {columns} blocks",
             )
-        self.vocabulary = int(model.ends.output_shape[-1])
-        self.pool = BlockPool(blocks, BLOCK)
+        passes: DecodingPasses
         if make_decoder is None:
             decoder = Decoder(model, Cache(model, blocks, BLOCK, cache))
-            passes = DevicePasses if model.ops.captures else HostPasses
-            self._passes: DecodingPasses = passes(decoder, self.length)
+            passes = (DevicePasses if model.ops.captures else HostPasses)(decoder, length, blocks)
         else:
-            self._passes = HostPasses(make_decoder(blocks, BLOCK, cache), self.length)
-        self._last: _Kind = "written"  # of the passes, where there are two
-        self._columns = columns
-        self._trash = blocks * BLOCK
-        self._numbers = itertools.count()
-        self._waiting: deque[_Sequence] = deque()
-        self._running: list[_Sequence] = []  # in the order in which they came
-        self.passes = 0
-        self.preempted = 0
-
-    @property
-    def busy(self) -> bool:
-        """Return whether any request is waiting or running."""
-        return bool(self._waiting or self._running)
-
-    def check(self, request: Request) -> None:
-        """Raise `ConfigError` if the prompt or `max_tokens` is invalid."""
-        check_request(request, self.vocabulary, self.length)
-
-    def submit(self, request: Request) -> int:
-        """Queue a request and return its id.
-
-        Raises:
-            ConfigError: The prompt or `max_tokens` is invalid.
-        """
-        self.check(request)
-        tokens = [int(token) for token in (*request.prompt, *request.written)]
-        number = next(self._numbers)
-        self._waiting.append(_Sequence(number, request, tokens))
-        return number
-
-    def cancel(self, number: int) -> None:
-        """Cancel a request and free its cache blocks."""
-        for sequence in [s for s in self._running if s.number == number]:
-            self._release(sequence)
-        self._waiting = deque(s for s in self._waiting if s.number != number)
-
-    def run(self) -> Iterator[Finished]:
-        """Run until all requests are done, yielding each as it finishes."""
-        while self.busy:
-            yield from self.step()[1]
-
-    def step(self) -> tuple[list[tuple[int, int]], list[Finished]]:
-        """Run one pass; return the new (request id, token) pairs and the finished requests."""
-        self._admit()
-        planned = self._plan()
-        if not planned:
-            return [], []
-        try:
-            tokens = self._run_pass(planned)
-        except Exception:
-            if self._on_error is None:
-                raise
-            planned, tokens = self._run_separately(planned, self._on_error)
-        chosen = iter(tokens)
-        written: list[tuple[int, int]] = []
-        ended: list[Finished] = []
-        for sequence, count in planned:
-            self._advance(sequence, count)
-            if sequence.computed < len(sequence.tokens):
-                continue
-            token = next(chosen)
-            reason = self._end(sequence, token)
-            if reason != "stop":
-                sequence.tokens.append(token)
-                written.append((sequence.number, token))
-            if reason is not None:
-                self._release(sequence)
-                ended.append(Finished(sequence.number, tuple(sequence.written), reason))
-        return written, ended
-
-    def _run_pass(self, planned: Sequence[tuple[_Sequence, int]]) -> list[int]:
-        """Run one forward pass and return the sampled tokens. No sequence is advanced."""
-        self.passes += 1
-        return self._passes.run(self._rows(planned), self._ask(planned))
-
-    def _run_separately(
-        self, planned: Sequence[tuple[_Sequence, int]], on_error: Callable[[int, Exception], None]
-    ) -> tuple[list[tuple[_Sequence, int]], list[int]]:
-        """Repeat a failed pass for one sequence at a time, and drop the sequences that fail.
-
-        Returns:
-            The remaining entries of `planned`, and their sampled tokens.
-        """
-        remaining, tokens = [], []
-        for entry in planned:
-            try:
-                tokens += self._run_pass([entry])
-            except Exception as error:
-                self.cancel(entry[0].number)
-                on_error(entry[0].number, error)
-            else:
-                remaining.append(entry)
-        return remaining, tokens
-
-    def _end(self, sequence: _Sequence, token: int) -> Reason | None:
-        """Return why `token` ends a sequence, or None if it does not."""
-        if token in sequence.request.stop:
-            return "stop"
-        written = len(sequence.written) + 1
-        if written >= sequence.request.max_tokens or len(sequence.tokens) >= self.length:
-            return "length"
-        return None
-
-    def _admit(self) -> None:
-        """Start waiting requests while there are free rows and cache blocks."""
-        while self._waiting and len(self._running) < ROWS:
-            sequence = self._waiting[0]
-            needed = -(-len(sequence.tokens) // BLOCK)
-            if self._running and self.pool.free < needed:
-                return
-            self._waiting.popleft()
-            sequence.blocks = self.pool.find(sequence.tokens[: self._known(sequence)])
-            sequence.computed = len(sequence.blocks) * BLOCK
-            self._running.append(sequence)
-
-    def _known(self, sequence: _Sequence) -> int:
-        """Return how many of a sequence's tokens may be shared through the prefix cache.
-
-        If prefill runs in separate passes, only the prompt may be shared.
-        """
-        return len(sequence.request.prompt if self._passes.prompt_rows else sequence.tokens)
-
-    def _plan(self) -> list[tuple[_Sequence, int]]:
-        """Choose the tokens of the next forward pass. On GPUs, prefill and decode alternate."""
-        if not self._passes.prompt_rows:
-            return self._fill("all", ROWS)
-        kinds: tuple[_Kind, _Kind] = ("prompts", "written")
-        for kind in kinds if self._last == "written" else kinds[::-1]:
-            planned = self._fill(kind, self._passes.prompt_rows if kind == "prompts" else ROWS)
-            if planned:
-                self._last = kind
-                return planned
-        return []
-
-    def _fill(self, kind: _Kind, rows: int) -> list[tuple[_Sequence, int]]:
-        """Choose up to `rows` tokens for a forward pass, giving priority to decoding sequences."""
-        order = sorted(self._running, key=lambda s: len(s.tokens) - s.computed > 1)
-        planned: list[tuple[_Sequence, int]] = []
-        for sequence in order:
-            if sequence not in self._running:  # preempted earlier in this loop
-                continue
-            count = min(rows, sequence.left(kind))
-            if count and self._make_room(sequence, sequence.computed + count, planned):
-                planned.append((sequence, count))
-                rows -= count
-        return planned
-
-    def _make_room(
-        self, sequence: _Sequence, tokens: int, planned: Sequence[tuple[_Sequence, int]]
-    ) -> bool:
-        """Allocate KV cache blocks for `tokens` tokens, preempting newer sequences if necessary.
-
-        Returns:
-            False if there are not enough blocks, so that the sequence must wait.
-        """
-        busy = {id(other) for other, _ in planned}
-        while len(sequence.blocks) * BLOCK < tokens:
-            number = self.pool.take()
-            if number is not None:
-                sequence.blocks.append(number)
-                continue
-            last = self._running[-1]
-            if last is sequence or id(last) in busy:
-                return False  # an older sequence will finish, or preempt this one
-            self._release(last)
-            self._waiting.appendleft(last)
-            self.preempted += 1
-        return True
-
-    def _release(self, sequence: _Sequence) -> None:
-        """Remove a sequence from the running ones, and free its cache blocks."""
-        self._running.remove(sequence)
-        for number in sequence.blocks:
-            self.pool.give_back(number)
-        sequence.blocks, sequence.computed = [], 0
-
-    def _advance(self, sequence: _Sequence, count: int) -> None:
-        """Mark `count` more tokens as cached, and register newly full blocks."""
-        before = sequence.computed
-        sequence.computed += count
-        until = min(sequence.computed, self._known(sequence))
-        for index in range(before // BLOCK, until // BLOCK):
-            previous = sequence.blocks[index - 1] if index else ROOT
-            tokens = sequence.tokens[index * BLOCK : (index + 1) * BLOCK]
-            self.pool.learn(sequence.blocks[index], previous, tokens)
-
-    def _ask(self, planned: Sequence[tuple[_Sequence, int]]) -> list[WantedToken]:
-        """Return a sampling request for each sequence that needs a new token after this pass."""
-        ends = itertools.accumulate(count for _, count in planned)
-        return [
-            WantedToken(end - 1, sequence.request.sampling, len(sequence.written), sequence.tokens)
-            for (sequence, count), end in zip(planned, ends, strict=True)
-            if sequence.computed + count == len(sequence.tokens)
-        ]
-
-    def _rows(self, planned: Sequence[tuple[_Sequence, int]]) -> dict[str, Indices]:
-        count = self._passes.prompt_rows if self._last == "prompts" else ROWS
-        host = empty_rows(self._columns, self._trash, count)
-        row = 0
-        for owner, (sequence, count) in enumerate(planned):
-            blocks = np.array(sequence.blocks, np.int64)
-            host["table"][owner, : len(blocks)] = blocks
-            at = np.arange(sequence.computed, sequence.computed + count)
-            here = slice(row, row + count)
-            host["tokens"][here] = sequence.tokens[sequence.computed : sequence.computed + count]
-            host["positions"][here] = at
-            host["slots"][here] = blocks[at // BLOCK] * BLOCK + at % BLOCK
-            host["owner"][here] = owner
-            host["visible"][here] = at + 1
-            row += count
-        return host
+            passes = HostPasses(make_decoder(blocks, BLOCK, cache), length, blocks)
+        super().__init__(passes, length, int(model.ends.output_shape[-1]), on_error=on_error)
 
 
 def generate(

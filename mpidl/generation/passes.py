@@ -8,9 +8,11 @@ batching, the choice between them depends only on a token's position in its own 
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,38 +43,62 @@ class WantedToken(NamedTuple):
         row: The row whose logits are sampled.
         number: Number of tokens already generated for the sequence.
         previous: The prompt and the tokens generated so far.
+        limit: The number of tokens after which the completion ends.
+        stop: The tokens that end it.
     """
 
     row: int
     sampling: Sampling
     number: int
     previous: Sequence[int] = ()
+    limit: int = 0
+    stop: frozenset[int] = frozenset()
 
 
-class DecodingPasses(Protocol):
-    """The interface through which `Engine` runs forward passes and samples tokens.
+class DecodingPasses(ABC):
+    """The interface through which `BatchingEngine` runs forward passes and samples tokens.
 
     Attributes:
-        prompt_rows: Rows of a prefill pass; 0 if prefill and decode share passes of `ROWS` rows.
+        rows: Rows of a decoding pass, and the maximum number of sequences in any pass.
+        prompt_rows: Rows of a prefill pass; 0 if prefill and decode share their passes.
+        depth: The number of passes that may be in flight.
+        fixed_blocks: The size of the KV cache; 0 if it grows with `reserve`.
+        reserved_positions: 1 if the last token of a completion must fit into the context too.
     """
 
-    prompt_rows: int
+    rows = ROWS
+    prompt_rows = 0
+    depth = 1
+    fixed_blocks = 0
+    reserved_positions = 0
 
-    def run(self, rows: Host, asked: Sequence[WantedToken]) -> list[int]:
-        """Run one pass and return the sampled tokens.
+    @abstractmethod
+    def start(self, rows: Host, asked: Sequence[WantedToken]) -> Callable[[], list[int]]:
+        """Start a pass; return a function that returns its sampled tokens or raises its error.
 
         Args:
             rows: The fields of `TokenRows` as host arrays, by name.
-            asked: The tokens to sample; at most `ROWS`.
+            asked: The tokens to sample; at most one for each sequence.
         """
 
+    def expect(self, requests: int) -> None:
+        """Prepare for a job that has only this number of requests, on all ranks together."""
 
-class HostPasses:
+    def reserve(self, blocks: int) -> bool:
+        """Enlarge the KV cache to `blocks` blocks; return False if there is no memory for that."""
+        return False
+
+
+class HostPasses(DecodingPasses):
     """Copies the logits to the host and samples there; `length` is the context length."""
 
-    def __init__(self, decoder: PassesTokens, length: int) -> None:
+    def __init__(self, decoder: PassesTokens, length: int, blocks: int) -> None:
         self.prompt_rows = _rows_of_prompts(length) if decoder.ops.captures else 0
+        self.fixed_blocks = blocks
         self._decoder = decoder
+
+    def start(self, rows: Host, asked: Sequence[WantedToken]) -> Callable[[], list[int]]:
+        return partial(self.run, rows, asked)
 
     def run(self, rows: Host, asked: Sequence[WantedToken]) -> list[int]:
         places = [wanted.row for wanted in asked]
@@ -129,14 +155,18 @@ class _PassBuffers:
         return cls(numbers, TokenRows(**views), wanted, how, ops.xp.zeros(ROWS, np.int64))
 
 
-class DevicePasses:
+class DevicePasses(DecodingPasses):
     """Runs passes and samples on a single GPU; `length` is the context length."""
 
-    def __init__(self, decoder: Decoder, length: int) -> None:
+    def __init__(self, decoder: Decoder, length: int, blocks: int) -> None:
+        self.fixed_blocks = blocks
         self.prompt_rows = _rows_of_prompts(length)
         self._decoder = decoder
         self._shapes: dict[int, _PassBuffers] = {}
         self._last = after_attention(decoder.model)  # from here on only the wanted rows matter
+
+    def start(self, rows: Host, asked: Sequence[WantedToken]) -> Callable[[], list[int]]:
+        return partial(self.run, rows, asked)
 
     def run(self, rows: Host, asked: Sequence[WantedToken]) -> list[int]:
         ops, count = self._decoder.ops, len(rows["tokens"])

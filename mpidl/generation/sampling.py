@@ -77,16 +77,25 @@ class Sampling:
             logits[seen] = np.where(scores < 0, scores * penalty, scores / penalty)
         if self.temperature == 0:
             return int(logits.argmax())
-        exact = logits.astype(np.float64) / self.temperature
-        order = np.argsort(-exact, kind="stable")
-        if self.top_k:
-            order = order[: self.top_k]
-        shares = np.exp(exact[order] - exact[order[0]])
-        total = np.cumsum(shares / shares.sum())
+        if logits.dtype.itemsize < 4:
+            logits = logits.astype(np.float32)
+        # Only the values are sorted, which is many times faster than finding their order.
+        candidates = logits
+        if 0 < self.top_k < len(logits):
+            candidates = np.partition(logits, -self.top_k)[-self.top_k :]
+        descending = np.sort(candidates)[::-1]
+        exact = descending.astype(np.float64) / self.temperature
+        weights = np.exp(exact - exact[0])
+        total = np.cumsum(weights / weights.sum())
         if self.top_p < 1:
             kept = int(np.searchsorted(total, self.top_p)) + 1
-            order, total = order[:kept], total[:kept] / total[min(kept, len(total)) - 1]
+            total = total[:kept] / total[min(kept, len(total)) - 1]
+        place = min(int(np.searchsorted(total, self.draw(number), side="right")), len(total) - 1)
+        value = descending[place]
+        ties_before = place - int(np.count_nonzero(descending[:place] > value))
+        return int(np.flatnonzero(logits == value)[ties_before])  # equal logits are in token order
+
+    def draw(self, number: int) -> float:
+        """Return the random number in [0, 1) that selects token `number` of a completion."""
         key = np.array([self.seed, number], np.uint64)  # a list would pass through float64
-        drawn = np.random.Generator(np.random.Philox(key=key)).random()
-        place = min(int(np.searchsorted(total, drawn, side="right")), len(order) - 1)
-        return int(order[place])
+        return float(np.random.Generator(np.random.Philox(key=key)).random())

@@ -1,4 +1,4 @@
-"""A generation engine for transformers models, with the interface of `Engine`.
+"""The fallback engine for transformers models, with the interface of `Engine`.
 
 The model's own `generate` method manages the KV cache and applies the generation configuration, so
 every architecture works. It cannot be advanced step by step, so it runs in a helper thread that
@@ -49,6 +49,17 @@ _OVERRIDES: dict[str, Any] = {
     "cache_implementation": None,  # a static cache may be shared by the calls of one model
     **dict.fromkeys(("temperature", "top_k", "top_p", "max_length", "max_time", "stop_strings")),
 }
+
+
+def generate_options(limit: int, stop: frozenset[int], *, has_penalty: bool) -> dict[str, Any]:
+    """Return the arguments of `generate` for a completion of at most `limit` tokens.
+
+    Args:
+        has_penalty: The request's repetition penalty replaces the model's.
+    """
+    options = _OVERRIDES | {"max_new_tokens": limit, "eos_token_id": sorted(stop) or None}
+    options |= {"pad_token_id": min(stop, default=0)}
+    return options | ({"repetition_penalty": 1.0} if has_penalty else {})
 
 
 def find_processor(holder: Any, model: Any, own: Processor | None, given: Path | None) -> Processor:
@@ -147,12 +158,12 @@ class _GenerateCall:
             self._thread.join()
 
 
-def _explain(error: Exception) -> MpidlError:
+def explain_failure(error: Exception, action: str = "generate") -> MpidlError:
     """Return the error for a failed pass. Lack of memory does not make its prompts bad records."""
     if is_memory_error(error):
-        wrapped = wrap(error, "generating text")
+        wrapped = wrap(error, "generating text" if action == "generate" else "predicting")
         return BackendError(wrapped.what, remedy=wrapped.remedy)
-    what = f"the model cannot generate: {describe_failure(error)}"
+    what = f"the model cannot {action}: {describe_failure(error)}"
     return MpidlError(what, remedy="check the model and the prompt")
 
 
@@ -188,7 +199,7 @@ class TransformersEngine:
         arguments = inspect.signature(unwrap_adapter(model).forward).parameters
         self._pads = self._is_seq2seq or ("position_ids" in arguments and not learns_prompt)
         self.batch_size = batch_size or (BATCH if model.dtype.itemsize > 2 else 1)
-        self._capacity = 1 if learns_prompt else batch_size or BATCH  # no batch starts beyond it
+        self.capacity = 1 if learns_prompt else batch_size or BATCH  # no batch starts beyond it
         self._numbers = itertools.count()
         self._waiting: list[_Row] = []
         self._calls: list[_GenerateCall] = []
@@ -227,17 +238,20 @@ class TransformersEngine:
         self._close_finished()
 
     def step(self) -> tuple[list[tuple[int, int]], list[Finished]]:
-        """Run one pass of each batch; return the new (id, token) pairs and the ended requests."""
+        """Run a pass of the next batch; return the new (id, token) pairs and the ended requests."""
         self._admit()
         written: list[tuple[int, int]] = []
         ended: list[Finished] = []
-        for call in self._calls:
-            self.passes += 1
-            try:
-                logits = call.advance()
-            except Exception as error:
-                self._fail(call.rows, _explain(error))
-                continue
+        if not self._calls:
+            return written, ended
+        call = self._calls.pop(0)
+        self._calls.append(call)  # the batches take turns
+        self.passes += 1
+        try:
+            logits = call.advance()
+        except Exception as error:
+            self._fail(call.rows, explain_failure(error))
+        else:
             for row, scores in zip(call.rows, logits, strict=True):
                 if not row.is_done and (reason := self._extend(row, scores, written)):
                     row.is_done = True
@@ -282,7 +296,7 @@ class TransformersEngine:
     def _admit(self) -> None:
         """Start batches of waiting requests, oldest first, while there is room."""
         self._close_finished()
-        while self._waiting and sum(len(call.rows) for call in self._calls) < self._capacity:
+        while self._waiting and sum(len(call.rows) for call in self._calls) < self.capacity:
             first = self._waiting[0]
             rows = [row for row in self._waiting if self._share_batch(row, first)]
             rows = rows[: self.batch_size]
@@ -302,9 +316,7 @@ class TransformersEngine:
             place = slice(len(prompt)) if self._is_seq2seq else slice(-len(prompt), None)
             ids[index] = prompt[0]  # as padding; a new token would get a repetition penalty
             ids[index, place], mask[index, place] = torch.tensor(prompt), 1
-        options = _OVERRIDES | {"max_new_tokens": limit, "eos_token_id": sorted(stop) or None}
-        options |= {"pad_token_id": min(stop, default=0)}
-        options |= {"repetition_penalty": 1.0} if has_penalty else {}
+        options = generate_options(limit, stop, has_penalty=has_penalty)
 
         def generate(processor: Any) -> None:
             from transformers import LogitsProcessorList

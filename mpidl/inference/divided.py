@@ -31,6 +31,7 @@ from mpidl.modeling.model_parallel import DividedForward, find_local_rows
 from mpidl.nn import Model
 from mpidl.parallel.ranks import Division
 from mpidl.task import Task
+from mpidl.usercode.code import CAUSAL_LM
 from mpidl.usercode.construction import constructing
 
 PARAMETERS = ("parameters", "state", AVERAGE)  # the checkpoint buffers that inference needs
@@ -44,6 +45,10 @@ class _ModelParallel(Replicated):
         self._division = division
 
     def build_model(self, config: Config, task: Task, ops: Ops) -> Model:
+        if config.model.name == CAUSAL_LM:
+            what = "tensor=N and pipeline=N cannot load a fine-tuning run, only its exported folder"
+            remedy = "run 'mpidl export RUN FOLDER', and name that folder; or use shard=N"
+            raise ConfigError(what, option="--parallel", remedy=remedy)
         if not task.divisible:
             what = f"the task {task.spec.task!r} does not support model parallelism"
             raise ConfigError(what, option="--parallel", remedy="omit --parallel")

@@ -49,6 +49,7 @@ from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.stored_models import StoredModels, using_stored
 
 if TYPE_CHECKING:
+    from mpidl.generation.paged_model import PagedModel
     from mpidl.inference.runner import ModuleRunner
     from mpidl.nn.torch.device import TorchDevice
     from mpidl.pretrained.model import PretrainedModule
@@ -102,6 +103,7 @@ class LoadedModel(ABC):
         release: The release that wrote its checkpoint, or "".
         first_version: The version that the first job of its run has recorded, or "".
         decodes_images: Whether image files are decoded as `mpidl shard` does.
+        split: Runs the passes of a Hugging Face model that is split over a group of ranks.
     """
 
     has_run: bool
@@ -117,6 +119,7 @@ class LoadedModel(ABC):
     release = ""
     first_version = ""
     decodes_images = True
+    split: PagedModel | None = None
 
     def __init__(
         self,

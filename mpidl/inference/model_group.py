@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 import numpy as np
@@ -25,16 +25,22 @@ from mpidl.comm import mpi, objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError, MpidlError, wrap
+from mpidl.extras import load_extra
 from mpidl.generation.decoder import CacheKind, TokenRows
 from mpidl.inference.divided import GroupPart
 from mpidl.inference.predict import Predictor
+from mpidl.inference.source import ModelOptions, check_divided, locate_model
 from mpidl.log import logger
 from mpidl.options import Place
 from mpidl.parallel.mesh import Mesh
 from mpidl.parallel.ranks import Division
 from mpidl.parallel.section import ParallelConfig
 
+if TYPE_CHECKING:
+    from mpidl.inference.pretrained_group import PretrainedPart
+
 TAG = 5
+REPLY_TAGS = 1000  # after TAG, one for each open Hugging Face model
 AWAKE, NAP = 5e-3, 5e-4  # seconds; followers busy-poll for AWAKE, then sleep NAP between polls
 PATIENCE = 10.0  # seconds that a failed rank waits for the group before it aborts the job
 AXES = ("tensor", "pipeline", "sequence", "expert")
@@ -45,20 +51,24 @@ class GroupCommand(msgspec.Struct, frozen=True):
 
     Attributes:
         what: "open" a model, run a forward "pass", allocate the KV "cache", "decode" tokens,
-            "close" the model, or "end" the group.
+            "close" the model, or "end" the group. The "stage" of a Hugging Face model gets its
+            command from the previous stage.
         path: Path of the model to open.
         fields: Shape and dtype of each field of the samples.
         cache: Number of blocks, tokens per block, and kind of the KV cache.
         rows: The tokens to decode.
+        handoff: The encoded input of a stage.
     """
 
-    what: Literal["open", "pass", "cache", "decode", "close", "end"]
+    what: Literal["open", "pass", "cache", "decode", "stage", "close", "end"]
     model: int = 0
     path: str = ""
     backend: str = "auto"
     fields: dict[str, tuple[tuple[int, ...], str]] = {}
     cache: tuple[int, int, CacheKind] = (0, 0, "float")
     rows: dict[str, NDArray[Any]] = {}
+    options: ModelOptions | None = None
+    handoff: bytes = b""
 
 
 def read_sizes(text: str) -> ParallelConfig:
@@ -104,10 +114,13 @@ class ModelGroup:
         # MPI limits the number of communicators, so all models share these.
         self._division = Division.of(msgspec.structs.replace(config, data=1), self.context)
         self._models: dict[int, GroupPart] = {}
+        self._pretrained: dict[int, PretrainedPart] = {}
         self._next = 0
 
     # --- the lead ---
-    def open(self, path: Path, backend: str = "auto") -> Predictor:
+    def open(
+        self, path: Path, backend: str = "auto", options: ModelOptions | None = None
+    ) -> Predictor:
         """Load a model on all ranks of the group. Call it on the group's first rank only.
 
         Raises:
@@ -115,8 +128,17 @@ class ModelGroup:
         """
         self._next += 1
         number = self._next
-        self._do(GroupCommand("open", number, str(path), backend))
+        options = ModelOptions(**msgspec.structs.asdict(options)) if options else ModelOptions()
+        self._do(GroupCommand("open", number, str(path), backend, options=options))
+        if (part := self._pretrained.get(number)) is not None:
+            try:
+                part.check()
+            except MpidlError:
+                self.close(part.predictor)
+                raise
+            return part.predictor
         predictor = self._models[number].predictor
+        predictor.options = options
         predictor.pass_samples = partial(self._pass_samples, number)
         predictor.make_decoder = partial(_GroupDecoder, self, number, predictor.ops)
         return predictor
@@ -127,7 +149,7 @@ class ModelGroup:
 
     def close(self, predictor: Predictor) -> None:
         """Unload a model on all ranks of the group. Call it on the group's first rank only."""
-        for number, part in list(self._models.items()):
+        for number, part in (*self._models.items(), *self._pretrained.items()):
             if part.predictor is predictor:
                 self._do(GroupCommand("close", number))
 
@@ -141,34 +163,43 @@ class ModelGroup:
         return self._follow(command, *given)
 
     def _send(self, command: GroupCommand) -> None:
+        for part in self._pretrained.values():
+            part.drain()  # this command must not overtake a pass
+        self._send_to(range(1, self.context.size), command)
+
+    def _send_to(self, ranks: Sequence[int], command: GroupCommand) -> None:
         data = np.frombuffer(objects.pack(command), np.uint8)
-        for rank in range(1, self.context.size):
+        for rank in ranks:
             self.context.comm.Send(data, rank, TAG)
 
     # --- all ranks ---
     def follow(self) -> None:
         """Execute commands from the group's first rank until it calls `end`."""
         while (command := self._wait()).what != "end":
+            if command.what == "stage":
+                self._pretrained[command.model].relay(command.handoff)
+                continue
             with suppress(MpidlError):  # the leader raises and handles the same error
                 self._follow(command)
         self._free()
 
     def _free(self) -> None:
-        for part in self._models.values():
+        for part in (*self._models.values(), *self._pretrained.values()):
             part.close()
         self._models.clear()
+        self._pretrained.clear()
         self._division.free()
 
-    def _wait(self) -> GroupCommand:
+    def _wait(self, tag: int = TAG, kind: Any = GroupCommand) -> Any:
+        """Receive the next message with a tag, from any rank of the group."""
         status = mpi.load().Status()
         begin = time.monotonic()
-        while not self.context.comm.Iprobe(0, TAG, status):
+        while not self.context.comm.Iprobe(mpi.load().ANY_SOURCE, tag, status):
             if time.monotonic() - begin > AWAKE:
                 time.sleep(NAP)
         data = np.empty(status.Get_count(mpi.load().BYTE), np.uint8)
-        self.context.comm.Recv(data, 0, TAG)
-        command: GroupCommand = objects.unpack(data, GroupCommand)
-        return command
+        self.context.comm.Recv(data, status.Get_source(), tag)
+        return objects.unpack(data, kind)
 
     def _follow(
         self,
@@ -198,17 +229,15 @@ class ModelGroup:
             except MpidlError:
                 if command.what == "open":  # perhaps some ranks have it
                     self._models.pop(command.model, None)
+                    self._pretrained.pop(command.model, None)
                 raise
         return result
 
     def _work(self, command: GroupCommand, arrays: Arrays | None) -> Any:
         if command.what == "open":
-            division = replace(self._division)  # copy, as it stores per-model partitioning
-            path = Path(command.path)
-            part = GroupPart(path, self.context, command.backend, division)
-            self._models[command.model] = part
+            self._open_part(command)
         elif command.what == "close":
-            self._models.pop(command.model).close()
+            (self._pretrained.pop(command.model, None) or self._models.pop(command.model)).close()
         elif command.what == "pass":
             return self._models[command.model].outputs(command.fields, arrays)
         elif command.what == "cache":
@@ -216,6 +245,27 @@ class ModelGroup:
         elif command.what == "decode":
             return self._models[command.model].decode(command.rows)
         return None
+
+    def _open_part(self, command: GroupCommand) -> None:
+        path = Path(command.path)
+        options = command.options or ModelOptions()
+        kind = self.context.on_root(lambda: _find_kind(path, options), f"loading {path}", str)
+        division = replace(self._division)  # copy, as it stores per-model partitioning
+        if kind == "checkpoint":
+            self._models[command.model] = GroupPart(path, self.context, command.backend, division)
+            return
+        with self.context.fail_together(f"loading {path}"):
+            load_extra("torch", f"the model {path}")
+            load_extra("transformers", f"the model {path}")
+        from mpidl.inference.pretrained_group import PretrainedPart, StageLinks
+
+        def hand_over(ranks: Sequence[int], handoff: bytes) -> None:
+            self._send_to(ranks, GroupCommand("stage", command.model, handoff=handoff))
+
+        reply_tag = TAG + 1 + command.model % REPLY_TAGS
+        links = StageLinks(hand_over, reply_tag, self._wait, self._abort_if_stuck)
+        part = PretrainedPart(path, command.backend, options, division, links)
+        self._pretrained[command.model] = part
 
     @contextmanager
     def _abort_if_stuck(self, error: Exception | None) -> Iterator[None]:
@@ -239,6 +289,17 @@ class ModelGroup:
             f"error on rank {rank} of a group",
         )
         self.context.abort()
+
+
+def _find_kind(path: Path, options: ModelOptions) -> str:
+    """Return the kind of a model that can be split by layers or by matrices."""
+    kind = locate_model(path, options).kind
+    if kind == "code":
+        what = "tensor=N and pipeline=N need a built-in model or a Hugging Face language model"
+        raise ConfigError(what, option="--parallel", remedy="for a PyTorch module, use shard=N")
+    if kind == "checkpoint":
+        check_divided(options)
+    return kind
 
 
 class _GroupDecoder:

@@ -428,7 +428,8 @@ class Predictor:
 
         Args:
             cache: The format of a built-in model's KV cache.
-            blocks: The size of that cache; see `mpidl.generation.Engine`.
+            blocks: The size of that cache, in blocks of 16 tokens. A transformers model's cache
+                grows up to this size, or as far as a single sequence needs.
 
         Raises:
             ConfigError: The model is not a language model, or its tokenizer is missing.
@@ -436,22 +437,31 @@ class Predictor:
         tokenizer = self.options.tokenizer
         holder = self.__loaded.network
         if (language_model := find_language_model(holder)) is not None:
-            from mpidl.generation.transformers_engine import TransformersEngine, find_processor
+            from mpidl.generation.paged_engine import choose_engine
+            from mpidl.generation.paged_model import PagedModel
+            from mpidl.generation.transformers_engine import find_processor
 
             if cache != "float":
                 what = "a transformers model does not support an int8 KV cache"
                 raise ConfigError(what, option="--cache", remedy="omit the option")
             with using_stored(self.__loaded.stored_models):
                 processor = find_processor(holder, language_model, self.processor, tokenizer)
-            sizes = processor.max_length, self.options.batch_size
-            engine = partial(
-                TransformersEngine, language_model.eval(), self.__loaded.device, *sizes
+            engine = choose_engine(
+                self.__loaded.split or PagedModel(language_model.eval(), self.__loaded.device),
+                processor.max_length,
+                self.options.batch_size,
+                blocks,
+                name=self.options.engine,
+                announce=self.__loaded.position.rank == 0,
             )
             return TextGenerator(processor, engine, is_chat=self.__loaded.is_chat())
         if not self.task.gives_tokens:
             what = "this model" if self.is_custom else f"the task {self.spec.task!r}"
             remedy = "name a language model, or use 'mpidl predict'"
             raise ConfigError(f"{what} cannot generate text", file=self.path, remedy=remedy)
+        if self.options.engine != "auto":
+            what = "applies only to a transformers model"
+            raise ConfigError(what, option="--engine", remedy="omit the option")
         known, eos = self.spec.features[0].reference, model_eos_tokens(self.config.model)
         coder = Coder(self.spec.target.classes or 0, tokenizer, known=known, eos=eos)
         options: dict[str, Any] = {"blocks": blocks, "make_decoder": self.make_decoder}

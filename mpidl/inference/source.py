@@ -40,7 +40,8 @@ class ModelOptions(Section, frozen=True):
             several times.
         code: For a run: use this module, such as net.py:Net, instead of the code that was trained.
         batch_size: Records per forward pass of a PyTorch module (default: the micro-batch size of
-            the run; for a Hugging Face model, chosen by the length of the records).
+            the run; for a Hugging Face model, chosen by the length of the records, and 16
+            sequences in generation).
         revision: The branch, tag or commit of a model on the Hugging Face Hub.
         tokenizer: The tokenizer of the training data: a file, a folder, or a model on the Hugging
             Face Hub (default: tokens are bytes; for a transformers model, its own tokenizer).
@@ -51,6 +52,8 @@ class ModelOptions(Section, frozen=True):
         truncate: Truncate a text that is longer than the model's limit, instead of rejecting it.
         trust_remote_code: Run the Python code in the repository of a Hugging Face model.
         allow_pickle: Load pickled weights (.bin, .pt), with PyTorch's restricted unpickler.
+        engine: How a transformers model generates: "auto" uses continuous batching with a paged KV
+            cache if the model supports it; "transformers" always calls the model's `generate`.
     """
 
     weights: str = ""
@@ -65,6 +68,7 @@ class ModelOptions(Section, frozen=True):
     truncate: bool = False
     trust_remote_code: bool = False
     allow_pickle: bool = False
+    engine: Literal["auto", "transformers"] = "auto"
 
 
 @dataclass(frozen=True)
@@ -121,7 +125,7 @@ def _names_code(path: Path) -> bool:
 
 
 def check_divided(given: ModelOptions) -> ModelOptions:
-    """Return the options for model parallelism, which loads a run as it was trained.
+    """Return the options for model parallelism with a run, which is loaded as it was trained.
 
     Raises:
         ConfigError: An option changes the model or its code.

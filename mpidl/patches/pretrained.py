@@ -1,4 +1,4 @@
-"""Redirects the `from_pretrained` methods of transformers to other folders."""
+"""Redirects `from_pretrained` to other folders, and switches the implementations of a model."""
 
 from __future__ import annotations
 
@@ -56,3 +56,18 @@ def redirect_pretrained(find: FindFolder) -> Iterator[None]:
         for patch, original in _find_methods():
             stack.enter_context(patch.replaced(_redirected(original, find)))
         yield
+
+
+@contextmanager
+def renamed_implementation(config: Any, kind: str, prefix: str) -> Iterator[None]:
+    """Prefix the name of a model's "attn" or "experts" implementation in a `with` block.
+
+    `set_attn_implementation` walks all modules, which is too slow to do for each forward pass.
+    """
+    attribute = f"_{kind}_implementation"
+    original = getattr(config, attribute, None)
+    setattr(config, attribute, {"": f"{prefix}{original or 'eager'}"})  # not of sub-configurations
+    try:
+        yield
+    finally:
+        setattr(config, attribute, {"": original})

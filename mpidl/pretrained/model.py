@@ -245,7 +245,7 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
             raise ConfigError(what, remedy="use 'mpidl generate', or embed with --pooling")
         if kind == "causal":
             labels = inputs.pop("labels")
-            return _score_tokens(self.run_model(inputs, use_cache=False).logits, labels)
+            return score_tokens(self.run_model(inputs, use_cache=False).logits, labels)
         if self.packs_texts and not inputs["attention_mask"].all():
             with packing(self.model, inputs) as packed:
                 outputs = self.run_model(packed)
@@ -256,7 +256,7 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
         return _classify(outputs.logits.float(), self.class_names, self.model.config.problem_type)
 
 
-def _score_tokens(logits: Any, labels: Any) -> dict[str, Any]:
+def score_tokens(logits: Any, labels: Any) -> dict[str, Any]:
     """Return each record's negative log-likelihood, summed over its labeled tokens."""
     logits = logits[:, -labels.shape[1] :]  # prompt tuning prepends virtual tokens
     losses = [
@@ -274,6 +274,22 @@ def _classify(logits: Any, names: Sequence[str], problem: str | None) -> dict[st
     labels = logits.argmax(1)
     classes = [names[label] for label in labels.tolist()]
     return {"label": labels, "class": classes, "probability": logits.softmax(1)}
+
+
+def find_folder_kind(folder: ModelFolder) -> ModelKind:
+    """Return the task of a model from its files.
+
+    Raises:
+        ConfigError: mpidl does not implement that task.
+    """
+    architecture = _trained_architecture(folder)
+    kind = find_model_kind(architecture, folder.config)
+    # A cross-encoder also has a modules.json.
+    if kind != "classification" and (folder.find(MODULES) / MODULES).is_file():
+        return "embedding"
+    if kind is None:
+        raise unsupported_model(folder.name, f"the architecture {architecture}")
+    return kind
 
 
 def load_pretrained(
@@ -295,14 +311,10 @@ def load_pretrained(
     Raises:
         ConfigError: The model cannot be loaded, or its task is not supported.
     """
-    architecture, modules = _trained_architecture(folder), folder.find(MODULES)
-    kind = find_model_kind(architecture, folder.config)
+    kind: ModelKind = "embedding" if pooling else find_folder_kind(folder)
     recipe = EmbeddingRecipe((pooling,)) if pooling else None
-    # A cross-encoder also has a modules.json.
-    if recipe is None and kind != "classification" and (modules / MODULES).is_file():
-        recipe = read_recipe(modules)
-    if (kind := "embedding" if recipe else kind) is None:
-        raise unsupported_model(folder.name, f"the architecture {architecture}")
+    if not pooling and kind == "embedding" and (folder.find(MODULES) / MODULES).is_file():
+        recipe = read_recipe(folder.find(MODULES))
     model = load_model(folder, kind, dtype, strict=True)
     if modality or (kind == "embedding" and "vision_config" in folder.config):
         _select_encoder(unwrap_adapter(model), modality, folder.name)

@@ -121,7 +121,7 @@ class PredictionJob:
     ) -> PredictionResult:
         """Compute the results for `paths` and write them to `out`. Collective.
 
-        A signal stops all ranks after their current batches. Repeat the call to resume.
+        A signal stops all ranks after their current forward passes. Repeat the call to resume.
 
         Args:
             paths: A stored dataset, raw files, or the name of a custom dataset.

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from mpidl.compat import differences
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.template import show_content
-from mpidl.generation.completion import Completion, PromptRequest
+from mpidl.errors import MpidlError
+from mpidl.generation.completion import Completion, PromptRequest, RunningCompletions, TextGenerator
 from mpidl.generation.decoder import ROWS, CacheKind
+from mpidl.generation.engine import BatchingEngine
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.text import Coder
 from mpidl.inference.inputs.records import RecordMapping
 from mpidl.inference.jobs.chunks import ChunkLimits
 from mpidl.inference.jobs.records import Ready, RecordInput, RecordWork
-from mpidl.inference.jobs.work import PROBED, Computed, first_success
+from mpidl.inference.jobs.work import FATAL, PROBED, ChunkStream, Computed, Failed, first_success
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.layout import LENGTHS
 from mpidl.log import logger
 from mpidl.pretrained.preview import TokenCounts, describe_example
@@ -61,6 +66,7 @@ class GenerationWork(RecordWork):
         on_text: Receives the text that precedes a completion, and then each new piece of it.
     """
 
+    keeps_answers = True
     tokens = 0
     on_text: Callable[[str], Any] | None = None
 
@@ -199,15 +205,20 @@ class GenerationWork(RecordWork):
         return (ready[low : low + self._batch] for low in range(0, len(ready), self._batch))
 
     def _run(self, batch: Ready) -> list[Completion]:
-        show = self.on_text
-        if show and self.is_continued():
-            show(self._prompt(batch[0][0]))
-        requests = [request for _, request in batch]
-        on_text = None if show is None else lambda _, text: show(text)
-        return self._generator.complete(requests, self._settings.stop, on_text)
+        return self._generator.complete([request for _, request in batch], self._settings.stop)
+
+    def probe(self, inputs: list[RecordInput]) -> None:
+        self._run([(inputs[0], replace(self._prepare(inputs[0]), max_tokens=1))])
+
+    def open_stream(self, answers: KeptAnswers) -> ChunkStream:
+        return _CompletionStream(self, self._generator, self._settings.stop, answers)
+
+    def show_prompt(self, item: RecordInput) -> None:
+        """Pass the text that a completion continues to `on_text`."""
+        if self.on_text and self.is_continued():
+            self.on_text(self._prompt(item))
 
     def _collect(self, items: list[RecordInput], completions: list[Completion]) -> Computed:
-        self.tokens += sum(completion.tokens for completion in completions)
         prompts = [self._prompt(item) for item in items]
         columns = {
             "prompt": [p if isinstance(p, str) else _to_json(p) for p in prompts],
@@ -217,6 +228,99 @@ class GenerationWork(RecordWork):
             "seed": np.array([self._sampling(item.row).seed for item in items], np.uint64),
         }
         return Computed([item.row for item in items], self._ids(items) | columns)
+
+
+class _Answer(msgspec.Struct, array_like=True):
+    """A kept completion, with the digest of its record."""
+
+    digest: bytes
+    completion: Completion
+
+
+class _CompletionStream:
+    """Feeds one engine with the prompts of consecutive chunks, and keeps each finished answer.
+
+    If texts depend on their batch, the batches run one at a time, and a batch is repeated unless
+    all of its answers were kept. A stop then changes no text.
+    """
+
+    def __init__(
+        self,
+        work: GenerationWork,
+        generator: TextGenerator,
+        stop: Sequence[str],
+        answers: KeptAnswers,
+    ) -> None:
+        engine = generator.make_engine(on_error=self._note_error)
+        if isinstance(engine, BatchingEngine):
+            engine.expect(work.layout.samples)
+        show = work.on_text
+        on_text = None if show is None else lambda _, text: show(text)
+        self._work = work
+        self._answers = answers
+        self._running = RunningCompletions(generator.coder, engine, stop, on_text)
+        self._has_batches = generator.depends_on_batch
+        self._capacity = 1 if self._has_batches else engine.capacity
+        self._waiting: deque[Ready] = deque()
+        self._records: dict[int, tuple[RecordInput, PromptRequest]] = {}  # running, by row
+        self._is_alone = False  # whether the running batch has one record
+        self._results: list[Computed | Failed] = []
+
+    @property
+    def wants_input(self) -> bool:
+        pending = self._running.count + sum(map(len, self._waiting))
+        return not self._results and pending < self._capacity
+
+    def add(self, inputs: list[RecordInput]) -> None:
+        batches, failed = self._work.prepare_chunk(inputs)
+        self._results += failed
+        for batch in batches:
+            kept = {item.row: self._find_answer(item) for item, _ in batch}
+            if self._has_batches and None in kept.values():
+                kept = dict.fromkeys(kept)
+            for record in batch:
+                if (completion := kept[record[0].row]) is not None:
+                    self._results.append(self._work.collect([record], [completion]))
+            if missing := [record for record in batch if kept[record[0].row] is None]:
+                self._waiting.append(missing)
+
+    def _digest(self, item: RecordInput) -> bytes:
+        return self._work.digest(range(item.row, item.row + 1), [item])
+
+    def _find_answer(self, item: RecordInput) -> Completion | None:
+        if (data := self._answers.take(item.row)) is None:
+            return None
+        answer = msgspec.msgpack.decode(data, type=_Answer)
+        return answer.completion if answer.digest == self._digest(item) else None
+
+    def step(self) -> list[Computed | Failed]:
+        if not self._results:
+            self._submit()
+            for row, completion in self._running.step().items():
+                record = self._records.pop(row)
+                answer = _Answer(self._digest(record[0]), completion)
+                self._answers.keep(row, msgspec.msgpack.encode(answer))
+                self._work.tokens += completion.tokens
+                self._results.append(self._work.collect([record], [completion]))
+        results, self._results = self._results, []
+        return results
+
+    def _submit(self) -> None:
+        while self._waiting and not (self._has_batches and self._running.count):
+            batch = self._waiting.popleft()
+            self._is_alone = len(batch) == 1
+            self._records |= {item.row: (item, request) for item, request in batch}
+            self._work.show_prompt(batch[0][0])
+            self._running.submit({item.row: request for item, request in batch})
+
+    def _note_error(self, number: int, error: Exception) -> None:
+        record = self._records.pop(self._running.drop(number))
+        if isinstance(error, FATAL) or not isinstance(error, MpidlError):
+            raise error
+        if self._has_batches and not self._is_alone:  # another record may be the cause
+            self._waiting.appendleft([record])
+        else:
+            self._results.append(self._work.fail(record[0], error))
 
 
 def _has_answer(messages: list[dict[str, Any]]) -> bool:

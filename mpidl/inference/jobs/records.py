@@ -6,11 +6,12 @@ import hashlib
 import io
 import math
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,8 +26,9 @@ from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
 from mpidl.inference.inputs.records import IMAGE, LABEL, RecordMapping, read_row
 from mpidl.inference.jobs.chunks import FEW_RECORDS, ChunkLimits, cut_chunks
-from mpidl.inference.jobs.work import ChunkWork, Computed, Failed, attempt
+from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, attempt
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.results.store import BegunJob
@@ -34,6 +36,9 @@ from mpidl.nn import CrossEntropy
 from mpidl.pretrained.preview import TokenCounts, describe_classes, describe_example, match_classes
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec
 from mpidl.task.classification import Classification
+
+if TYPE_CHECKING:
+    from mpidl.generation.paged_model import PagedModel
 
 # A chunk of text records has many batches, so that sorting it by length leaves little padding.
 MOST_TEXTS = 1024
@@ -166,7 +171,7 @@ class RecordWork(ChunkWork):
             raise item.fields
         return {n: v for n, v in item.fields.items() if v is not None or not self._names}
 
-    def _fail(self, item: RecordInput, error: MpidlError) -> Failed:
+    def fail(self, item: RecordInput, error: MpidlError) -> Failed:
         record = item.record
         file, what = (encode_id(text).decode() for text in (str(record.file), error.what))
         key = record.id
@@ -198,24 +203,73 @@ class RecordWork(ChunkWork):
             try:
                 ready.append((item, self._prepare(item)))
             except MpidlError as error:
-                raise self._fail(item, error).error from error
+                raise self.fail(item, error).error from error
         return ready
 
-    def compute(self, rows: range, inputs: list[RecordInput]) -> Iterator[Computed | Failed]:
+    def prepare_chunk(self, inputs: list[RecordInput]) -> tuple[list[Ready], list[Failed]]:
+        """Return the batches of the valid records of a chunk, and the bad records."""
         ready = []
+        failed = []
         for item in inputs:
             try:
                 ready.append((item, self._prepare(item)))
             except (DataError, ConfigError) as error:
-                yield self._fail(item, error)
-        for batch in self._batches(ready):
-            for part, outputs in attempt(batch, self._run):
-                items = [item for item, _ in part]
-                if isinstance(outputs, MpidlError):
-                    yield self._fail(items[0], outputs)
-                else:
-                    counts = sum((self._count(prepared) for _, prepared in part), TokenCounts())
-                    yield replace(self._collect(items, outputs), counts=counts)
+                failed.append(self.fail(item, error))
+        return list(self._batches(ready)), failed
+
+    def collect(self, batch: Ready, outputs: Any) -> Computed:
+        """Return the results of a batch, with its token counts."""
+        counts = sum((self._count(prepared) for _, prepared in batch), TokenCounts())
+        return replace(self._collect([item for item, _ in batch], outputs), counts=counts)
+
+    def compute_batch(self, batch: Ready) -> Iterator[Computed | Failed]:
+        """Apply the model to a batch, and isolate the records on which it fails."""
+        for part, outputs in attempt(batch, self._run):
+            if isinstance(outputs, MpidlError):
+                yield self.fail(part[0][0], outputs)
+            else:
+                yield self.collect(part, outputs)
+
+    def compute(self, rows: range, inputs: list[RecordInput]) -> Iterator[Computed | Failed]:
+        batches, failed = self.prepare_chunk(inputs)
+        yield from failed
+        for batch in batches:
+            yield from self.compute_batch(batch)
+
+
+class _PipelineStream:
+    """Keeps one batch of texts in each stage of a pipeline while they are scored."""
+
+    def __init__(self, work: RecordWork, model: PagedModel) -> None:
+        self._work = work
+        self._model = model
+        self._failed: list[Computed | Failed] = []
+        self._waiting: deque[Ready] = deque()
+        self._started: deque[tuple[Ready, Callable[[], Any]]] = deque()
+
+    @property
+    def wants_input(self) -> bool:
+        return not self._failed and len(self._waiting) + len(self._started) < self._model.depth
+
+    def add(self, inputs: list[RecordInput]) -> None:
+        batches, failed = self._work.prepare_chunk(inputs)
+        self._waiting += batches
+        self._failed += failed
+
+    def step(self) -> list[Computed | Failed]:
+        if self._failed:
+            failed, self._failed = self._failed, []
+            return failed
+        while self._waiting and len(self._started) < self._model.depth:
+            batch = self._waiting.popleft()
+            inputs = self._work.predictor.collate([prepared for _, prepared in batch])
+            self._started.append((batch, self._model.start_scoring(inputs)))
+        batch, wait = self._started.popleft()
+        try:
+            outputs = wait()
+        except MpidlError:
+            return list(self._work.compute_batch(batch))
+        return [self._work.collect(batch, outputs)]
 
 
 class RecordPrediction(RecordWork):
@@ -262,6 +316,10 @@ class RecordPrediction(RecordWork):
         )
         layout = replace(layout, columns={}) if wanted is None else forms.extend(layout)
         self.layout = replace(layout, sums=self._metrics.sums if self._metrics else 0)
+
+    def open_stream(self, answers: KeptAnswers) -> ChunkStream | None:
+        model = self.predictor.loaded.split
+        return None if model is None else _PipelineStream(self, model)
 
     def _choose_limits(self) -> ChunkLimits:
         predictor = self.predictor

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -24,7 +25,8 @@ from mpidl.comm.protected import is_protected
 from mpidl.comm.signals import StopRequest
 from mpidl.compat.names import provide_former_names
 from mpidl.errors import DataError, SecurityError
-from mpidl.inference.jobs.work import ChunkWork, Computed, Failed, assemble_chunk
+from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, assemble_chunk
+from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.memory import MemoryStore
 from mpidl.inference.results.store import OtherPrediction, PredictionFile
@@ -149,6 +151,22 @@ def check_inputs_unchanged(
                 )
 
 
+@dataclass(eq=False)
+class _Claim:
+    """Consecutive chunks that this rank computes.
+
+    Attributes:
+        numbers: Their positions in `store.pending`.
+        left: The number of samples that have no result yet.
+    """
+
+    numbers: range
+    rows: range
+    inputs: Any
+    left: int
+    results: list[Computed | Failed] = field(default_factory=list)
+
+
 class ChunkLoop:
     """Computes and stores the chunks that this rank claims. It can run many jobs. Collective.
 
@@ -160,6 +178,7 @@ class ChunkLoop:
         self._context, self._skips = context, skips
         self._counter = ChunkCounter(context)
         self._probe: Any = None  # the inputs of `good_row`
+        self._most = 1  # chunks of the next claim
 
     def run(self, work: ChunkWork, store: Store, stop: StopRequest, progress: Progress) -> int:
         """Compute chunks until none are left or a signal arrives. Collective.
@@ -169,73 +188,102 @@ class ChunkLoop:
         Returns:
             The number of chunks that all ranks finished in this call.
         """
-        counter, layout = self._counter, store.layout
+        counter = self._counter
+        answers = store.open_answers() if work.keeps_answers else KeptAnswers()
         counter.open(len(store.pending))
-        done, most = 0, 1
-        finished = store.done + np.cumsum(layout.lengths(store.pending))
+        finished = store.done + np.cumsum(store.layout.lengths(store.pending))
+        done = 0
         self._probe = None
+        self._most = 1
         phases.enter("read", 0)
-
-        def take() -> range:
-            return counter.take(most)
-
         with (
             ThreadPoolExecutor(1, thread_name_prefix="mpidl-read") as pool,
             self._context.fail_together("predicting"),
         ):
             try:
-                for numbers, rows, inputs in _claim(take, work, store, pool):
-                    begin = time.monotonic()
-                    phases.enter("forward", int(store.pending[numbers.start]) + 1)
-                    results = self._compute(work, rows, inputs, stop)
-                    if results is None:
-                        counter.stop()
-                        break
-                    chunks = store.pending[numbers.start : numbers.stop]
-                    computed = [item for item in results if isinstance(item, Computed)]
-                    notes = [_note(work, store, int(chunk), inputs, results) for chunk in chunks]
-                    _check_protection(store)
-                    store.write(chunks, *assemble_chunk(layout, rows, computed), notes)
-                    done += len(chunks)
-                    progress(int(finished[numbers.stop - 1]))
-                    seconds = (time.monotonic() - begin) / len(chunks)
-                    most = limit_claim(
-                        work, seconds, len(finished) - numbers.stop, self._context.size
-                    )
-                    phases.enter("read")
+                claims = _claim(lambda: counter.take(self._most), work, store, pool)
+                if (stream := work.open_stream(answers)) is not None:
+                    computed = self._compute_stream(stream, claims, store, stop)
+                else:
+                    computed = self._compute_each(work, claims, store, stop)
+                for claim in computed:
+                    self._store(work, store, claim)
+                    done += len(claim.numbers)
+                    progress(int(finished[claim.numbers.stop - 1]))
+                if stop.stop_requested:
+                    counter.stop()
             except BaseException:
                 counter.stop()  # let the other ranks stop early too
                 raise
             finally:
-                store.close()
+                try:
+                    answers.sync()
+                finally:
+                    store.close()
         phases.enter("setup")  # has the longest timeout: rank 0 writes the output alone
         return sum(self._context.allgather_object(done, int))
 
-    def _compute(
-        self, work: ChunkWork, rows: range, inputs: Any, stop: StopRequest
-    ) -> list[Computed | Failed] | None:
-        """Return the results of whole chunks, or None if a signal arrives before the last batch."""
-        results: list[Computed | Failed] = []
-        left = len(rows)
-        if stop.stop_requested:
-            return None
-        for item in work.compute(rows, inputs):
-            results.append(item)
-            if isinstance(item, Failed) and not self._skips:
-                remedy = "; or ".join(filter(None, (item.error.remedy, SKIP)))
-                raise item.error.replace(remedy=remedy) from item.error
-            left -= 1 if isinstance(item, Failed) else len(item.rows)
-            if left and stop.stop_requested:
-                return None
+    def _compute_each(
+        self, work: ChunkWork, claims: Iterator[_Claim], store: Store, stop: StopRequest
+    ) -> Iterator[_Claim]:
+        """Yield one finished claim after another, until a signal arrives before a batch."""
+        for claim in claims:
+            begin = time.monotonic()
+            phases.enter("forward", int(store.pending[claim.numbers.start]) + 1)
+            if stop.stop_requested:
+                return
+            for item in work.compute(claim.rows, claim.inputs):
+                self._accept(claim, item)
+                if claim.left and stop.stop_requested:
+                    return
+                self._counter.serve()
+                phases.note_progress()
+            yield claim
+            seconds = (time.monotonic() - begin) / len(claim.numbers)
+            left = len(store.pending) - claim.numbers.stop
+            self._most = limit_claim(work, seconds, left, self._context.size)
+            phases.enter("read")
+
+    def _compute_stream(
+        self, stream: ChunkStream, claims: Iterator[_Claim], store: Store, stop: StopRequest
+    ) -> Iterator[_Claim]:
+        """Yield claims as a stream finishes them, until a signal arrives before a pass."""
+        unfinished: list[_Claim] = []
+        while not stop.stop_requested:
+            while stream.wants_input and (claim := next(claims, None)):
+                phases.enter("forward", int(store.pending[claim.numbers.start]) + 1)
+                _check_protection(store)  # before any answer is kept
+                unfinished.append(claim)
+                stream.add(claim.inputs)
+            if not unfinished:
+                return
+            for item in stream.step():
+                row = item.row if isinstance(item, Failed) else item.rows[0]
+                claim = next(claim for claim in unfinished if row in claim.rows)
+                self._accept(claim, item)
+                if not claim.left:
+                    unfinished.remove(claim)
+                    yield claim
             self._counter.serve()
             phases.note_progress()
-        if work.good_row is not None and any(isinstance(item, Failed) for item in results):
+
+    def _accept(self, claim: _Claim, item: Computed | Failed) -> None:
+        if isinstance(item, Failed) and not self._skips:
+            remedy = "; or ".join(filter(None, (item.error.remedy, SKIP)))
+            raise item.error.replace(remedy=remedy) from item.error
+        claim.results.append(item)
+        claim.left -= 1 if isinstance(item, Failed) else len(item.rows)
+
+    def _store(self, work: ChunkWork, store: Store, claim: _Claim) -> None:
+        computed = [item for item in claim.results if isinstance(item, Computed)]
+        if work.good_row is not None and len(computed) < len(claim.results):
             # After a device error, for example, every record would seem to be bad.
-            probe = range(work.good_row, work.good_row + 1)
-            self._probe = self._probe or work.read(probe)
-            if isinstance(item := next(work.compute(probe, self._probe)), Failed):
-                raise item.error
-        return results
+            self._probe = self._probe or work.read(range(work.good_row, work.good_row + 1))
+            work.probe(self._probe)
+        chunks = store.pending[claim.numbers.start : claim.numbers.stop]
+        notes = [_note(work, store, int(chunk), claim.inputs, claim.results) for chunk in chunks]
+        _check_protection(store)
+        store.write(chunks, *assemble_chunk(store.layout, claim.rows, computed), notes)
 
 
 def _note(
@@ -265,8 +313,8 @@ def _check_protection(store: Store) -> None:
 
 def _claim(
     take: Callable[[], range], work: ChunkWork, store: Store, pool: ThreadPoolExecutor
-) -> Iterator[tuple[range, range, Any]]:
-    """Yield (positions in `store.pending`, samples, inputs) for the chunks that this rank claims.
+) -> Iterator[_Claim]:
+    """Yield the chunks that this rank claims, with their inputs.
 
     If the work allows it, the next inputs are prefetched in a thread.
     """
@@ -290,7 +338,7 @@ def _claim(
         numbers, rows, wait = claimed
         inputs = wait()
         ahead = read_next() if work.prefetches else None
-        yield numbers, rows, inputs
+        yield _Claim(numbers, rows, inputs, len(rows))
 
 
 provide_former_names(__name__)

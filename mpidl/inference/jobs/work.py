@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,6 +14,7 @@ import mpidl
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import LENGTHS, Notes, PredictionLayout
 from mpidl.inference.results.store import BegunJob
@@ -24,7 +25,7 @@ CHUNKS = 64  # target number of chunks, so that ranks of different speed finish 
 MOST_BATCHES = 16  # per chunk
 PROBED = 64  # the first samples, among which one must succeed for a job to start
 # Errors that are not the fault of a record, and therefore always end the job
-_FATAL = (BackendError, RankLostError, SecurityError, UnreadableError)
+FATAL = (BackendError, RankLostError, SecurityError, UnreadableError)
 Items = TypeVar("Items", range, list[Any])
 T = TypeVar("T")
 
@@ -65,6 +66,20 @@ class Failed:
         return cls(row, record, error)
 
 
+class ChunkStream(Protocol):
+    """Computes several chunks at once, so that a batch or a pipeline never drains between them."""
+
+    @property
+    def wants_input(self) -> bool:
+        """Whether another chunk would keep the model busier. It is true if none is unfinished."""
+
+    def add(self, inputs: Any) -> None:
+        """Queue the inputs of one chunk."""
+
+    def step(self) -> list[Computed | Failed]:
+        """Run about one forward pass, and return the samples that are finished."""
+
+
 class ChunkWork(ABC):
     """What a batch job computes: it reads samples, digests them, and applies the model.
 
@@ -78,6 +93,7 @@ class ChunkWork(ABC):
             a stored dataset does. The chunks then need no digest of their own.
         read_origins: Returns where the samples come from, if that is known.
         hides_origins: Whether the sample number is not simply the row of one file.
+        keeps_answers: Whether its stream stores the results of single samples.
     """
 
     predictor: Predictor
@@ -89,6 +105,7 @@ class ChunkWork(ABC):
     prefetches = has_checksums = False
     read_origins: Callable[[], SampleOrigins | None] | None = None
     hides_origins = False
+    keeps_answers = False
 
     @abstractmethod
     def read(self, rows: range) -> Any:
@@ -100,6 +117,21 @@ class ChunkWork(ABC):
     @abstractmethod
     def compute(self, rows: range, inputs: Any) -> Iterator[Computed | Failed]:
         """Yield each sample of `rows` once, in any order. The job may stop between two items."""
+
+    def open_stream(self, answers: KeptAnswers) -> ChunkStream | None:
+        """Return a stream that replaces `compute`, or None.
+
+        Args:
+            answers: Stores the results of single samples until their chunk is finished.
+        """
+        return None
+
+    def probe(self, inputs: Any) -> None:
+        """Apply the model to the inputs of `good_row`, and raise its error if it fails."""
+        assert self.good_row is not None
+        item = next(self.compute(range(self.good_row, self.good_row + 1), inputs))
+        if isinstance(item, Failed):
+            raise item.error
 
     @abstractmethod
     def digest(self, rows: range, inputs: Any) -> bytes:
@@ -147,7 +179,7 @@ def attempt(items: Items, function: Callable[[Items], T]) -> Iterator[tuple[Item
     """
     try:
         result = function(items)
-    except _FATAL:
+    except FATAL:
         raise
     except MpidlError as caught:
         error = caught

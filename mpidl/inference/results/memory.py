@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.inference.inputs.ids import Columns
+from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import LENGTHS, PredictionLayout, split_ragged
 
@@ -45,6 +46,10 @@ class MemoryStore:
         self._written.append((chunks.tolist(), values, list(notes)))
         if sums is not None:
             self._sums += sums.sum(axis=0)
+
+    def open_answers(self) -> KeptAnswers:
+        """Return a store that keeps nothing, since this job cannot resume."""
+        return KeptAnswers()
 
     def close(self) -> None:
         """Do nothing: there is no file."""

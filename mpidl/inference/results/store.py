@@ -33,6 +33,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import UNDECODABLE, DataError, UnreadableError
 from mpidl.files import partial_path, reading, reserve, sync, write_atomically, writing
 from mpidl.inference.results import journal
+from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout
 from mpidl.inference.results.output import ABOUT, publish_result
@@ -152,6 +153,14 @@ class PredictionFile:
             }
         except UNDECODABLE as error:
             raise self._parts.damaged() from error
+
+    def open_answers(self) -> KeptAnswers:
+        """Return the single results that earlier jobs have kept of pending chunks. Collective."""
+        files = AnswerFiles(self._parts.folder, self._encode, self._decode)
+        pending = [self.layout.rows(chunk) for chunk in self.pending.tolist()]
+        activity = f"reading {self.path}"
+        kept = self._context.on_root(lambda: files.read(pending), activity, dict[int, bytes])
+        return KeptAnswers(files, kept)
 
     def _prepare(self, restart: bool) -> dict[str, int]:
         """Create the file or validate a partial one, and return each dataset's byte offset."""

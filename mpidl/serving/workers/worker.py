@@ -27,7 +27,6 @@ from mpidl.inference.inputs.ids import Columns
 from mpidl.inference.model_group import ModelGroup
 from mpidl.inference.outputs import Passed, choose_outputs, compute
 from mpidl.inference.predict import Predictor
-from mpidl.inference.source import check_divided
 from mpidl.models import MODELS
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn.layers.embedding import Embedding
@@ -183,7 +182,7 @@ def open_texts(predictor: Predictor, load: Load) -> tuple[TextWriter | None, dic
             make, coder = generator.make_engine, generator.coder
         texts = TextWriter(make)
     except ConfigError as error:
-        if error.where in ("blocks", "--cache"):
+        if error.where in ("blocks", "--cache") or error.option == "--parallel":
             raise
         return None, {"no_text": error.what}
     if not isinstance(coder, Processor):
@@ -401,8 +400,7 @@ class WorkerRank:
         tokenizer = Path(load.tokenizer) if load.tokenizer else None
         options = msgspec.structs.replace(load.options, tokenizer=tokenizer)
         if self._group is not None:
-            check_divided(options)
-            predictor = self._group.open(path, backend)
+            predictor = self._group.open(path, backend, options)
             try:
                 return ServedModel(load, predictor)
             except Exception:

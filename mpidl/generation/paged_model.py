@@ -1,0 +1,187 @@
+"""Runs the passes of a transformers decoder, or of one pipeline stage of it, on this rank."""
+
+from __future__ import annotations
+
+import inspect
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Literal
+
+import msgspec
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from mpidl.errors import ConfigError, MpidlError
+from mpidl.generation.paged_attention import PagedCache, PagedPass, UnsupportedFeatureError
+from mpidl.generation.passes import WantedToken
+from mpidl.generation.torch_sampling import ModelSampler
+from mpidl.generation.transformers_engine import explain_failure
+from mpidl.nn.torch.device import TorchDevice
+from mpidl.parallel.pretrained.stages import DecoderStage
+from mpidl.pretrained.model import score_tokens, unwrap_adapter
+
+TaskResult = dict[str, NDArray[Any]]
+
+
+class StageTask(msgspec.Struct, frozen=True):
+    """The work of one pass, which every rank of a model receives.
+
+    Attributes:
+        what: "reserve" a KV cache; run a paged pass and "sample" tokens, or return the logits of
+            the asked rows as a "probe"; run a plain pass and return its "logits", or "score" texts.
+        arrays: The fields of `TokenRows`; for a plain pass, the inputs of the model.
+        cache: The id of the KV cache.
+        blocks: Its new size.
+        freed: The ids of the caches that are no longer used.
+        sequences: The number of rows to which the logits are padded.
+        processes: Whether the generation configuration has logits processors.
+        poisons: Replace the embedding of the first row with NaN.
+    """
+
+    what: Literal["reserve", "sample", "probe", "logits", "score"]
+    arrays: dict[str, NDArray[Any]] = {}
+    cache: int = 0
+    blocks: int = 0
+    freed: list[int] = []
+    is_prefill: bool = False
+    sequences: int = 0
+    asked: list[WantedToken] = []
+    processes: bool = False
+    poisons: bool = False
+
+
+class PagedModel:
+    """A transformers decoder or `PeftModel`, with its KV caches on this rank.
+
+    Args:
+        stage: The pipeline stage that this rank holds, if the model is split.
+
+    Attributes:
+        depth: The number of tasks that may be in flight.
+        is_split: Whether other ranks hold parts of the model.
+        freed: The caches to free with the next "reserve" task.
+    """
+
+    depth = 1
+    is_split = False
+
+    def __init__(self, model: Any, device: TorchDevice, stage: DecoderStage | None = None) -> None:
+        self.model = model
+        self.device = device
+        self.sampler = ModelSampler(model, device.send)
+        self.freed: list[int] = []
+        self._inner = unwrap_adapter(model)
+        self._stage = stage
+        self._caches: dict[int, PagedCache] = defaultdict(PagedCache)
+        self._arguments = inspect.signature(self._inner.forward).parameters
+        self._selects_rows = "logits_to_keep" in self._arguments
+
+    def submit(self, task: StageTask) -> Callable[[], TaskResult]:
+        """Start a task; return a function that returns its result or raises its error."""
+        return partial(self.run, task)
+
+    def start_scoring(self, inputs: Mapping[str, Tensor]) -> Callable[[], TaskResult]:
+        """Start to compute the negative log-likelihoods of a batch from `Processor.collate`."""
+        names = inputs.keys() & {"labels", *self._arguments}
+        return self.submit(StageTask("score", {name: inputs[name].cpu().numpy() for name in names}))
+
+    def run(self, task: StageTask, hidden: NDArray[Any] | None = None) -> TaskResult:
+        """Run this rank's part of a task. A stage before the last returns only "hidden".
+
+        Args:
+            hidden: The hidden states from the previous stage.
+
+        Raises:
+            MpidlError: The pass has failed.
+        """
+        try:
+            with self.device.working(), torch.no_grad():
+                if task.what == "reserve":
+                    for cache in task.freed:
+                        self._caches.pop(cache, None)
+                    self._caches[task.cache].reserve(task.blocks)
+                    return {}
+                if task.what in ("logits", "score"):
+                    return self._run_plain(task, hidden)
+                return self._run_paged(task, hidden)
+        except MpidlError:
+            raise
+        except UnsupportedFeatureError as error:
+            raise ConfigError(str(error)) from error
+        except Exception as error:
+            action = "score the texts" if task.what == "score" else "generate"
+            raise explain_failure(error, action) from error
+
+    def _forward(self, hidden: NDArray[Any] | None, rows: int, **inputs: Any) -> Any:
+        """Return the logits; on a stage before the last, the `rows` first hidden states."""
+        forward = partial(self.model, **inputs, use_cache=False, return_dict=True)
+        if self._stage is None:
+            return forward().logits
+        return self._stage.run(lambda: forward().logits, hidden, rows)
+
+    def _run_plain(self, task: StageTask, hidden: NDArray[Any] | None) -> TaskResult:
+        inputs = {name: self._send(array) for name, array in task.arrays.items()}
+        labels = inputs.pop("labels", None)
+        logits = self._forward(hidden, inputs["input_ids"].shape[1], **inputs)
+        if isinstance(logits, np.ndarray):
+            return {"hidden": logits}
+        outputs = {"logits": logits.float()} if labels is None else score_tokens(logits, labels)
+        return {name: tensor.cpu().numpy() for name, tensor in outputs.items()}
+
+    def _run_paged(self, task: StageTask, hidden: NDArray[Any] | None) -> TaskResult:
+        current = PagedPass(
+            task.arrays,
+            self._caches[task.cache],
+            self.device.send,
+            is_prefill=task.is_prefill,
+            is_exact=self.device.kind == "cpu",
+        )
+        wanted = np.zeros(max(task.sequences, len(task.asked)) if task.asked else 0, np.int64)
+        wanted[: len(task.asked)] = [token.row for token in task.asked]
+        selected = self._send(wanted)
+        inputs = {
+            "input_ids": current.tokens[None],
+            "position_ids": current.positions[None],
+            # Without a mask, transformers would take the rows for packed sequences.
+            "attention_mask": torch.ones_like(current.tokens)[None],
+        }
+        if self._selects_rows:
+            inputs["logits_to_keep"] = selected
+        with ExitStack() as stack:
+            stack.enter_context(current.active(self._inner.config.get_text_config()))
+            if task.poisons:
+                embedding = self._inner.get_input_embeddings()
+                stack.enter_context(embedding.register_forward_hook(_poison_first_row))
+            logits = self._forward(hidden, current.count, **inputs)
+        if task.what == "probe":
+            self._check_calls(current)
+        if isinstance(logits, np.ndarray):
+            return {"hidden": logits}
+        if not task.asked:
+            return {}
+        logits = (logits[0] if self._selects_rows else logits[0, selected])[: len(task.asked)]
+        if task.what == "probe":
+            return {"logits": logits.float().cpu().numpy()}
+        tokens = self.sampler.sample(logits, task.asked, processes=task.processes)
+        return {"tokens": np.array(tokens, np.int64)}
+
+    def _check_calls(self, current: PagedPass) -> None:
+        if not current.calls:
+            raise UnsupportedFeatureError("it does not use the attention interface of transformers")
+        names = {type(module).__name__.lower() for module in self._inner.modules()}
+        has_experts = any(name.endswith(("experts", "moe", "moeblock")) for name in names)
+        if has_experts and current.is_exact and not current.expert_calls:
+            raise UnsupportedFeatureError("it does not use the experts interface of transformers")
+
+    def _send(self, array: NDArray[Any]) -> Tensor:
+        return self.device.send(torch.tensor(array))
+
+
+def _poison_first_row(module: torch.nn.Module, inputs: object, output: Tensor) -> Tensor:
+    poisoned = output.clone()
+    poisoned[:, :1] = torch.nan
+    return poisoned

@@ -1,0 +1,1 @@
+"""Pipeline and tensor parallelism for inference with transformers decoders."""
