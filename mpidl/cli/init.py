@@ -47,6 +47,7 @@ class InitCommand(Command, frozen=True):
             with training_step, job.py:NAME (default: a suitable built-in model).
         lora: Fine-tune LoRA adapters of this rank, such as 8, instead of all weights.
         truncate: Truncate records that are too long for the Hugging Face model.
+        memory_gib: The memory of a GPU, for which fine-tuning is planned (default: 80).
     """
 
     ACCESS = Duty(data=("data", "validation", "test"))
@@ -63,6 +64,7 @@ class InitCommand(Command, frozen=True):
     model: Annotated[str, Flag(metavar="MODEL")] = ""
     lora: Annotated[int, Meta(ge=0, le=1 << 16), Flag(metavar="RANK")] = 0
     truncate: bool = False
+    memory_gib: Annotated[float, Meta(gt=0, le=1 << 20), Flag(metavar="GIB")] | None = None
 
     @property
     def is_pretrained(self) -> bool:
@@ -119,8 +121,9 @@ def _check_arguments(args: InitCommand) -> None:
             remedy="rename it",
         )
     refuse_existing(args.out, overwrite=args.overwrite)
-    if (args.lora or args.truncate) and not args.is_pretrained:
-        option = "--lora" if args.lora else "--truncate"
+    given = {"--lora": args.lora, "--truncate": args.truncate, "--memory-gib": args.memory_gib}
+    if any(given.values()) and not args.is_pretrained:
+        option = next(option for option, value in given.items() if value)
         what, remedy = "applies only to a Hugging Face model", "name one with --model HUB_NAME"
         raise ConfigError(what, option=option, remedy=remedy)
     for name in map(str, filter(None, (*args.data, args.validation, args.test))):
@@ -162,19 +165,23 @@ def _write_custom(args: InitCommand) -> JsonObject:
 
 def _write_pretrained(args: InitCommand) -> JsonObject:
     """Write the configuration that fine-tunes a Hugging Face model."""
+    from mpidl.finetune.memory import GPU_GIB
     from mpidl.finetune.suggest import FineTuningRequest, suggest_fine_tuning
 
     if args.task != AUTO:
         what = "the dataset determines the task of a Hugging Face model"
         raise ConfigError(what, option="--task", remedy="omit it")
-    data, ranks = _name_data(args), args.ranks or 2
+    selection = _name_data(args), args.feature, args.label
     request = FineTuningRequest(
-        args.model, data, args.feature, args.label, args.lora, args.truncate
+        args.model, *selection, args.lora, args.truncate, args.ranks, args.memory_gib or GPU_GIB
     )
-    name = run_name(args.data[0], args.out)
-    blocks, parameters, task = suggest_fine_tuning(request, name, ranks)
-    what = f"{'LoRA' if args.lora else 'full'} fine-tuning of {args.model} as {task}"
-    return _write_blocks(args, blocks, ranks, parameters, what, "fine-tuning")
+    plan = suggest_fine_tuning(request, run_name(args.data[0], args.out))
+    note = plan.memory.describe()
+    (logger.notice if plan.memory.fits else logger.warning)(note)
+    what = f"{'LoRA' if args.lora else 'full'} fine-tuning of {args.model} as {plan.task}"
+    ranks = plan.memory.ranks
+    result = _write_blocks(args, plan.blocks, ranks, plan.parameters, what, "fine-tuning")
+    return {**result, "notes": [note]}
 
 
 def _write_blocks(

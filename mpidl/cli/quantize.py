@@ -15,9 +15,11 @@ from mpidl.comm.context import init
 from mpidl.data.custom.names import is_custom_dataset
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing
+from mpidl.log import logger
 from mpidl.options import Positive, Share
 
 if TYPE_CHECKING:
+    from mpidl.checkpoint import QuantizedStorage
     from mpidl.generation.measure import Contender
     from mpidl.inference.predict import Predictor
     from mpidl.task import Evaluation
@@ -32,7 +34,7 @@ class QuantizeCommand(Command, frozen=True):
     Attributes:
         out: The file to write (.h5).
         mode: "dynamic" runs matmuls on int8 weights and activations; "weight_only" stores int8
-            weights but computes in float32; "none" disables int8.
+            weights but computes in float32, as a PyTorch module always does; "none" disables int8.
         storage: Storage dtype of the parameters that are not int8; they are loaded as float32.
         prune: Magnitude pruning: set this fraction of each weight matrix to zero.
         fold: Fold batch norms into convolutions.
@@ -67,7 +69,8 @@ class QuantizeCommand(Command, frozen=True):
         source = Predictor(self.checkpoint, context, backend="numpy")
         self.audit.add_model(before.loaded.files)
         with context.fail_together("choosing the data"):
-            source.reject_custom("quantize")
+            if source.processor is not None:
+                raise _hugging_face_error(self.checkpoint)
             folder = _choose_data(self, source)
         # Score first, so that unsuitable data fails before an existing file is replaced.
         scores = [score(before, folder, context)]
@@ -75,23 +78,33 @@ class QuantizeCommand(Command, frozen=True):
         storage = quantize(source, recipe, self.out, context)
         after = Predictor(self.out, context, backend=self.backend)
         scores.append(score(after, folder, context))
-        speeds = measure((before, after), folder, self.batch, context)
+        speeds: list[float | None] = [None, None]  # a custom step has no forward pass to time
+        if not source.is_custom:
+            speeds = [*measure((before, after), folder, self.batch, context)]
+        speedup = speeds[1] / speeds[0] if speeds[0] and speeds[1] else None
         with context.fail_together("generating text"):
             generation = (
                 _measure_generation(before, after, folder) if before.task.gives_tokens else {}
             )
-        sizes = [before.model.parameters.count * 4, self.out.stat().st_size]
+        frozen = source.model.parameters.external
+        frozen_bytes = sum(value.nbytes for value in frozen.values.values()) if frozen else 0
+        frozen_bytes += source.model.parameters.state.nbytes if source.meta.frozen else 0
+        sizes = [before.model.parameters.count * 4 + frozen_bytes, self.out.stat().st_size]
         result = {
             "out": str(self.out),
             "int8": list(storage.names),
             "folded": storage.folded,
             "before": scores[0].record() | {"samples_per_second": speeds[0], "bytes": sizes[0]},
             "after": scores[1].record() | {"samples_per_second": speeds[1], "bytes": sizes[1]},
-            "speedup": speeds[1] / speeds[0],
+            "speedup": speedup,
             "texts": generation,
         }
+        if context.is_root:
+            _warn_of_unchanged(self, storage, source)
         if context.is_root and not self.json:
-            _print(self.out, scores, speeds, sizes)
+            _print(scores, speeds, sizes)
+            print(f"speed x {speedup:.2f}; " if speedup else "", f"written to {self.out}", sep="")
+            print(_describe_savings(storage, after, sizes, speedup))
             for name, (perplexity, rate) in generation.items():
                 print(f"generation, {name}: perplexity {perplexity:.4g}; {rate:,.0f} tokens/s")
         return result
@@ -106,7 +119,7 @@ def _choose_data(args: QuantizeCommand, source: Predictor) -> str:
     elif folder is None:
         what = "the run has no test data and no validation data"
         remedy = "name a dataset with --data"
-    elif is_custom_dataset(folder):
+    elif is_custom_dataset(folder) and not source.is_custom:
         what = f"quantization needs stored samples, but {folder} is a custom dataset"
         remedy = "store it with 'mpidl shard', and name the result with --data"
     else:
@@ -144,7 +157,11 @@ def _measure_generation(
 
 
 def _check(args: QuantizeCommand) -> None:
-    """Validate the output path before any work is done."""
+    """Validate the model's name and the output path before any work is done."""
+    from mpidl.inference.source import is_pretrained
+
+    if is_pretrained(args.checkpoint):
+        raise _hugging_face_error(args.checkpoint)
     if args.out.suffix != SUFFIX:
         remedy = f"name a file {args.out.with_suffix(SUFFIX).name}"
         what = f"unknown suffix {args.out.suffix!r}"
@@ -153,7 +170,48 @@ def _check(args: QuantizeCommand) -> None:
     refuse_existing(args.out, overwrite=args.overwrite)
 
 
-def _print(out: Path, scores: list[Evaluation], speeds: list[float], sizes: list[int]) -> None:
+def _hugging_face_error(name: Path) -> ConfigError:
+    return ConfigError(
+        "cannot quantize a Hugging Face model or its fine-tuning run",
+        file=name,
+        remedy="give 'mpidl generate' or 'mpidl init --lora' a quantized checkpoint (bitsandbytes, "
+        "AWQ, GPTQ, FP8), which also saves memory. The Hub has many, and transformers can write "
+        "one from the folder of 'mpidl export --merge'",
+    )
+
+
+def _warn_of_unchanged(args: QuantizeCommand, storage: QuantizedStorage, source: Predictor) -> None:
+    """Warn of each request that has had no effect, and of frozen weights, which stay as they are."""
+    reason = "the model has no trainable linear or convolutional layer with at least 9 inputs"
+    if not (storage.names or storage.folded or storage.pruned or storage.storage != "float32"):
+        reason = "see --mode" if args.mode == "none" and not args.prune else reason
+        logger.warning(f"nothing was changed, so {args.out} is a copy of the weights: {reason}")
+    elif args.mode != "none" and not storage.names:
+        logger.warning(f"nothing was quantized to int8: {reason}")
+    elif args.prune and not storage.pruned:
+        logger.warning(f"nothing was pruned: --prune {args.prune} selects no weight of any matrix")
+    elif storage.names and (source.meta.external or source.meta.frozen):
+        logger.warning("frozen weights were not quantized")
+
+
+def _describe_savings(
+    storage: QuantizedStorage, after: Predictor, sizes: list[int], speedup: float | None
+) -> str:
+    """Name what the new file saves: storage, memory or time."""
+    saved = 1 - sizes[1] / sizes[0]
+    lines = [f"storage: {saved:.0%} saved" if saved >= 0.01 else "storage: none saved"]
+    lines.append("memory: none saved, since the weights are loaded as floats")
+    uses_int8 = storage.names and storage.mode == "dynamic" and after.ops.name == "numpy"
+    if not (uses_int8 or storage.folded):
+        lines.append("time: none saved, since the matmuls are dense and in floats")
+    elif speedup is not None and speedup > 1:
+        lines.append(f"time: {1 - 1 / speedup:.0%} saved on this processor")
+    else:
+        lines.append("time: none saved on this processor")
+    return "; ".join(lines)
+
+
+def _print(scores: list[Evaluation], speeds: list[float | None], sizes: list[int]) -> None:
     for name, result, speed, size in zip(("before", "after"), scores, speeds, sizes, strict=True):
-        print(f"{name}: {result.describe()}; {speed:,.0f} samples/s; {size / 2**20:.2f} MiB")
-    print(f"speed x {speeds[1] / speeds[0]:.2f}; written to {out}")
+        rate = f"{speed:,.0f} samples/s; " if speed else ""
+        print(f"{name}: {result.describe()}; {rate}{size / 2**20:.2f} MiB")

@@ -27,9 +27,16 @@ from mpidl.pretrained.processor import (
     Processor,
 )
 from mpidl.storage import current_operation
+from mpidl.usercode.construction import construction_options
 
 torch = load_extra("torch", "fine-tuning a Hugging Face model")
 
+from mpidl.finetune.padding_free import (  # noqa: E402
+    concatenate_records,
+    has_dynamic_positions,
+    separates_records,
+    warn_once,
+)
 from mpidl.pretrained.model import PretrainedModule, load_model  # noqa: E402
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
@@ -38,6 +45,7 @@ Fields = dict[str, str | list[str]]
 Terms = dict[str, tuple[Any, Any]]
 LABEL = "label"
 EXCERPT = 60  # characters of a record in an error message
+_DEQUANTIZED = ("fp8", "mxfp4")  # transformers loads them as floats on some devices
 
 
 @contextmanager
@@ -58,6 +66,23 @@ def opened_base(base: str) -> Iterator[ModelFolder]:
             "or convert its pickled weights with from_pretrained and save_pretrained"
         )
         raise error.replace(remedy=remedy) from None
+
+
+def find_quantization(folder: ModelFolder) -> str:
+    """Return the method with which the weights of a model are quantized, or ""."""
+    config = folder.config.get("quantization_config")
+    return str(config.get("quant_method") or "bitsandbytes") if isinstance(config, dict) else ""
+
+
+def quantized_base_error(folder: ModelFolder) -> ConfigError:
+    """Return the error for full fine-tuning of quantized weights, which would stay unchanged."""
+    return ConfigError(
+        f"full fine-tuning cannot train weights that are quantized ({find_quantization(folder)})",
+        file=folder.name,
+        setting="model.lora_rank",
+        remedy="train LoRA adapters with 'mpidl init --lora 8' or model.lora_rank = 8, or name the "
+        "unquantized model",
+    )
 
 
 def encode_sample(
@@ -140,6 +165,7 @@ class FineTunedModule(PretrainedModule):
         fields: The dataset field of each input, if its name differs, as in {text = "review"}.
             The key "template" lists the --template of the dataset, which batch jobs apply.
         labels: The class names of a classifier, in the order of the dataset's class indices.
+        recompute: Gradient checkpointing: recompute each layer's activations in the backward pass.
     """
 
     KIND: ModelKind = "classification"
@@ -155,13 +181,20 @@ class FineTunedModule(PretrainedModule):
         truncate: bool = False,
         fields: Fields | None = None,
         labels: Labels | None = None,
+        recompute: bool = False,
     ) -> None:
         if (labels is None) != (self.KIND == "causal"):
             what = "model.labels must be set for a classifier, and only for a classifier"
             raise ConfigError(what, setting="model.labels", remedy="run 'mpidl init --model'")
         with opened_base(base) as folder:
             dtype = dtype if lora_rank else "float32"
+            trains_all = not lora_rank and construction_options().trains
+            method = find_quantization(folder)
+            if trains_all and method and method not in _DEQUANTIZED:
+                raise quantized_base_error(folder)
             model = load_model(folder, self.KIND, dtype, strict=True, **_head_options(labels))
+            if trains_all and getattr(model, "is_quantized", False):
+                raise quantized_base_error(folder)
             name, _, revision = base.partition("@") if not Path(base).is_dir() else (base, "", "")
             model.name_or_path = model.config.name_or_path = name
             _choose_padding(model)
@@ -169,6 +202,10 @@ class FineTunedModule(PretrainedModule):
             known = read_head_classes(folder, labels or [])
             if order := match_classes(labels or [], known):
                 _reorder_head(model, order)
+        if recompute and model.supports_gradient_checkpointing:
+            model.gradient_checkpointing_enable({"use_reentrant": False})
+        elif recompute:
+            warn_once(f"model.recompute has no effect: {base} has no gradient checkpointing")
         if lora_rank:
             with loading("LoRA adapters for the model", base):
                 model = _add_adapters(model, self.KIND, lora_rank, lora_alpha, revision)
@@ -182,8 +219,8 @@ class FineTunedModule(PretrainedModule):
         if not self.supports_padding:
             raise unsupported_model(base, "training a classifier that cannot take padded sequences")
 
-    def encode_batch(self, batch: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the padded model inputs of a batch, on the model's device."""
+    def encode_records(self, batch: Mapping[str, Any]) -> list[EncodedRecord]:
+        """Return the model inputs of each sample of a batch."""
         position, records = step.current(), []
         columns = {name: v.cpu() if torch.is_tensor(v) else v for name, v in batch.items()}
         for row, values in enumerate(zip(*columns.values(), strict=True)):
@@ -191,7 +228,11 @@ class FineTunedModule(PretrainedModule):
             sample = dict(zip(columns, values, strict=True))
             where = f"sample {number} of the {position.split} data"
             records.append(encode_sample(self.processor, sample, self.fields, where))
-        inputs = self.processor.collate(records)
+        return records
+
+    def encode_batch(self, batch: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the padded model inputs of a batch, on the model's device."""
+        inputs = self.processor.collate(self.encode_records(batch))
         return {name: self._send(values) for name, values in inputs.items()}
 
     def describe_inputs(self, batch: Mapping[str, Any]) -> str:
@@ -218,6 +259,8 @@ class CausalLM(FineTunedModule):
     Args:
         legacy_loss: Train as mpidl 0.5.0 did: no end token after plain text, and no router loss.
             New runs set it to false. `FineTunedModule` describes the other arguments.
+        padding_free: Concatenate the records of a micro-batch instead of padding them. The loss is
+            the same.
     """
 
     KIND = "causal"
@@ -232,15 +275,30 @@ class CausalLM(FineTunedModule):
         truncate: bool = False,
         fields: Fields | None = None,
         legacy_loss: bool = True,
+        recompute: bool = False,
+        padding_free: bool = False,
     ) -> None:
-        super().__init__(base, lora_rank, lora_alpha, dtype, max_length, truncate, fields)
+        super().__init__(
+            base, lora_rank, lora_alpha, dtype, max_length, truncate, fields, recompute=recompute
+        )
+        self.padding_free = padding_free
         self.processor = self.processor.with_settings(marks_text=not legacy_loss)
         weight = getattr(self.model.config.get_text_config(), "router_aux_loss_coef", 0.0)
         self.router_weight = weight if self.has_router_loss and not legacy_loss else 0.0
 
     def training_step(self, batch: Mapping[str, Any]) -> tuple[Any, Any]:
         """Return the summed loss and the number of the tokens that it covers."""
-        inputs = self.encode_batch(batch)
+        if not (self.padding_free and separates_records(self.model, self.pretrained_name)):
+            return self._compute_loss(self.encode_batch(batch))
+        # The router loss, and some rotary embeddings, depend on all records of a forward pass.
+        is_joint = bool(self.router_weight) or has_dynamic_positions(self.model)
+        terms = [
+            self._compute_loss({name: self._send(values) for name, values in row.items()})
+            for row in concatenate_records(self.encode_records(batch), in_one_row=is_joint)
+        ]
+        return sum(loss for loss, _ in terms), sum(count for _, count in terms)
+
+    def _compute_loss(self, inputs: dict[str, Any]) -> tuple[Any, Any]:
         targets = torch.nn.functional.pad(inputs.pop("labels")[:, 1:], (0, 1), value=IGNORED)
         routing = {"output_router_logits": True} if self.router_weight else {}
         outputs = self.run_model(inputs, use_cache=False, **routing)
@@ -286,8 +344,11 @@ class ImageClassifier(Classifier):
         fields: Fields | None = None,
         image_size: str = "",
         colors: Literal["gray", "rgb"] = "rgb",
+        recompute: bool = False,
     ) -> None:
-        super().__init__(base, lora_rank, lora_alpha, dtype, fields=fields, labels=labels)
+        super().__init__(
+            base, lora_rank, lora_alpha, dtype, fields=fields, labels=labels, recompute=recompute
+        )
         self.image_options = ImageOptions(size=image_size or None, colors=colors)
 
 

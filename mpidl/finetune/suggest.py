@@ -6,8 +6,9 @@ import heapq
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpidl.config.suggest.facts import Block, Setting, power_below
 from mpidl.config.suggest.training import suggest_micro_batches
@@ -16,11 +17,14 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
+from mpidl.finetune.memory import GPU_GIB, MemoryPlan, ModelSize, plan_memory
 from mpidl.finetune.modules import (
     LABEL,
     describe_sample,
     encode_sample,
+    find_quantization,
     opened_base,
+    quantized_base_error,
     read_head_classes,
 )
 from mpidl.log import logger
@@ -47,6 +51,8 @@ class FineTuningRequest:
     Attributes:
         data: The settings "train", "validation" and "test" of `[data]`.
         features: The input fields in order, or () for all feature fields.
+        ranks: The number of ranks, or None to choose it.
+        memory_gib: The memory of a GPU.
     """
 
     base: str
@@ -55,6 +61,8 @@ class FineTuningRequest:
     labels: Sequence[str]
     lora_rank: int
     truncate: bool
+    ranks: int | None = None
+    memory_gib: float = GPU_GIB
 
     @property
     def training_sets(self) -> list[str]:
@@ -63,10 +71,17 @@ class FineTuningRequest:
         return [train] if isinstance(train, str) else list(train)
 
 
-def suggest_fine_tuning(
-    request: FineTuningRequest, name: str, ranks: int
-) -> tuple[list[Block], int, str]:
-    """Check that the model accepts the data; return the settings, its size and the task in words.
+class FineTuningPlan(NamedTuple):
+    """The suggested settings, the size of the model, its task in words, and its memory needs."""
+
+    blocks: list[Block]
+    parameters: int
+    task: str
+    memory: MemoryPlan
+
+
+def suggest_fine_tuning(request: FineTuningRequest, name: str) -> FineTuningPlan:
+    """Check that the model accepts the data, and choose settings with which it fits into memory.
 
     The weights are downloaded, but not loaded.
 
@@ -88,6 +103,8 @@ def suggest_fine_tuning(
         raise DataError(what, file=first, remedy="name another column with 'mpidl shard --label'")
     kind: ModelKind = "classification" if labels else "causal"
     with opened_base(request.base) as folder:
+        if find_quantization(folder) and not request.lora_rank:
+            raise quantized_base_error(folder).replace(setting="", option="--lora")
         model = _build_empty(folder, kind)
         processor = Processor.for_model(
             model, kind, folder, truncate=request.truncate, marks_text=True
@@ -95,8 +112,13 @@ def suggest_fine_tuning(
     if (processor.takes == "image") != ("image" in fields):
         what = f"the model takes {processor.takes}s, but the dataset has {', '.join(fields)}"
         raise DataError(what, file=first, remedy="choose another --model")
-    _check_data(request, processor, fields, labels, read_head_classes(folder, labels))
+    longest = _check_data(request, processor, fields, labels, read_head_classes(folder, labels))
     parameters = model.num_parameters()
+    samples = sum(load_manifest(dataset).samples for dataset in request.training_sets)
+    size = ModelSize.of(model, folder.config, request.lora_rank, keeps_dtype=parameters >= LARGE)
+    memory = plan_memory(
+        size, longest, partial(_choose_batch, samples), request.ranks, request.memory_gib
+    )
     base = f"{request.base.partition('@')[0]}@{folder.revision}"
     base = base if folder.revision else str(Path(request.base).absolute())
     # "text_pair" is always stored, so that inference requires it
@@ -113,13 +135,14 @@ def suggest_fine_tuning(
         *([Setting("fields", renamed, "the dataset field of each input")] if renamed else []),
         *(_describe_images(stored[fields["image"]]) if "image" in fields else ()),
         *_suggest_options(request, processor, parameters),
+        Setting("recompute", True, "gradient checkpointing saves memory", memory.recomputes),
+        *([] if labels else [Setting("padding_free", True, "the same loss, without padding")]),
     ]
-    samples = sum(load_manifest(dataset).samples for dataset in request.training_sets)
-    blocks = _suggest_training(request, name, ranks, samples, is_classifier=bool(labels))
+    blocks = _suggest_training(request, name, memory, samples, is_classifier=bool(labels))
     blocks.insert(1, Block("model", tuple(settings)))
     inputs = " and ".join(repr(field) for role, field in fields.items() if role != LABEL)
     task = f"a classifier with {len(labels)} classes" if labels else "a language model"
-    return blocks, parameters, f"{task}, on {inputs}"
+    return FineTuningPlan(blocks, parameters, f"{task}, on {inputs}", memory)
 
 
 def _check_data(
@@ -128,8 +151,12 @@ def _check_data(
     fields: Mapping[str, str],
     labels: Sequence[str],
     base_classes: Sequence[str],
-) -> None:
-    """Encode the datasets, and log the first example and the counts of their tokens."""
+) -> int:
+    """Encode the datasets, and log the first example and the counts of their tokens.
+
+    Returns:
+        The tokens of the longest training record; 0 for images.
+    """
     first = request.training_sets[0]
     stored = load_manifest(first).fields
     held_out = [folder for split, folder in request.data.items() if split != "train"]
@@ -139,7 +166,8 @@ def _check_data(
         _, sample = next(_read_samples(reader, 1))
     logger.notice(describe_sample(processor, sample, fields, labels, base_classes))
     for name in datasets if processor.takes == "text" else ():
-        logger.notice(f"{name}: {counts[name]}")
+        logger.notice(f"{name}: {counts[name][0]}")
+    return max(counts[name][1] for name in request.training_sets)
 
 
 def _choose_fields(
@@ -204,8 +232,8 @@ def _build_empty(folder: ModelFolder, kind: ModelKind) -> Any:
 
 def _check_dataset(
     dataset: str, processor: Processor, fields: Mapping[str, str], expected: Mapping[str, Field]
-) -> TokenCounts:
-    """Encode the longest records, so that a bad record is found before the job is queued."""
+) -> tuple[TokenCounts, int]:
+    """Encode the longest records to find a bad one early; return their counts and largest length."""
     with Reader(dataset, verify=False) as reader:
         if (label := fields.get(LABEL)) is not None:
             field, names = reader.fields.get(label), _class_names(expected[label])
@@ -217,13 +245,15 @@ def _check_dataset(
         count = 1 if processor.takes == "image" else len(reader)  # images have the same shape
         longest = heapq.nlargest(MOST_CHECKED, _read_samples(reader, count), key=_count_characters)
     counts = TokenCounts()
+    most_tokens = 0
     for number, sample in sorted(longest, key=lambda item: item[0]):
         encoded = encode_sample(processor, sample, fields, f"sample {number} of {dataset}")
         if processor.takes == "text":
             counts += TokenCounts.of(processor, encoded["input_ids"], encoded.is_truncated)
+            most_tokens = max(most_tokens, len(encoded["input_ids"]))
     if count > MOST_CHECKED:
         logger.notice(f"{dataset}: checked the longest {MOST_CHECKED:,} of {count:,} records")
-    return counts
+    return counts, most_tokens
 
 
 def _read_samples(reader: Reader, count: int) -> Iterator[tuple[int, dict[str, Any]]]:
@@ -251,14 +281,26 @@ def _suggest_options(
         yield Setting("truncate", request.truncate, "cut off longer records instead of failing")
 
 
+def _count_parts(ranks: int) -> int:
+    return max(4, 1 << (ranks - 1).bit_length())
+
+
+def _choose_batch(samples: int, ranks: int) -> int:
+    return min(max(min(GLOBAL_BATCH, power_below(samples)), _count_parts(ranks)), samples)
+
+
 def _suggest_training(
-    request: FineTuningRequest, name: str, ranks: int, samples: int, *, is_classifier: bool
+    request: FineTuningRequest, name: str, memory: MemoryPlan, samples: int, *, is_classifier: bool
 ) -> list[Block]:
     """Return the sections other than `[model]`, with `[data]` first."""
     data = request.data
     roles = {"train": "the training set", "validation": "selects best.h5", "test": "held-out data"}
-    has_validation, parts = len(data) > 1, max(4, 1 << (ranks - 1).bit_length())
-    batch = min(max(min(GLOBAL_BATCH, power_below(samples)), parts), samples)
+    has_validation = len(data) > 1
+    batch = _choose_batch(samples, memory.ranks)
+    micro_batches = suggest_micro_batches(_count_parts(memory.ranks))
+    if memory.accumulates:
+        why = "gradient accumulation, with one record in a micro-batch"
+        micro_batches = Setting("micro_batches", power_below(batch), why)
     epochs = min(max(3, math.ceil(FEWEST_STEPS * batch / samples)), 10)
     is_long = has_validation and samples > 2 * VALIDATE_EVERY * batch
     optim = (
@@ -270,13 +312,17 @@ def _suggest_training(
     train = (
         Setting("epochs", epochs, "passes over the training data; more for a small dataset"),
         Setting("global_batch", batch, "batch size, summed over all ranks"),
-        suggest_micro_batches(parts),
+        micro_batches,
+        Setting("precision", "bfloat16", "mixed precision, for GPUs", memory.recomputes),
         Setting("validate_every", VALIDATE_EVERY, "steps between evaluations", is_long),
         Setting("output", f"runs/{name}", "run directory for checkpoints, metrics and the report"),
     )
+    is_sharded = memory.shards > 1
+    why = "shard within groups of this many ranks, such as a node, and replicate across them"
     sync = (
-        Setting("strategy", "zero", "shard a model that is too large for one rank", active=False),
-        Setting("stage", 3, "also shard the weights, as FSDP does", active=False),
+        Setting("strategy", "zero", "shard a model that is too large for one rank", is_sharded),
+        Setting("stage", 3, "also shard the weights, as FSDP does", is_sharded),
+        Setting("shard_ranks", max(memory.shards, 2), why, 1 < memory.shards < memory.ranks),
     )
     best = Setting("best", "accuracy", "the metric that selects best.h5")
     return [

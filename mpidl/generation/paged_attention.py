@@ -235,7 +235,11 @@ def _attend_unfused(
     sinks: Tensor | None,
 ) -> Tensor:
     """Compute attention with capped scores or with sinks, which PyTorch's fused kernels lack."""
-    scores = query @ key.transpose(2, 3) * (scale or query.shape[3] ** -0.5)
+    if query.is_cpu and len(query) > 1:  # a batched matmul rounds differently for one tile
+        attend = partial(_attend_unfused, scale=scale, softcap=softcap, sinks=sinks)
+        tiles = zip(*(tensor.split(1) for tensor in (query, key, value, bias)), strict=True)
+        return torch.cat([attend(*tile) for tile in tiles])
+    scores = query.contiguous() @ key.transpose(2, 3) * (scale or query.shape[3] ** -0.5)
     if softcap:
         scores = torch.tanh(scores / softcap) * softcap
     scores = scores + bias

@@ -27,12 +27,10 @@ from mpidl.generation.transformers_engine import TransformersEngine
 from mpidl.log import logger
 from mpidl.nn.torch.tracking.failures import describe_failure
 from mpidl.parallel.pretrained.stages import USE_SHARD
-from mpidl.pretrained.model import unwrap_adapter
+from mpidl.pretrained.model import find_logit_error, unwrap_adapter
 
 CPU_PROMPT_ROWS = 64  # more rows make a CPU's matmuls no faster
 PROBED_TOKENS = 6  # of each of two sequences; the last two are decoded
-# The accepted relative error of the logits. 16-bit rounding and TF32 need the larger one.
-EXACT_TOLERANCE, ROUNDED_TOLERANCE = 1e-3, 0.1
 _CACHES = itertools.count()
 
 
@@ -145,7 +143,9 @@ def _wait_for_tokens(wait: Callable[[], TaskResult]) -> list[int]:
 def _find_processors(model: PagedModel) -> Sequence[Any]:
     """Return the logits processors of a request that has a stop token and no penalty of its own."""
     with model.device.working():
-        processors: Sequence[Any] = model.sampler.find_processors((1,), 2, frozenset([0]), False)
+        processors: Sequence[Any] = model.sampler.find_processors(
+            (1,), 1 << 20, frozenset([0]), False
+        )
     return processors
 
 
@@ -261,12 +261,6 @@ def _compare_logits(model: PagedModel) -> str:
         return "its logits are not finite"
     if np.isnan(actual).any():
         return "it has layers other than attention that mix tokens"
-    is_finite = np.isfinite(expected)  # a model may mask tokens
-    actual, expected = (np.where(is_finite, logits, 0) for logits in (actual, expected))
-    errors = np.sort((actual - expected).std(1) / expected.std(1).clip(1e-30))
     is_exact = model.model.dtype.itemsize >= 4 and model.device.kind == "cpu"
-    # Rounding can select another expert for a token, which changes that row a lot.
-    error, tolerance = (errors[-1], EXACT_TOLERANCE) if is_exact else (errors[1], ROUNDED_TOLERANCE)
-    if error <= tolerance:
-        return ""
-    return f"its logits differ from a plain forward pass by {error:.1%}"
+    error = find_logit_error(actual, expected, is_exact=is_exact)
+    return f"its logits differ from a plain forward pass by {error:.1%}" if error else ""

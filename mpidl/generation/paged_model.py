@@ -22,7 +22,7 @@ from mpidl.generation.torch_sampling import ModelSampler
 from mpidl.generation.transformers_engine import explain_failure
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.parallel.pretrained.stages import DecoderStage
-from mpidl.pretrained.model import score_tokens, unwrap_adapter
+from mpidl.pretrained.model import has_experts, score_tokens, unwrap_adapter
 
 TaskResult = dict[str, NDArray[Any]]
 
@@ -172,9 +172,7 @@ class PagedModel:
     def _check_calls(self, current: PagedPass) -> None:
         if not current.calls:
             raise UnsupportedFeatureError("it does not use the attention interface of transformers")
-        names = {type(module).__name__.lower() for module in self._inner.modules()}
-        has_experts = any(name.endswith(("experts", "moe", "moeblock")) for name in names)
-        if has_experts and current.is_exact and not current.expert_calls:
+        if current.is_exact and not current.expert_calls and has_experts(self._inner):
             raise UnsupportedFeatureError("it does not use the experts interface of transformers")
 
     def _send(self, array: NDArray[Any]) -> Tensor:

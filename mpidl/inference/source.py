@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -137,20 +138,36 @@ def check_divided(given: ModelOptions) -> ModelOptions:
     return options
 
 
-def _locate(path: Path, options: ModelOptions) -> ModelSource:
+def _is_run(path: Path) -> bool:
+    """Return whether a folder is a run, which has a config.json as a Hugging Face model does."""
+    has_run = (path / "checkpoints").is_dir() or (path / "metrics.jsonl").is_file()
+    return has_run and not any(file.suffix in (".safetensors", ".bin") for file in path.iterdir())
+
+
+def is_pretrained(path: Path) -> bool:
+    """Return whether a name is a Hugging Face folder or could be on the Hub, without a download."""
     from mpidl import checkpoint as ckpt
     from mpidl.hub import MODEL
-    from mpidl.pretrained.folder import ADAPTER, CONFIG, open_folder
+    from mpidl.pretrained.folder import ADAPTER, CONFIG
+
+    if (path / CONFIG).is_file() or (path / ADAPTER).is_file():
+        with suppress(CheckpointError):
+            return not ckpt.find(path)
+        return not _is_run(path)
+    is_local = path.suffix == ckpt.SUFFIX or Path(*path.parts[:1]).exists()
+    return not is_local and bool(MODEL.fullmatch(str(path)))
+
+
+def _locate(path: Path, options: ModelOptions) -> ModelSource:
+    from mpidl import checkpoint as ckpt
+    from mpidl.pretrained.folder import CONFIG, open_folder
 
     try:
         file = ckpt.find(path)
     except CheckpointError as error:
-        is_run = (path / "checkpoints").is_dir() or (path / "metrics.jsonl").is_file()
-        if is_run and not any(file.suffix in (".safetensors", ".bin") for file in path.iterdir()):
-            raise  # a run also has a config.json
-        is_folder = (path / CONFIG).is_file() or (path / ADAPTER).is_file()
-        is_local = path.suffix == ckpt.SUFFIX or Path(*path.parts[:1]).exists()
-        if not is_folder and (is_local or not MODEL.fullmatch(str(path))):
+        if _is_run(path):
+            raise
+        if not is_pretrained(path):
             other = f"a Hugging Face model is a folder with a {CONFIG}, or OWNER/MODEL on the Hub"
             raise error.replace(remedy=f"{error.remedy} ({other})") from None
     else:

@@ -41,6 +41,7 @@ from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo
 from mpidl.sync.conflicts import reject_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.sync.synchronous.buckets import bucket_bytes
+from mpidl.sync.synchronous.zero.mesh import ShardMesh
 from mpidl.task import AUTO, Task
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import construction_options
@@ -71,23 +72,31 @@ def shard_modules(config: Config, context: Context) -> Iterator[None]:
 
     construction, may_plan = construction_options(), not config.backend.deterministic
     if construction.requests is None:
-        construction.requests = connect_shards(context, options.bucket_mib, may_plan=may_plan)
+        construction.requests = connect_shards(
+            context, options.bucket_mib, options.shard_ranks, may_plan=may_plan
+        )
     requests = construction.requests
     with requests.failing_together("setting up the model"), sharding_modules(requests):
         yield
 
 
 def connect_shards(
-    context: Context, bucket_mib: float = 0.0, *, may_plan: bool = False
+    context: Context, bucket_mib: float = 0.0, shard_ranks: int = 0, *, may_plan: bool = False
 ) -> ShardingProtocol:
     """Return the protocol with which these ranks shard a PyTorch module. Collective."""
     from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks
 
     group = Group(context.comm, name="sharded module")
     group.is_in_step = True
-    gather = partial(all_gather, comm=group, name="parameters of the module")
-    block = partial(block_range, context.rank, context.size)
-    ranks = ShardingRanks(context.size, block, gather, context.raise_on_all)
+    replica, gather_requests = group, None
+    if (mesh := ShardMesh.of(context, shard_ranks)).replicas > 1:
+        replica = mesh.connect_shards("shards of the module")
+        gather_requests = partial(all_gather, comm=group, name="requests of the module")
+    gather = partial(all_gather, comm=replica, name="parameters of the module")
+    block = partial(block_range, replica.rank, replica.size)
+    ranks = ShardingRanks(
+        context.size, block, gather, context.raise_on_all, gather_requests, mesh.replica == 0
+    )
     return ShardingProtocol(ranks, bucket_bytes(bucket_mib), may_plan=may_plan)
 
 

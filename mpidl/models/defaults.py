@@ -9,13 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from mpidl.usercode.code import CAUSAL_LM
+from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
 
 # The options that each model gained in 0.3.0 or later, with the values that match the old behavior
 ADDED: Mapping[str, Mapping[str, Any]] = {
     "fno": {"coordinates": False},
     "gpt": {"context": 0, "eos_token_id": ()},
-    CAUSAL_LM: {"legacy_loss": True},
+    CAUSAL_LM: {"legacy_loss": True, "recompute": False, "padding_free": False},
+    CLASSIFIER: {"recompute": False},
+    IMAGE_CLASSIFIER: {"recompute": False},
 }
 
 

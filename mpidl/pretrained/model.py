@@ -10,7 +10,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
@@ -188,6 +190,26 @@ def unwrap_adapter(model: Any) -> Any:
     """Return the transformers model inside a `PeftModel`, and any other model unchanged."""
     peft = sys.modules.get("peft")
     return model.get_base_model() if peft and isinstance(model, peft.PeftModel) else model
+
+
+def has_experts(model: Any) -> bool:
+    """Return whether a model has mixture-of-experts layers."""
+    names = {type(module).__name__.lower() for module in model.modules()}
+    return any(name.endswith(("experts", "moe", "moeblock")) for name in names)
+
+
+def find_logit_error(actual: NDArray[Any], expected: NDArray[Any], *, is_exact: bool) -> float:
+    """Return the relative error of several rows of logits, or 0 if rounding can explain it.
+
+    Args:
+        is_exact: They were computed in float32 on a CPU, and not in 16 bits or with TF32.
+    """
+    is_finite = np.isfinite(expected)  # a model may mask tokens
+    actual, expected = (np.where(is_finite, logits, 0) for logits in (actual, expected))
+    errors = np.sort((actual - expected).std(1) / expected.std(1).clip(1e-30))
+    # Coarse rounding can select another expert for a token, which changes that row a lot.
+    error, tolerance = (errors[-1], 1e-3) if is_exact else (errors[1], 0.1)
+    return 0.0 if error <= tolerance else float(error)
 
 
 class PretrainedModule(torch.nn.Module):  # type: ignore[misc]

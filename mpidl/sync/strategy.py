@@ -212,6 +212,7 @@ class Strategy(ABC):
     updates_in_step: ClassVar[bool] = False
     sums: StepScalars = StepScalars()
     partition: Sequence[tuple[int, int]] | None = None
+    replica = 0, 1  # this rank's index among the ranks with the same `partition`, and their number
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)

@@ -230,7 +230,7 @@ class RunArrays:
         """Return all arrays by dataset name, as views. Collective if they are sharded."""
         arrays: dict[str, Array | Scattered] = {"parameters": self._parameters()}
         for name, array in self.optimizer.state.items():
-            scattered = self._scatter(array)
+            scattered = self._scatter(array, saving=True)
             arrays[f"optimizer.{name}"] = scattered or self._place(self.strategy.gather_full(array))
         whole = self.model.parameters.whole
         if whole.state_length:
@@ -243,19 +243,21 @@ class RunArrays:
 
     def _parameters(self) -> Array | Scattered:
         if self.model.parameters.gathers_in_passes:
-            scattered = self._scatter(self.strategy.shard.values)
+            scattered = self._scatter(self.strategy.shard.values, saving=True)
             if scattered is not None:
                 return scattered
         return self._place(self.strategy.values())
 
-    def _scatter(self, array: Array) -> Scattered | None:
+    def _scatter(self, array: Array, *, saving: bool = False) -> Scattered | None:
         """Return this rank's ZeRO shard as pieces of the whole array; None to gather instead."""
         if self.strategy.partition is None or self.division is not None:
             return None
         pieces, low = [], 0
         parameters = self.model.parameters
         for start, stop in self.strategy.partition:
-            pieces.append((start, array[low : low + stop - start]))
+            # The replicas of a shard each save a part of it, and each restore all of it.
+            first, last = block_range(*self.strategy.replica if saving else (0, 1), stop - start)
+            pieces.append((start + first, array[low + first : low + last]))
             low += stop - start
         return Scattered(parameters.whole.length, array.dtype, pieces)
 

@@ -17,15 +17,20 @@ import numpy as np
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.format import EXTERNAL, ExternalFile
 from mpidl.comm.context import Context
+from mpidl.comm.signals import StopRequest
 from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
+from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.samples import SampleSource, is_dataset, open_raw, open_samples
+from mpidl.inference.jobs.choice import PredictionSettings
+from mpidl.inference.jobs.job import PredictionJob
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
 from mpidl.modeling.evaluate import evaluate
 from mpidl.modeling.python_state import python_state_of
+from mpidl.models.custom import is_in_pytorch
 from mpidl.task import Evaluation
 
 ROUNDS = 9  # timing rounds; each round runs every model once
@@ -58,11 +63,12 @@ def quantize(
     """
     model = predictor.model
     folded = bool(recipe.fold and fold(model))
-    if recipe.prune:
-        prune(model, recipe.prune)
+    pruned = recipe.prune if recipe.prune and prune(model, recipe.prune) else 0.0
     chosen = {name for _, name in matrices(model)} if recipe.mode != "none" else set()
     names = tuple(name for name in model.parameters.slots if name in chosen)
-    about = ckpt.QuantizedStorage(recipe.mode, recipe.storage, names, folded, recipe.prune)
+    is_module = is_in_pytorch(predictor.meta.parameters)
+    mode = "weight_only" if is_module and recipe.mode == "dynamic" else recipe.mode
+    about = ckpt.QuantizedStorage(mode, recipe.storage, names, folded, pruned)
     with context.fail_together("quantizing"):
         buffers = quantize_buffers(model, about)
     plain = {"parts": (), "ranks": 0, "shared": {}, "own": {}, "sample_hashes": {}}
@@ -84,6 +90,8 @@ def quantize(
 
 def score(predictor: Predictor, folder: str, context: Context) -> Evaluation:
     """Return loss and metrics on a dataset or a raw file. Collective."""
+    if predictor.is_custom:
+        return _score_steps(predictor, folder, context)
     path = Path(folder)
     data: Reader | SampleSource
     if path.exists() and not is_dataset([path]):
@@ -97,6 +105,25 @@ def score(predictor: Predictor, folder: str, context: Context) -> Evaluation:
                 data.select([*predictor.spec.field_names, *predictor.task.extra_fields])
         loss = predictor.build_loss(predictor.ops)
         return evaluate(predictor.model, loss, predictor.inputs, data, context)
+
+
+def _score_steps(predictor: Predictor, name: str, context: Context) -> Evaluation:
+    """Evaluate a module with `training_step` as `mpidl evaluate` does. Collective."""
+    data = predictor.config.data
+    is_held_out = name == next(iter(data.held_out.values()), None)
+    choice = (
+        DataChoice.held_out(data, str(predictor.path))
+        if is_held_out
+        else DataChoice.typed(name, {})
+    )
+    settings = PredictionSettings(
+        outputs=None, metrics=True, arguments=choice.arguments, split=choice.split
+    )
+    result = PredictionJob(predictor, settings, context).run(
+        [Path(choice.name)], None, StopRequest()
+    )
+    assert result.evaluation is not None
+    return result.evaluation
 
 
 def first_samples(predictor: Predictor, folder: str, count: int) -> Arrays:

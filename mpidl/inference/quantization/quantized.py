@@ -3,6 +3,9 @@
 A quantized model is a checkpoint with `mpidl.checkpoint.QuantizedStorage` metadata. The buffers
 "int8" and "scales" hold the concatenated matrices listed in `names`. "parameters" holds all other
 parameters in flat buffer order. The buffers have no padding.
+
+A matrix is stored as (inputs, outputs), with one scale per output. PyTorch's layers have the outputs
+first, so their weights are transposed.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from mpidl.inference.quantization.fold import join_convolutions, use_int8
 from mpidl.modeling.frozen import has_same_external, load_by_name, locate_external
 from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Layer, Model, SelfAttention
+from mpidl.nn.frozen import TORCH
 
 FEWEST_INPUTS = 9  # smallest fan-in that benefits from int8: a 3x3 convolution on one channel
 STORAGE: dict[str, np.dtype[Any]] = {
@@ -46,6 +50,8 @@ def matrices(model: Model) -> Iterator[tuple[Layer, str]]:
     Tied embeddings are excluded, because their rows are also looked up.
     """
     for layer in model.walk():
+        if layer.kind == TORCH:
+            yield from ((layer, name) for name in _find_module_matrices(layer, model))
         if getattr(layer, "groups", 1) > 1 or getattr(layer, "tied", None) is not None:
             continue
         for name in MATRICES.get(type(layer), ()):
@@ -55,8 +61,45 @@ def matrices(model: Model) -> Iterator[tuple[Layer, str]]:
                 yield layer, f"{layer.name}.{name}"
 
 
-def prune(model: Model, share: float) -> None:
-    """Zero the fraction `share` (in [0, 1)) of each weight matrix, smallest magnitudes first."""
+def _find_module_matrices(layer: Any, model: Model) -> Iterator[str]:
+    """Yield the trainable weights of a PyTorch module's linear and convolutional layers."""
+    from torch import nn
+
+    def is_matrix(part: Any, name: str) -> bool:
+        if isinstance(part, nn.MultiheadAttention):
+            return name.endswith("proj_weight")
+        is_linear = isinstance(part, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d)
+        return is_linear and name == "weight" and getattr(part, "groups", 1) == 1
+
+    tied = {
+        id(parameter)
+        for part in layer.module.modules()
+        for name, parameter in part.named_parameters(recurse=False)
+        if not is_matrix(part, name)
+    }
+    for path, parameter in layer.module.named_parameters():
+        name = f"{layer.name}.{path}"
+        is_stored = name in model.parameters.slots and parameter.is_floating_point()
+        if (
+            is_stored
+            and id(parameter) not in tied
+            and math.prod(parameter.shape[1:]) >= FEWEST_INPUTS
+        ):
+            yield name
+
+
+def _find_transposed(model: Model) -> set[str]:
+    """Return the matrices whose first axis has the outputs."""
+    return {name for layer, name in matrices(model) if layer.kind == TORCH}
+
+
+def prune(model: Model, share: float) -> int:
+    """Zero the fraction `share` (in [0, 1)) of each weight matrix, smallest magnitudes first.
+
+    Returns:
+        The number of weights that were selected.
+    """
+    total = 0
     for _, name in matrices(model):
         weight = model.parameters.value(name)
         flat = np.abs(np.asarray(model.ops.to_host(weight)).reshape(-1))
@@ -65,6 +108,8 @@ def prune(model: Model, share: float) -> None:
             kept = np.ones(flat.size, flat.dtype)
             kept[np.argpartition(flat, count - 1)[:count]] = 0
             weight *= model.ops.to_device(kept.reshape(weight.shape))
+        total += count
+    return total
 
 
 def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers:
@@ -79,6 +124,7 @@ def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers
     """
     dtype = STORAGE[about.storage]
     rest, numbers, scales = [np.zeros(0, dtype)], [], []
+    transposed = _find_transposed(model)
     for name in model.parameters.slots:
         host = np.asarray(model.ops.to_host(model.parameters.value(name)), np.float32)
         kind = np.dtype(np.float32) if name in about.names else dtype
@@ -92,6 +138,7 @@ def quantize_buffers(model: Model, about: ckpt.QuantizedStorage) -> ckpt.Buffers
                 remedy="choose float32 or bfloat16, or another checkpoint",
             )
         if name in about.names:
+            host = np.moveaxis(host, 0, -1) if name in transposed else host
             whole, steps = quantize_columns(host.reshape(-1, host.shape[-1]))
             numbers.append(whole.reshape(-1))
             scales.append(steps)
@@ -153,7 +200,9 @@ def _check(saved: ckpt.StoredWeights, model: Model) -> None:
         wanted["parameters"] = rest, kind
         if named:
             wanted["int8"] = sum(math.prod(shapes[name]) for name in named), np.dtype(np.int8)
-            wanted["scales"] = sum(shapes[name][-1] for name in named), np.dtype(np.float32)
+            transposed = _find_transposed(model)
+            outputs = (shapes[name][0 if name in transposed else -1] for name in named)
+            wanted["scales"] = sum(outputs), np.dtype(np.float32)
     if parameters.state.size:
         wanted["state"] = parameters.state.size, parameters.state.dtype
     for name, (size, dtype) in wanted.items():
@@ -198,6 +247,10 @@ def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> 
             stored = rest(math.prod(shape))
             kind = STORAGE[about.storage] if about.storage == "bfloat16" else stored.dtype
             value[...] = model.ops.to_device(stored.view(kind).astype(np.float32).reshape(shape))
+            continue
+        if owners[name].kind == TORCH:  # which computes with floats
+            matrix = numbers(math.prod(shape)).reshape(-1, shape[0]) * scales(shape[0])
+            value[...] = model.ops.to_device(np.ascontiguousarray(matrix.T).reshape(shape))
             continue
         whole, steps = numbers(math.prod(shape)).reshape(-1, shape[-1]), scales(shape[-1])
         value[...] = model.ops.to_device((whole * steps).astype(np.float32).reshape(shape))

@@ -43,12 +43,17 @@ class ShardingRanks(NamedTuple):
         block: Returns this rank's range [start, stop) of an array of a given length.
         all_gather: Fills an array with the range that each rank holds.
         raise_on_all: See `Context.raise_on_all`.
+        gather_requests: With hybrid sharding, `block` and `all_gather` cover only one replica, and
+            this function gathers over all `size` ranks.
+        saves: Whether this rank belongs to the replica that writes the shards to checkpoints.
     """
 
     size: int
     block: Callable[[int], tuple[int, int]]
     all_gather: Callable[[NDArray[Any]], None]
     raise_on_all: Callable[[Exception | None, str], None]
+    gather_requests: Callable[[NDArray[Any]], None] | None = None
+    saves: bool = True
 
 
 class ShardingProtocol:
@@ -77,6 +82,7 @@ class ShardingProtocol:
         self.prefetch: Callable[[int], None] | None = None
         self._plans = PassPlans()
         self._is_open = False
+        self._aligns = False
         self._has_diverged = False
         self._has_failed_peer = False
         self._missed: MissedCollectiveError | None = None
@@ -124,11 +130,12 @@ class ShardingProtocol:
     def keep_serving(self) -> None:
         """Allow requests from now on, and leave errors local. Call `barrier` before collectives."""
         self._is_open = True
+        self._aligns = True
 
     def _leave(self, kind: ShardRequest, error: Exception | None, activity: str) -> None:
         self._is_open = False
         try:
-            while max(self._round(kind)) > ShardRequest.FAILED:
+            while max(self._round(kind)[0]) > ShardRequest.FAILED:
                 pass
         except Exception as caught:
             self._check_memory(caught)
@@ -143,7 +150,8 @@ class ShardingProtocol:
         """
         assert self._is_open, "the other ranks serve requests only inside a block"
         if not self._follow_plan((kind, index, size)):
-            self._round(kind, index, size)
+            while (kind, index, size) not in self._round(kind, index, size)[1]:
+                pass
 
     def barrier(self) -> None:
         """Wait until all ranks have called this method, serving their requests meanwhile.
@@ -153,7 +161,7 @@ class ShardingProtocol:
         """
         if not self._is_open:
             return
-        while max(kinds := self._round(ShardRequest.BARRIER)) > ShardRequest.BARRIER:
+        while max(kinds := self._round(ShardRequest.BARRIER)[0]) > ShardRequest.BARRIER:
             pass
         if kinds != {ShardRequest.BARRIER}:
             raise ConfigError(
@@ -209,15 +217,19 @@ class ShardingProtocol:
         if self.prefetch is not None and (index := next(buckets, None)) is not None:
             self.prefetch(index)
 
-    def _round(self, kind: int, index: int = 0, size: int = 0) -> set[int]:
-        """Exchange and perform the requests of all ranks; return their kinds."""
+    def _round(self, kind: int, index: int = 0, size: int = 0) -> tuple[set[int], list[Request]]:
+        """Exchange the requests of all ranks; return their kinds, and those that were performed."""
         self._follow_plan(None)
         local = kind, index, size
         table = np.full((self.ranks.size, 4), (*local, self._plans.has_deviated), np.int64)
-        self.ranks.all_gather(table.reshape(-1))
+        (self.ranks.gather_requests or self.ranks.all_gather)(table.reshape(-1))
         rows = sorted(set(map(tuple, table[:, :3].tolist())))
         self._has_diverged |= self.is_strict and len(rows) > 1
         performed = [row for row in rows if row[0] > ShardRequest.BARRIER]
+        if self._aligns:
+            # Ranks that are out of step would gather each tensor once for each of them. If all but
+            # one wait, it catches up within a pass.
+            performed = performed[:1]
         self._has_failed_peer |= any(row[0] == ShardRequest.FAILED for row in rows)
         for row in performed:
             self._serve(row, is_local=row == local)
@@ -225,7 +237,7 @@ class ShardingProtocol:
             is_uniform = len(rows) == 1 and not table[:, 3].any()
             self._plans.note_round(performed, is_uniform=is_uniform)
             self._prefetch_next()
-        return {row[0] for row in rows}
+        return {row[0] for row in rows}, performed
 
 
 # Set while a run with ZeRO stage 3 builds its model on several ranks.

@@ -10,17 +10,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
-from mpidl.collectives import all_gather, all_reduce, reduce_scatter
+from mpidl.collectives import Group, all_gather, all_reduce, reduce_scatter
 from mpidl.comm.context import Context
 from mpidl.comm.transport import SideStream, follow, is_device
 from mpidl.nn import FlatParameters
 from mpidl.nn.specs import Slot
-from mpidl.options import MebiBytes, Section
+from mpidl.options import MebiBytes, NotNegative, Place, Section
 from mpidl.step import passes_per_rank
 from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
+from mpidl.sync.synchronous.zero.mesh import ShardMesh
 from mpidl.sync.synchronous.zero.on_demand import OnDemandStorage
 from mpidl.sync.synchronous.zero.storage import PartitionedStorage, ShardLayout
 
@@ -44,7 +45,8 @@ class Zero(SynchronousStrategy):
     its backward pass (synchronized batch norm): ranks could then order the collectives differently.
 
     Gradients are reduce-scattered after every micro-batch, so use one micro-batch per rank on slow
-    networks.
+    networks, or hybrid sharding: with `shard_ranks`, each group of ranks holds a whole replica, and
+    only one all-reduce of the gradient shards per step leaves the group.
 
     Attributes:
         layout: The buckets and this rank's slices of them.
@@ -63,10 +65,19 @@ class Zero(SynchronousStrategy):
                 parameters (fully sharded data parallel, FSDP).
             bucket_mib: Bucket size in MiB. 0 selects 4 MiB, or up to 256 MiB for a large PyTorch
                 module with stage 3 on GPUs.
+            shard_ranks: Hybrid sharding (HSDP) for stage 3: shard over groups of this many ranks,
+                such as the GPUs of a node, and replicate across the groups. 0 shards over all ranks.
         """
 
         stage: Literal[1, 2, 3] = 2
         bucket_mib: MebiBytes = 0.0
+        shard_ranks: NotNegative = 0
+
+        def check(self, place: Place) -> None:
+            """Reject hybrid sharding below stage 3."""
+            if self.shard_ranks and self.stage < 3:
+                what = f"{place.name('shard_ranks')} requires stage 3, got stage {self.stage}"
+                raise place.error(what, "shard_ranks", remedy=f"set {place.name('stage')} = 3")
 
     options: Options
     reduces_micro_batches = True
@@ -100,7 +111,8 @@ class Zero(SynchronousStrategy):
         modules = parameters.bindings
         self.sends_early = self.options.stage == 2 and not self.run.needs_collective
         split = modules if self.sends_early else ()
-        self.layout = ShardLayout(parameters, nbytes, context.rank, context.size, split)
+        self._shards, self._replicas = self._connect()
+        self.layout = ShardLayout(parameters, nbytes, self._shards.rank, self._shards.size, split)
         self.partition = self.layout.owned
         # With model parallelism, `context` lacks some ranks of the job.
         with context.fail_together("sharding the model") if self.run.parts == 1 else nullcontext():
@@ -136,6 +148,20 @@ class Zero(SynchronousStrategy):
         self._side = SideStream(parameters.spare) if queues and context.size > 1 else None
         self._in_flight: tuple[int, Any] | None = None  # a bucket, and the event of its exchange
 
+    def _connect(self) -> tuple[Group, Group | None]:
+        """Return the ranks of this replica, and those with the same shard if there are others."""
+        mesh = ShardMesh.of(self.context, self.options.shard_ranks, announce=True)
+        if mesh.replicas == 1:
+            return self.group, None
+        self.replica = mesh.replica, mesh.replicas
+        groups = mesh.connect_shards("Zero shards"), mesh.connect_replicas("Zero replicas")
+        for group in groups:
+            group.mixed |= self.group.mixed
+            group.is_concurrent = self.group.is_concurrent
+            if self.parameters.ops.name != "numpy" and not group.mixed and group.size > 1:
+                group.connect_devices(self.parameters.spare)
+        return groups
+
     def _choose_bucket_bytes(self) -> int:
         parameters = self.parameters
         nbytes = bucket_bytes(self.options.bucket_mib)
@@ -146,7 +172,7 @@ class Zero(SynchronousStrategy):
         return max(nbytes, min(part, LARGEST_BUCKET))
 
     def _sum_over_shards(self, values: NDArray[np.float64]) -> None:
-        all_reduce(values, comm=self.group, name="norms")
+        all_reduce(values, comm=self._shards, name="norms")
 
     def start(self) -> None:
         if self.options.stage < 3:
@@ -198,8 +224,8 @@ class Zero(SynchronousStrategy):
 
     def _reduce(self, index: int, whole: Array, is_first: bool) -> None:
         bucket, (low, high) = self.layout.buckets[index], self.layout.placed[index]
-        reduced = reduce_scatter(whole, comm=self.group, name=bucket.name)
-        self.sent += (self.group.size - 1) * whole.nbytes // self.group.size
+        reduced = reduce_scatter(whole, comm=self._shards, name=bucket.name)
+        self.sent += (self._shards.size - 1) * whole.nbytes // self._shards.size
         if is_first:
             self.shard.gradients[low:high] = reduced
         else:
@@ -255,10 +281,13 @@ class Zero(SynchronousStrategy):
         while self._done < self.micro_batches:  # this rank has failed: the others wait for it
             self.on_gradients_ready(0, self.parameters.length)
         self._done = 0
+        if self._replicas is not None:
+            all_reduce(self.shard.gradients, comm=self._replicas, name="gradient shards")
+            self.count_all_reduce(self.shard.gradients, self._replicas)
         all_reduce(self.parameters.spare, comm=self.group, name="scalars")
 
     def queue_sum(self, figure: Array) -> None:
-        all_reduce(figure, comm=self.group, name="norms")
+        all_reduce(figure, comm=self._shards, name="norms")
 
     def queue_values(self) -> None:
         """All-gather the updated parameters, one bucket at a time."""
@@ -270,8 +299,8 @@ class Zero(SynchronousStrategy):
         bucket, (start, stop) = self.layout.buckets[index], self.layout.owned[index]
         low, high = self.layout.placed[index]
         target[start - bucket.start : stop - bucket.start] = self.shard.values[low:high]
-        all_gather(target, comm=self.group, name=bucket.name)
-        self.sent += (self.group.size - 1) * (high - low) * target.itemsize
+        all_gather(target, comm=self._shards, name=bucket.name)
+        self.sent += (self._shards.size - 1) * (high - low) * target.itemsize
 
     # --- checkpoints ---
     def gather_full(self, array: Array) -> Array:
@@ -280,7 +309,7 @@ class Zero(SynchronousStrategy):
             self.layout.buckets, self.layout.owned, self.layout.placed, strict=True
         ):
             full[start:stop] = array[low:high]
-            all_gather(full[bucket.start : bucket.stop], comm=self.group, name="checkpoint")
+            all_gather(full[bucket.start : bucket.stop], comm=self._shards, name="checkpoint")
         return full
 
     def load_shard(self, whole: Any, array: Array) -> None:
