@@ -181,7 +181,7 @@ def _hugging_face_error(name: Path) -> ConfigError:
 
 
 def _warn_of_unchanged(args: QuantizeCommand, storage: QuantizedStorage, source: Predictor) -> None:
-    """Warn of each request that has had no effect, and of frozen weights, which stay as they are."""
+    """Warn of a request that has had no effect, and of frozen weights, which stay as they are."""
     reason = "the model has no trainable linear or convolutional layer with at least 9 inputs"
     if not (storage.names or storage.folded or storage.pruned or storage.storage != "float32"):
         reason = "see --mode" if args.mode == "none" and not args.prune else reason

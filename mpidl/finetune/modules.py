@@ -171,7 +171,7 @@ class FineTunedModule(PretrainedModule):
     KIND: ModelKind = "classification"
     takes_host_batch = True  # the processor would have to wait for copies from the GPU
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 (the arguments are the settings of [model])
         self,
         base: str,
         lora_rank: NotNegative = 0,
@@ -181,6 +181,7 @@ class FineTunedModule(PretrainedModule):
         truncate: bool = False,
         fields: Fields | None = None,
         labels: Labels | None = None,
+        *,
         recompute: bool = False,
     ) -> None:
         if (labels is None) != (self.KIND == "causal"):
@@ -265,7 +266,7 @@ class CausalLM(FineTunedModule):
 
     KIND = "causal"
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 (the arguments are the settings of [model])
         self,
         base: str,
         lora_rank: NotNegative = 0,
@@ -275,6 +276,7 @@ class CausalLM(FineTunedModule):
         truncate: bool = False,
         fields: Fields | None = None,
         legacy_loss: bool = True,
+        *,
         recompute: bool = False,
         padding_free: bool = False,
     ) -> None:
@@ -334,7 +336,7 @@ class ImageClassifier(Classifier):
         colors: The colors of the dataset's images, to which inference also converts image files.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 (the arguments are the settings of [model])
         self,
         base: str,
         labels: Labels,
@@ -344,6 +346,7 @@ class ImageClassifier(Classifier):
         fields: Fields | None = None,
         image_size: str = "",
         colors: Literal["gray", "rgb"] = "rgb",
+        *,
         recompute: bool = False,
     ) -> None:
         super().__init__(

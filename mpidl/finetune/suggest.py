@@ -233,7 +233,7 @@ def _build_empty(folder: ModelFolder, kind: ModelKind) -> Any:
 def _check_dataset(
     dataset: str, processor: Processor, fields: Mapping[str, str], expected: Mapping[str, Field]
 ) -> tuple[TokenCounts, int]:
-    """Encode the longest records to find a bad one early; return their counts and largest length."""
+    """Encode the longest records to find a bad one early; return their counts and top length."""
     with Reader(dataset, verify=False) as reader:
         if (label := fields.get(LABEL)) is not None:
             field, names = reader.fields.get(label), _class_names(expected[label])

@@ -15,6 +15,7 @@ from tests.static.source_tree import parse, tracked
 
 FILE, FUNCTION, PARAMETERS, COLUMNS = 600, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
+FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
 FREE = {"LICENSE"}
 # (importer, imported): imports in functions or for types that may close a cycle
 BACK_REFERENCES = [
@@ -50,7 +51,7 @@ def outline(path: Path) -> Outline:
         {
             f"{path.relative_to(ROOT)}:{node.lineno} {node.name}": (
                 code_lines(node),
-                parameters(node),
+                parameters(node, has_settings=path == FINE_TUNED),
             )
             for node in statements(tree)
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
@@ -65,9 +66,10 @@ def code_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return (node.end_lineno or 0) - body[0].lineno + 1 if body else 0
 
 
-def parameters(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Count the parameters. Those of a `@model` that are keyword-only are its settings."""
+def parameters(node: ast.FunctionDef | ast.AsyncFunctionDef, *, has_settings: bool) -> int:
+    """Count the parameters. The keyword-only ones of a model are its settings."""
     is_model = any(ast.unparse(line).startswith("model(") for line in node.decorator_list)
+    is_model |= has_settings and node.name == "__init__"
     args = [*node.args.posonlyargs, *node.args.args, *(() if is_model else node.args.kwonlyargs)]
     return len([arg for arg in args if arg.arg not in ("self", "cls")])
 

@@ -4,8 +4,8 @@ A quantized model is a checkpoint with `mpidl.checkpoint.QuantizedStorage` metad
 "int8" and "scales" hold the concatenated matrices listed in `names`. "parameters" holds all other
 parameters in flat buffer order. The buffers have no padding.
 
-A matrix is stored as (inputs, outputs), with one scale per output. PyTorch's layers have the outputs
-first, so their weights are transposed.
+A matrix is stored as (inputs, outputs), with one scale per output. PyTorch's layers have the
+outputs first, so their weights are transposed.
 """
 
 from __future__ import annotations

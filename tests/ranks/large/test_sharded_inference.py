@@ -11,7 +11,9 @@ from mpidl.inference import sharded_weights  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
 from mpidl.inference.sharded_weights import ShardedPredictor  # noqa: E402
 from mpidl.inference.source import ModelOptions  # noqa: E402
+from mpidl.modeling.build import connect_shards  # noqa: E402
 from mpidl.nn.torch.device import PROCESSORS  # noqa: E402
+from mpidl.nn.torch.sharded.requests import ShardRequest  # noqa: E402
 from tests.ranks.large import frozen_models as models  # noqa: E402
 from tests.ranks.optimization.runs import X  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
@@ -111,3 +113,13 @@ def test_language_model_generates_as_unsharded(context, shared_path, architectur
         expected = run(whole, texts)
         assert completions == expected[0]
         np.testing.assert_allclose(scores, expected[1], rtol=1e-5)
+
+
+def test_ranks_that_are_out_of_step_gather_each_tensor_once(context):
+    requests, served = connect_shards(context), []
+    requests.servers[ShardRequest.EXTERNAL] = lambda index, size, is_local: served.append(index)
+    requests.keep_serving()
+    for index in ([*range(5)] * 10)[context.rank % 2 :]:
+        requests.ask(ShardRequest.EXTERNAL, index)
+    requests.barrier()
+    assert len(served) == 50

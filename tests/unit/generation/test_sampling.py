@@ -58,3 +58,27 @@ def test_what_cannot_be_is_refused(options: dict[str, Any]) -> None:
 def test_large_logits() -> None:
     logits = np.array([1e4, -1e4, 1e4 - 1], np.float32)
     assert {Sampling(seed=s).choose(logits, 0) for s in range(60)} == {0, 2}
+
+
+def choose_by_sorting(sampling: Sampling, logits: np.ndarray, number: int) -> int:
+    """Return the token as mpidl 0.6.0 did, from a stable sort of all tokens."""
+    exact = logits.astype(np.float64) / sampling.temperature
+    order = np.argsort(-exact, kind="stable")[: sampling.top_k or None]
+    weights = np.exp(exact[order] - exact[order[0]])
+    total = np.cumsum(weights / weights.sum())
+    if sampling.top_p < 1:
+        total = total[: np.searchsorted(total, sampling.top_p) + 1]
+        total = total / total[-1]
+    key = np.array([sampling.seed, number], np.uint64)
+    drawn = np.random.Generator(np.random.Philox(key=key)).random()
+    return int(order[min(np.searchsorted(total, drawn, side="right"), len(total) - 1)])
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+def test_a_seed_keeps_the_token_of_a_stable_sort(rng: np.random.Generator, dtype: str) -> None:
+    choices = [0.2, 1, 5], [0, 1, 5, 40, 999], [0.1, 0.8, 1], range(99)
+    for number in range(200):
+        logits = rng.normal(0, 2, 60).round(number % 3).astype(dtype)  # with ties, also of 0 and -0
+        logits[rng.integers(60, size=5)] = -np.inf
+        sampling = Sampling(*(rng.choice(values).item() for values in choices))
+        assert sampling.choose(logits, number) == choose_by_sorting(sampling, logits, number)

@@ -66,7 +66,7 @@ class Zero(SynchronousStrategy):
             bucket_mib: Bucket size in MiB. 0 selects 4 MiB, or up to 256 MiB for a large PyTorch
                 module with stage 3 on GPUs.
             shard_ranks: Hybrid sharding (HSDP) for stage 3: shard over groups of this many ranks,
-                such as the GPUs of a node, and replicate across the groups. 0 shards over all ranks.
+                such as the GPUs of a node, and replicate across the groups. 0 means all ranks.
         """
 
         stage: Literal[1, 2, 3] = 2

@@ -148,11 +148,18 @@ def test_stored_dataset_code_needs_consent(command, monkeypatch):
 
 
 @pytest.mark.full
+def test_quantized_module_is_evaluated_by_its_steps(command):
+    command("train run.toml")
+    result = command("quantize run --out small.h5 --storage bfloat16")
+    assert result["before"]["loss"] == command("evaluate run")["loss"] != result["after"]["loss"]
+    assert result["after"]["loss"] == command("evaluate small.h5")["loss"]
+
+
+@pytest.mark.full
 def test_commands_that_need_fixed_inputs_give_a_remedy(command):
     command("train run.toml")
     np.savez("raw.npz", x=np.zeros(3))
     for line in (
-        "quantize run --out small.h5",
         "export run model.onnx",
         "generate run --prompt a",
         "plan run.toml --split --ranks 2",
