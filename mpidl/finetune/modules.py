@@ -204,7 +204,8 @@ class FineTunedModule(PretrainedModule):
             if order := match_classes(labels or [], known):
                 _reorder_head(model, order)
         if recompute and model.supports_gradient_checkpointing:
-            model.gradient_checkpointing_enable({"use_reentrant": False})
+            enable = getattr(model, "activation_checkpointing_enable", None)  # its newer name
+            (enable or model.gradient_checkpointing_enable)({"use_reentrant": False})
         elif recompute:
             warn_once(f"model.recompute has no effect: {base} has no gradient checkpointing")
         if lora_rank:

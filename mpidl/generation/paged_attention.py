@@ -132,6 +132,14 @@ class _MaskRule:
     biases: dict[tuple[int, int], Tensor] = field(default_factory=dict)
 
 
+def describe_mismatch(error: Exception) -> str:
+    """Return in one line why a model has failed in its first paged pass."""
+    if _MaskRule.__name__ in str(error):
+        return "it computes with the attention mask outside the attention interface"
+    cause = str(error).partition("\n")[0][:200]
+    return f"a paged pass fails with {type(error).__name__}: {cause}"
+
+
 class PagedPass:
     """The state of one forward pass.
 

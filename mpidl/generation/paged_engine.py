@@ -25,7 +25,6 @@ from mpidl.generation.passes import LONG, DecodingPasses, Host, WantedToken
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.transformers_engine import TransformersEngine
 from mpidl.log import logger
-from mpidl.nn.torch.tracking.failures import describe_failure
 from mpidl.parallel.pretrained.stages import USE_SHARD
 from mpidl.pretrained.model import find_logit_error, unwrap_adapter
 
@@ -207,9 +206,9 @@ def find_obstacle(model: PagedModel) -> str:
     except BackendError:
         raise
     except MpidlError as error:
-        return str(error.what)
+        return str(error.what).partition("\n")[0]
     except Exception as error:
-        return f"its generation configuration fails: {describe_failure(error)}"
+        return f"its generation configuration fails: {type(error).__name__}: {error}"
 
 
 def _find_missing_feature(model: Any) -> str:

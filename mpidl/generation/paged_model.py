@@ -15,8 +15,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from mpidl.errors import ConfigError, MpidlError
-from mpidl.generation.paged_attention import PagedCache, PagedPass, UnsupportedFeatureError
+from mpidl.errors import ConfigError, MpidlError, is_memory_error
+from mpidl.generation.paged_attention import PagedCache, PagedPass, UnsupportedFeatureError, describe_mismatch
 from mpidl.generation.passes import WantedToken
 from mpidl.generation.torch_sampling import ModelSampler
 from mpidl.generation.transformers_engine import explain_failure
@@ -113,6 +113,8 @@ class PagedModel:
         except UnsupportedFeatureError as error:
             raise ConfigError(str(error)) from error
         except Exception as error:
+            if task.what == "probe" and not is_memory_error(error):
+                raise ConfigError(describe_mismatch(error)) from error
             action = "score the texts" if task.what == "score" else "generate"
             raise explain_failure(error, action) from error
 
@@ -171,7 +173,7 @@ class PagedModel:
 
     def _check_calls(self, current: PagedPass) -> None:
         if not current.calls:
-            raise UnsupportedFeatureError("it does not use the attention interface of transformers")
+            raise UnsupportedFeatureError("its layers do not use the attention interface of transformers")
         if current.is_exact and not current.expert_calls and has_experts(self._inner):
             raise UnsupportedFeatureError("it does not use the experts interface of transformers")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -47,6 +48,9 @@ def loading_part(stage: DecoderStage | None, shards: TensorShards | None) -> Ite
     with ExitStack() as stack:
         stack.enter_context(releasing_mapped_pages())
         stack.enter_context(register_module_module_registration_hook(notice_model))
+        if stage is not None:  # an adapter also has the layers of the other stages
+            stack.enter_context(warnings.catch_warnings())
+            warnings.filterwarnings("ignore", ".*unexpected adapter keys")
         if shards is not None:
             stack.enter_context(register_module_parameter_registration_hook(shards.take_slice))
         yield

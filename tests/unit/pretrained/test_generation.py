@@ -9,6 +9,7 @@ import pytest
 from mpidl.errors import ConfigError, DataError
 from mpidl.generation import Sampling
 from mpidl.inference.predict import Predictor
+from mpidl.inference.source import ModelOptions
 from mpidl.pretrained.processor import Processor
 from tests.support.raising import raises
 from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
@@ -46,10 +47,10 @@ def test_greedy_text_equals_transformers(tmp_path, context, architecture, dtype)
         assert completion.prompt_tokens == len(ids)
 
 
-@pytest.fixture
-def generator(tmp_path, context):
+@pytest.fixture(params=["auto", "transformers"])
+def generator(tmp_path, context, request):
     save_tiny(tmp_path, "LlamaForCausalLM")
-    return Predictor(tmp_path, context).generator()
+    return Predictor(tmp_path, context, options=ModelOptions(engine=request.param)).generator()
 
 
 def test_the_chat_template_is_applied(generator, tmp_path, context):
@@ -97,10 +98,12 @@ def test_samples_do_not_depend_on_the_batch(generator):
     assert (stopped.text, stopped.reason) == (together[0].text.partition(stop)[0], "stop")
 
 
-def test_a_request_resumes_on_another_engine_and_leaves_no_thread(generator):
+def test_a_request_resumes_on_another_fallback_engine_and_leaves_no_thread(tmp_path, context):
     def run(engine, steps):
         return [token for _ in range(steps) for _, token in engine.step()[0]]
 
+    save_tiny(tmp_path, "LlamaForCausalLM")
+    generator = Predictor(tmp_path, context, options=ModelOptions(engine="transformers")).generator()
     threads = set(threading.enumerate())
     request = generator.request("a b", 8, Sampling(seed=3), ignore_eos=True)
     engines = [generator.make_engine() for _ in range(3)]
