@@ -33,11 +33,10 @@ torch = load_extra("torch", "fine-tuning a Hugging Face model")
 
 from mpidl.finetune.padding_free import (  # noqa: E402
     concatenate_records,
-    has_dynamic_positions,
     separates_records,
     warn_once,
 )
-from mpidl.pretrained.model import PretrainedModule, load_model  # noqa: E402
+from mpidl.pretrained.model import PretrainedModule, has_dynamic_positions, load_model  # noqa: E402
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 Labels = Annotated[list[str], Meta(min_length=2)]

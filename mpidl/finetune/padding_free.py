@@ -15,7 +15,7 @@ from torch import Tensor
 
 from mpidl.comm import launcher
 from mpidl.log import logger
-from mpidl.pretrained.model import find_logit_error, has_experts, unwrap_adapter
+from mpidl.pretrained.model import find_logit_error, find_other_layers, has_experts, unwrap_adapter
 from mpidl.pretrained.processor import IGNORED
 
 ROW_TOKENS = 1024  # a longer record gets a row of its own
@@ -47,11 +47,6 @@ def concatenate_records(
         yield {name: torch.tensor([values]) for name, values in row.items()}
 
 
-def has_dynamic_positions(model: Any) -> bool:
-    """Return whether a model's rotary embedding depends on the longest record of a pass."""
-    return "longrope" in str(getattr(model.config.get_text_config(), "rope_parameters", ""))
-
-
 def separates_records(model: Any, name: str) -> bool:
     """Return whether a model computes concatenated records as it does single ones; else warn.
 
@@ -62,7 +57,9 @@ def separates_records(model: Any, name: str) -> bool:
         takes_positions = (
             "position_ids" in inspect.signature(unwrap_adapter(model).forward).parameters
         )
-        _VERDICTS[key] = takes_positions and _compare_records(model)
+        _VERDICTS[key] = (
+            takes_positions and not find_other_layers(model) and _compare_records(model)
+        )
         if not _VERDICTS[key]:
             warn_once(
                 f"model.padding_free has no effect: {name} does not keep concatenated records "

@@ -26,7 +26,12 @@ from mpidl.generation.sampling import Sampling
 from mpidl.generation.transformers_engine import TransformersEngine
 from mpidl.log import logger
 from mpidl.parallel.pretrained.stages import USE_SHARD
-from mpidl.pretrained.model import find_logit_error, unwrap_adapter
+from mpidl.pretrained.model import (
+    find_logit_error,
+    find_other_layers,
+    has_dynamic_positions,
+    unwrap_adapter,
+)
 
 CPU_PROMPT_ROWS = 64  # more rows make a CPU's matmuls no faster
 PROBED_TOKENS = 6  # of each of two sequences; the last two are decoded
@@ -217,6 +222,7 @@ def _find_missing_feature(model: Any) -> str:
     config = inner.config.get_text_config()
     adapters = getattr(model, "peft_config", {}).values()
     prepare = type(inner).prepare_inputs_for_generation
+    other_layers = find_other_layers(inner)
     reasons = {
         "it is an encoder-decoder model": inner.config.is_encoder_decoder,
         "its adapter depends on the prompt": any(
@@ -229,9 +235,8 @@ def _find_missing_feature(model: Any) -> str:
         ),
         "it takes no position_ids": "position_ids"
         not in inspect.signature(inner.forward).parameters,
-        "its rotary embedding depends on the sequence length": (
-            "longrope" in str(getattr(config, "rope_parameters", ""))
-        ),
+        f"it has layers of the type {', '.join(other_layers)}": other_layers,
+        "its rotary embedding depends on the sequence length": has_dynamic_positions(inner),
         "its attention is scaled by the sequence length": (
             getattr(config, "attn_temperature_tuning", False)
         ),

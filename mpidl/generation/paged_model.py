@@ -16,7 +16,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from mpidl.errors import ConfigError, MpidlError, is_memory_error
-from mpidl.generation.paged_attention import PagedCache, PagedPass, UnsupportedFeatureError, describe_mismatch
+from mpidl.generation.paged_attention import (
+    PagedCache,
+    PagedPass,
+    UnsupportedFeatureError,
+    describe_mismatch,
+)
 from mpidl.generation.passes import WantedToken
 from mpidl.generation.torch_sampling import ModelSampler
 from mpidl.generation.transformers_engine import explain_failure
@@ -173,7 +178,9 @@ class PagedModel:
 
     def _check_calls(self, current: PagedPass) -> None:
         if not current.calls:
-            raise UnsupportedFeatureError("its layers do not use the attention interface of transformers")
+            raise UnsupportedFeatureError(
+                "its layers do not use the attention interface of transformers"
+            )
         if current.is_exact and not current.expert_calls and has_experts(self._inner):
             raise UnsupportedFeatureError("it does not use the experts interface of transformers")
 

@@ -192,6 +192,17 @@ def unwrap_adapter(model: Any) -> Any:
     return model.get_base_model() if peft and isinstance(model, peft.PeftModel) else model
 
 
+def find_other_layers(model: Any) -> list[str]:
+    """Return a model's types of layers that are not plain attention, which may show only late."""
+    types = getattr(model.config.get_text_config(), "layer_types", None) or ()
+    return sorted({*types} - {"full_attention", "sliding_attention", "chunked_attention"})
+
+
+def has_dynamic_positions(model: Any) -> bool:
+    """Return whether a model's rotary embedding depends on the longest sequence of a pass."""
+    return "longrope" in str(getattr(model.config.get_text_config(), "rope_parameters", ""))
+
+
 def has_experts(model: Any) -> bool:
     """Return whether a model has mixture-of-experts layers."""
     names = {type(module).__name__.lower() for module in model.modules()}

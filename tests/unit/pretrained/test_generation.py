@@ -103,7 +103,9 @@ def test_a_request_resumes_on_another_fallback_engine_and_leaves_no_thread(tmp_p
         return [token for _ in range(steps) for _, token in engine.step()[0]]
 
     save_tiny(tmp_path, "LlamaForCausalLM")
-    generator = Predictor(tmp_path, context, options=ModelOptions(engine="transformers")).generator()
+    generator = Predictor(
+        tmp_path, context, options=ModelOptions(engine="transformers")
+    ).generator()
     threads = set(threading.enumerate())
     request = generator.request("a b", 8, Sampling(seed=3), ignore_eos=True)
     engines = [generator.make_engine() for _ in range(3)]

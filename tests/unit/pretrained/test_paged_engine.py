@@ -62,7 +62,8 @@ def test_greedy_tokens_equal_transformers(tmp_path, context, capsys, name):
     check_greedy(engine, model)
 
 
-def test_a_weak_convolution_is_found_despite_rounding(tmp_path, context):
+def test_a_weak_convolution_is_found_despite_rounding(tmp_path, context, monkeypatch):
+    monkeypatch.setattr("mpidl.generation.paged_engine.find_other_layers", lambda model: [])
     save_decoder(tmp_path, "lfm2", "bfloat16", initializer_range=0.002)
     assert not isinstance(open_engine(tmp_path, context), BatchingEngine)
 
