@@ -36,6 +36,7 @@ from mpidl.finetune.padding_free import (  # noqa: E402
     separates_records,
     warn_once,
 )
+from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory  # noqa: E402
 from mpidl.pretrained.model import PretrainedModule, has_dynamic_positions, load_model  # noqa: E402
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
@@ -212,6 +213,7 @@ class FineTunedModule(PretrainedModule):
                 model = _add_adapters(model, self.KIND, lora_rank, lora_alpha, revision)
         super().__init__(model, processor)
         self.pretrained_name = base
+        self.recomputes = recompute
         self.fields = {role: name for role, name in (fields or {}).items() if isinstance(name, str)}
         self.template = tuple((fields or {}).get("template", ()))
         self.base_classes = tuple(known)
@@ -219,6 +221,12 @@ class FineTunedModule(PretrainedModule):
         self.has_router_loss = bool(configured.get("output_router_logits"))
         if not self.supports_padding:
             raise unsupported_model(base, "training a classifier that cannot take padded sequences")
+
+    def run_model(self, inputs: Mapping[str, Any], **options: Any) -> Any:
+        if self.recomputes and self.training and self.model.device.type == "cpu":
+            # The nodes of the graph would fragment the freed activations, so that none is reused.
+            keep_memory(KEPT_IF_SHARDED)
+        return super().run_model(inputs, **options)
 
     def encode_records(self, batch: Mapping[str, Any]) -> list[EncodedRecord]:
         """Return the model inputs of each sample of a batch."""

@@ -83,6 +83,8 @@ fi
 bench sealing 900 python scripts/bench/security/sealing.py
 bench secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
 
+extra language-model 1800 python scripts/bench/serving/language_model.py speed
+extra language-pipeline 600 python scripts/bench/serving/language_model.py pipeline
 extra loader 600 python scripts/bench/data/loader.py
 extra large-dataset 600 python scripts/bench/scale/large_dataset.py
 extra families 3600 python scripts/bench/kernels/families.py --memory

@@ -12,13 +12,16 @@ import mpidl  # noqa: E402
 from mpidl.cli.main import main  # noqa: E402
 from mpidl.config import build_config  # noqa: E402
 from mpidl.errors import BackendError  # noqa: E402
-from mpidl.generation import Sampling  # noqa: E402
+from mpidl.generation import Request, Sampling  # noqa: E402
+from mpidl.generation.engine import BatchingEngine  # noqa: E402
 from mpidl.inference import sharded_weights  # noqa: E402
+from mpidl.inference.model_group import ModelGroup, read_sizes  # noqa: E402
 from mpidl.train.trainer import Trainer  # noqa: E402
 from tests.ranks.optimization.runs import History  # noqa: E402
 from tests.support.devices.memory import exhaust  # noqa: E402
 from tests.support.devices.meter import Meter  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
+from tests.support.tiny_decoders import draw_prompts, run_requests, save_decoder  # noqa: E402
 from tests.support.tiny_models import draw_texts  # noqa: E402
 from tests.unit.finetune import bases  # noqa: E402
 
@@ -94,3 +97,44 @@ def test_a_sharded_language_model_resumes_and_generates(context, shared_path, mo
     monkeypatch.setattr(torch.nn.Embedding, "forward", exhaust)
     with raises(BackendError, match="GPU memory"), sharded.context.fail_together("generating"):
         generate(sharded)
+
+
+@pytest.mark.parametrize("name", ["mistral", "gemma2"])
+def test_the_device_calls_of_a_pass_do_not_depend_on_its_sequences(context, tmp_path, name):
+    save_decoder(tmp_path, name)
+    requests = [
+        Request(prompt, 4, Sampling(seed % 2, top_p=0.9, seed=seed))
+        for seed, prompt in enumerate(draw_prompts(12, 30))
+    ]
+    on_cpu, on_gpu = (
+        mpidl.Predictor(tmp_path, context, backend=backend).generator().make_engine()
+        for backend in ("numpy", "torch")
+    )
+    assert isinstance(on_gpu, BatchingEngine)
+    assert run_requests(on_gpu, requests) == run_requests(on_cpu, requests)
+
+    def count_operators(batch):
+        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+            run_requests(on_gpu, batch)
+        return sum(event.cpu_parent is None for event in profile.events())
+
+    assert count_operators(requests[:2]) == count_operators(requests)
+
+
+@pytest.mark.parametrize("sizes", ["tensor=2", "pipeline=2"])
+def test_a_split_decoder_generates_as_on_a_cpu(context, shared_path, sizes):
+    context.on_root(lambda: save_decoder(shared_path, "qwen2"), "saving the model")
+    requests = [Request(prompt, 4, Sampling(0)) for prompt in draw_prompts(3)]
+    group = ModelGroup(context, read_sizes(sizes))
+    if not group.is_lead:
+        group.follow()
+        tokens = None
+    else:
+        try:
+            split = group.open(shared_path, "torch")
+            assert split.loaded.device.kind == "cuda"
+            tokens = run_requests(split.generator().make_engine(), requests)
+        finally:
+            group.end()
+    whole = mpidl.Predictor(shared_path, context, backend="numpy").generator().make_engine()
+    assert context.bcast_object(tokens, list[tuple[int, ...]]) == run_requests(whole, requests)
