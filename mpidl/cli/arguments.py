@@ -6,6 +6,7 @@ import argparse
 import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, Self, get_origin
 
@@ -177,9 +178,11 @@ def opened_model(args: ModelCommand, context: Context) -> Iterator[Opened | None
         rank of each model-parallel group gets this pair. The other ranks of the group compute their
         shards of the model at its request, and yield None when it has finished.
     """
+    from mpidl.comm import phases
     from mpidl.comm.signals import StopRequest
+    from mpidl.fault.limits import start_watchdog
     from mpidl.inference.model_group import ModelGroup, read_sizes
-    from mpidl.inference.source import ModelOptions
+    from mpidl.inference.source import ModelOptions, is_pretrained
 
     if not args.parallel:
         yield _open_replica(args, context), context
@@ -187,6 +190,9 @@ def opened_model(args: ModelCommand, context: Context) -> Iterator[Opened | None
     with context.fail_together("reading the command line"):
         config = read_sizes(args.parallel)
     options = getattr(args, "model", ModelOptions())
+    if context.on_root(partial(is_pretrained, args.checkpoint), "finding the model", bool):
+        phases.enter("setup", 0)
+        start_watchdog("auto", None, context)  # the job's own would watch only the leaders
     group, error = ModelGroup(context, config), None
     if group.is_lead:
         try:

@@ -7,6 +7,7 @@ compute their shards.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -21,10 +22,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Ops
+from mpidl.collectives import watchdog
 from mpidl.comm import mpi, objects
+from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import ConfigError, MpidlError, wrap
+from mpidl.errors import LOST, ConfigError, MpidlError, wrap
 from mpidl.extras import load_extra
 from mpidl.generation.decoder import CacheKind, TokenRows
 from mpidl.inference.divided import GroupPart
@@ -170,7 +173,34 @@ class ModelGroup:
     def _send_to(self, ranks: Sequence[int], command: GroupCommand) -> None:
         data = np.frombuffer(objects.pack(command), np.uint8)
         for rank in ranks:
-            self.context.comm.Send(data, rank, TAG)
+            if command.what == "stage":
+                self._poll(self.context.comm.Isend(data, rank, TAG).Test)
+            else:
+                self.context.comm.Send(data, rank, TAG)
+
+    def _poll(self, is_done: Callable[[], bool]) -> None:
+        """Wait for a message. The leader ends the job after the watchdog's timeout."""
+        begin = time.monotonic()
+
+        def wait(seconds: float) -> bool:
+            until = time.monotonic() + seconds
+            while not is_done():
+                if (now := time.monotonic()) > until:
+                    return False
+                if now - begin > AWAKE:
+                    time.sleep(NAP)
+            return True
+
+        if not self.is_lead:
+            wait(math.inf)
+        elif limit := watchdog.await_helper(wait, lambda: "a stage of its pipeline"):
+            followers = numbers_in_world(self.context.comm)[1:]
+            logger.error(
+                f"a stage of the model has not responded for {limit:g} s: rank "
+                f"{' or '.join(map(str, followers))} hangs or is dead\n  what to do: check its "
+                "node, and repeat the command; if a pass takes that long, raise MPIDL_WATCHDOG"
+            )
+            self.context.abort(LOST)
 
     # --- all ranks ---
     def follow(self) -> None:
@@ -193,10 +223,7 @@ class ModelGroup:
     def _wait(self, tag: int = TAG, kind: Any = GroupCommand) -> Any:
         """Receive the next message with a tag, from any rank of the group."""
         status = mpi.load().Status()
-        begin = time.monotonic()
-        while not self.context.comm.Iprobe(mpi.load().ANY_SOURCE, tag, status):
-            if time.monotonic() - begin > AWAKE:
-                time.sleep(NAP)
+        self._poll(partial(self.context.comm.Iprobe, mpi.load().ANY_SOURCE, tag, status))
         data = np.empty(status.Get_count(mpi.load().BYTE), np.uint8)
         self.context.comm.Recv(data, status.Get_source(), tag)
         return objects.unpack(data, kind)

@@ -28,6 +28,9 @@ class _ReleasingPages(TorchFunctionMode):  # type: ignore[misc]
         is_plain = type(source) in (torch.Tensor, torch.nn.Parameter)
         if name in CASTS and is_plain and result is not source and source.layout == torch.strided:
             release_mapped_pages(source)
+        for part in source if name in ("stack", "cat") and isinstance(source, list) else ():
+            if type(part) is torch.Tensor and part.layout == torch.strided:  # as of merged experts
+                release_mapped_pages(part)
         return result
 
 

@@ -17,10 +17,11 @@ GENERATE = "generate", "base", "--prompts=in.jsonl", "--max-tokens=6", "--batch-
 FAULTY = """
 import os, signal, sys
 from mpidl.cli.main import main
+from mpidl.comm.context import init
 from mpidl.generation.paged_model import PagedModel
 
 def run(self, task, hidden=None):
-    if task.what == "sample" and hidden is not None:
+    if task.what == "sample" and init().rank:
         os.kill(os.getpid(), getattr(signal, sys.argv[1]))
     return original(self, task, hidden)
 
@@ -68,11 +69,12 @@ def test_a_server_generates_with_a_group(sizes):
     assert answer["choices"][0]["text"] == expected["text"]
 
 
-@pytest.mark.exhaustive("SIGSTOP")
+@pytest.mark.exhaustive("SIGSTOP-pipeline=2")
+@pytest.mark.parametrize("sizes", ["pipeline=2", "tensor=2"])
 @pytest.mark.parametrize("fault", ["SIGKILL", "SIGSTOP"])
-def test_a_dead_stage_ends_the_job(fault, monkeypatch):
-    monkeypatch.setenv("MPIDL_WATCHDOG", "3")
-    command = "python", "-c", FAULTY, fault, *GENERATE, "--parallel=pipeline=2", "--out=out.jsonl"
+def test_a_dead_rank_ends_the_job(fault, sizes, monkeypatch):
+    monkeypatch.setenv("MPIDL_WATCHDOG", "10")
+    command = "python", "-c", FAULTY, fault, *GENERATE, f"--parallel={sizes}", "--out=out.jsonl"
     job = finish(start(2, *command, "--errors=bad.jsonl"))
     print(job.err)
     assert job.status and "rank 1" in job.err, job.err
