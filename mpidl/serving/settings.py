@@ -81,8 +81,9 @@ class ModelSettings(Section, frozen=True):
         tokenizer: For a language model: the tokenizer that its data was sharded with. A file or
             folder relative to models.toml, or "owner/model" on the Hugging Face hub. If unset,
             a transformers model uses its own tokenizer, and other models use bytes.
-        cache_tokens: For a built-in gpt: capacity of each rank's KV cache in tokens, shared by
-            all concurrent sequences and their prompts. 0 means 16 full-length sequences.
+        cache_tokens: Capacity of each rank's KV cache in tokens, shared by all concurrent
+            sequences and their prompts. 0 means 16 full-length sequences for a built-in gpt, and no
+            limit for a transformers model, whose cache grows on demand.
         cache: For a built-in language model: dtype of the KV cache, "float" or "int8" (a quarter of
             the memory).
         outlier_distance: A sample is an outlier if the root mean square of its normalized inputs is
