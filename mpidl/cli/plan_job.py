@@ -43,7 +43,8 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
             "dataset",
             option="--split",
             remedy="plan its data parallelism with --gradient-mb and --compute-ms; for a module "
-            'that is too large for a rank, set sync.strategy = "zero"',
+            'that is too large for a rank, set sync.strategy = "zero". For a Hugging Face model, '
+            "'mpidl init --model' estimates the memory and chooses the sharding",
         )
     task = choose_task(load_manifest(config.data.folders[0]), config)
     loss = task.losses[0] if config.loss.name == "auto" else config.loss.name

@@ -28,6 +28,7 @@ from mpidl.pretrained.processor import (
 )
 from mpidl.storage import current_operation
 from mpidl.usercode.construction import construction_options
+from mpidl.usercode.stored_models import stored_folder
 
 torch = load_extra("torch", "fine-tuning a Hugging Face model")
 
@@ -83,6 +84,19 @@ def quantized_base_error(folder: ModelFolder) -> ConfigError:
         remedy="train LoRA adapters with 'mpidl init --lora 8' or model.lora_rank = 8, or name the "
         "unquantized model",
     )
+
+
+def _require_base(base: str) -> None:
+    """Check that a base of bitsandbytes is there: a checkpoint lacks its quantization state."""
+    if stored_folder(base) is not None:
+        raise ConfigError(
+            "a run on quantized weights needs its base model, which has moved or changed",
+            file=base,
+            setting="model.base",
+            remedy="restore the model under this name, for example with a symbolic link",
+        )
+    if construction_options().trains:
+        warn_once(f"keep {base}: it is quantized, so the run cannot be loaded without it")
 
 
 def encode_sample(
@@ -193,6 +207,8 @@ class FineTunedModule(PretrainedModule):
             method = find_quantization(folder)
             if trains_all and method and method not in _DEQUANTIZED:
                 raise quantized_base_error(folder)
+            if method == "bitsandbytes":
+                _require_base(base)
             model = load_model(folder, self.KIND, dtype, strict=True, **_head_options(labels))
             if trains_all and getattr(model, "is_quantized", False):
                 raise quantized_base_error(folder)

@@ -23,6 +23,7 @@ from mpidl.inference.loaded import Replicated, open_loaded_model
 from mpidl.inference.loading import load_module
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, ModelSource
+from mpidl.log import logger
 from mpidl.modeling.build import connect_shards
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Model
@@ -122,6 +123,16 @@ class _Sharded(Replicated):
         return self._digest
 
 
+def _warn_of_replicated(weights: ExternalWeights) -> None:
+    """Warn of large parameters that cannot be sharded, such as quantized ones."""
+    sizes = [tensor.nbytes for tensor in weights.list_unmanaged()]
+    if sum(sizes) > BUCKET_MIB * 2**20:
+        logger.warning(
+            f"shard=N cannot shard quantized or other special parameters, so each rank holds all "
+            f"{sum(sizes) / 2**20:,.0f} MiB of them; for a language model, use pipeline=N"
+        )
+
+
 class ShardedPredictor(Predictor):
     """A `Predictor` that holds 1 / `ranks` of each large parameter of a module. Collective.
 
@@ -154,5 +165,7 @@ class ShardedPredictor(Predictor):
         placement = _Sharded(requests.pager)
         with sharding_modules(requests), constructing(shards_all=True):
             super().__init__(open_loaded_model(path, context, backend, options, placement))
+        if context.is_root and ranks > 1 and placement.weights is not None:
+            _warn_of_replicated(placement.weights)
         requests.keep_serving()
         self.context = ShardServingContext(**vars(context), plain=context, requests=requests)

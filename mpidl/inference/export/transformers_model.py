@@ -36,6 +36,10 @@ def defer_merging(adapted: Any, reader: ParameterReader) -> tuple[Any, list[Any]
             deferred.append(layer)
             reader.untie(layer.get_base_layer())  # an adapter does not apply to a tied copy
 
+    if getattr(adapted, "is_quantized", False):
+        what = "an adapter cannot be merged into quantized weights"
+        remedy = "omit it to export the adapter, which also loads on the unquantized model"
+        raise ConfigError(what, option="--merge", remedy=remedy)
     deferred: list[Any] = []
     layers = [layer for layer in adapted.modules() if isinstance(layer, BaseTunerLayer)]
     if not layers:

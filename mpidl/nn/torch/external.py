@@ -96,6 +96,11 @@ class ExternalWeights:
             self.pages = WeightPager(self._requests, self)
             self.pages.guard(True)
 
+    def list_unmanaged(self) -> list[Any]:
+        """Return the parameters of the attached module that are not among these tensors."""
+        managed = set(map(id, self.parameters.values()))
+        return [tensor for tensor in self._module.parameters() if id(tensor) not in managed]
+
     def value(self, name: str) -> Array:
         """Return a float32 or float64 copy of a tensor that is not sharded."""
         assert name not in self.sharded
