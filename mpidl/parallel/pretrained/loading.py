@@ -17,6 +17,7 @@ from torch.nn.modules.module import (
 from transformers import GenerationMixin
 
 from mpidl.nn.torch.mapped import releasing_mapped_pages
+from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory
 from mpidl.parallel.pretrained.shards import TensorShards
 from mpidl.parallel.pretrained.stages import DecoderStage
 
@@ -45,6 +46,7 @@ def loading_part(stage: DecoderStage | None, shards: TensorShards | None) -> Ite
             models.append(parent)
             vars(parent)["post_init"] = partial(split, parent)
 
+    keep_memory(KEPT_IF_SHARDED)  # freed copies would leave holes between the weights
     with ExitStack() as stack:
         stack.enter_context(releasing_mapped_pages())
         stack.enter_context(register_module_module_registration_hook(notice_model))

@@ -76,7 +76,6 @@ def test_a_dead_rank_ends_the_job(fault, sizes, monkeypatch):
     monkeypatch.setenv("MPIDL_WATCHDOG", "10")
     command = "python", "-c", FAULTY, fault, *GENERATE, f"--parallel={sizes}", "--out=out.jsonl"
     job = finish(start(2, *command, "--errors=bad.jsonl"))
-    print(job.err)
     assert job.status and "rank 1" in job.err, job.err
 
 
@@ -93,5 +92,4 @@ def test_a_rank_loads_only_its_part(name, dtype, sizes):
         options = f"--dtype={dtype}", f"--parallel={sizes}", "--prompt=a", "--max-tokens=2"
         peaks.append(peak_bytes(2, "generate", str(folder), *options))
     part = (file_bytes[1] - file_bytes[0]) * (2 if dtype == "float32" else 1) / 2
-    print("RATIO", (peaks[1] - peaks[0]) / part)
     assert peaks[1] - peaks[0] <= 1.3 * part
