@@ -19,9 +19,9 @@ class ModelSize:
     """The sizes that determine the memory of a training step.
 
     Attributes:
-        frozen_bytes: Of the frozen weights that ZeRO can shard.
-        quantized_bytes: Of the quantized weights, which every rank holds.
-        gathered_bytes: Of the largest layer or embedding.
+        frozen_bytes: The size of the frozen weights that ZeRO can shard.
+        quantized_bytes: The size of the quantized weights, which every rank holds.
+        gathered_bytes: The size of the largest layer or embedding.
         features: The values that a layer keeps for the backward pass of one token.
         logits: The outputs for one token.
     """

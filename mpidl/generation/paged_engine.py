@@ -124,7 +124,7 @@ class PagedPasses(DecodingPasses):
 def _computes_rows_separately(dtype: torch.dtype) -> bool:
     """Return whether a CPU's matmul is a loop of dot products, so that padding only costs time.
 
-    PyTorch does this for 16 bits if the processor has no instructions for them.
+    PyTorch does this for fp16 and bf16 if the processor has no instructions for them.
     """
     if dtype.itemsize > 2 or torch.backends.cpu.get_cpu_capability() != "AVX2":
         return False

@@ -39,6 +39,7 @@ from mpidl.checkpoint.retention import (
 )
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot
 from mpidl.checkpoint.stores.node_memory import local_disk
+from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
 from mpidl.data.admission import DataAccess
@@ -92,7 +93,8 @@ class FrozenStore:
             tensors, pieces, size, context = {}, [], 0, self._context
             with context.fail_together("saving the frozen weights"):
                 for name, tensor in weights.values.items():
-                    start, stop = weights.find_saved_range(name, context.rank, context.size)
+                    share = block_range(context.rank, context.size, tensor.nbytes)
+                    start, stop = weights.find_saved_range(name, share)
                     block = weights.read_block(name, start, stop)
                     if start < stop:
                         pieces.append(ArrayPiece(frozen.FROZEN, size + start, block))

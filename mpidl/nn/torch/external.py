@@ -16,7 +16,6 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.backend import Array
-from mpidl.collectives.schedule import block_range
 from mpidl.errors import ConfigError, FrozenWeightsError
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.memory import release_mapped_pages
@@ -134,12 +133,12 @@ class ExternalWeights:
         """Return the shape of a tensor and the name of its dtype."""
         return tuple(self.values[name].shape), str(self.values[name].dtype).removeprefix("torch.")
 
-    def find_saved_range(self, name: str, rank: int, size: int) -> tuple[int, int]:
-        """Return the bytes [start, stop) of a tensor that this rank writes to a checkpoint."""
-        nbytes = self.values[name].nbytes
+    def find_saved_range(self, name: str, share: tuple[int, int]) -> tuple[int, int]:
+        """Return the bytes of a tensor that this rank saves: its shard, or else its `share`."""
         if name not in self._blocks or self._requests is None:
-            return block_range(rank, size, nbytes)
-        return self._requests.ranks.block(nbytes) if self._requests.ranks.saves else (0, 0)
+            return share
+        ranks = self._requests.ranks
+        return ranks.block(self.values[name].nbytes) if ranks.saves else (0, 0)
 
     def read_block(self, name: str, start: int, stop: int) -> NDArray[np.uint8]:
         """Return the bytes [start, stop) of a tensor; if it is sharded, this rank's block."""

@@ -141,6 +141,6 @@ class DecoderStage:
 
 def _end_stage(layer: Module, inputs: object, output: object) -> None:
     if not isinstance(output, Tensor):
-        what = f"a pipeline needs layers that return one tensor, unlike {type(layer).__name__}"
+        what = f"a pipeline needs layers that return one tensor, got {type(output).__name__}"
         raise ConfigError(what, option="--parallel", remedy=USE_SHARD)
     raise _StageEnd(output)

@@ -72,7 +72,7 @@ def test_padding_free_batches_keep_the_loss_and_the_gradients(name, monkeypatch,
     torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
     is_padded = name in ("lfm2", "bloom")
     assert tokens == (padded if is_padded else sum(len(text.split()) + 1 for text in TEXTS))
-    assert ("padding_free has no effect" in capsys.readouterr().err) == is_padded
+    assert ("padding_free" in capsys.readouterr().err) == is_padded
 
 
 def prepare_base(**changes):

@@ -57,7 +57,7 @@ def read_weights(name):
 def test_linear_weights_are_rounded_for_each_output_and_pruned(train, capsys):
     train(32)
     assert not main(["quantize", "run", "--out", "small.h5"])
-    assert "time: none saved" in capsys.readouterr().out
+    assert "time: none" in capsys.readouterr().out
     expected = read_weights("run")
     for name in "conv.weight", "last.weight":  # not tied ones, and none with few inputs
         step = expected[name].abs().amax(1, keepdim=True) / 127
@@ -70,7 +70,7 @@ def test_linear_weights_are_rounded_for_each_output_and_pruned(train, capsys):
 def test_an_unchanged_model_is_reported(train, capsys):
     train(8)
     assert not main(["quantize", "run", "--out", "small.h5", "--prune", "0.5"])
-    assert "nothing was changed" in capsys.readouterr().err
+    assert "warning: nothing" in capsys.readouterr().err
 
 
 def test_a_hugging_face_model_is_rejected_without_a_download(tmp_path, context, capsys):

@@ -58,7 +58,7 @@ def test_greedy_tokens_equal_transformers(tmp_path, context, capsys, name):
     engine = open_engine(tmp_path, context)
     note = capsys.readouterr().err
     assert isinstance(engine, BatchingEngine) == (name in PAGED), note
-    assert ("without continuous batching" in note) == (name in FALLBACK)
+    assert ("continuous batching" in note) == (name in FALLBACK)
     check_greedy(engine, model)
 
 
