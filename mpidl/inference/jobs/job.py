@@ -109,6 +109,8 @@ class PredictionJob:
         self._open_work = open_work or WorkChooser(predictor, settings, context)
         self._loop = ChunkLoop(context, skips=settings.errors is not None)
         self._has_previewed = False
+        if open_work is None and predictor.options.engine != "auto" and context.is_root:
+            logger.notice("--engine has no effect: it applies only to text generation")
 
     def run(
         self,

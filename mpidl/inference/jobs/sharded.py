@@ -192,7 +192,7 @@ class ChunkLoop:
         answers = store.open_answers() if work.keeps_answers else KeptAnswers()
         counter.open(len(store.pending))
         finished = store.done + np.cumsum(store.layout.lengths(store.pending))
-        done = 0
+        done = furthest = 0
         self._probe = None
         self._most = 1
         phases.enter("read", 0)
@@ -209,7 +209,8 @@ class ChunkLoop:
                 for claim in computed:
                     self._store(work, store, claim)
                     done += len(claim.numbers)
-                    progress(int(finished[claim.numbers.stop - 1]))
+                    furthest = max(furthest, claim.numbers.stop - 1)  # a stream has no order
+                    progress(int(finished[furthest]))
                 if stop.stop_requested:
                     counter.stop()
             except BaseException:

@@ -40,6 +40,8 @@ def settings_to_store(config: Config) -> dict[str, Any]:
     tree["train"].pop("callbacks", None)
     if not rounds_micro_batches(config.train):
         tree["train"].pop("round_micro_batches", None)
+    if not tree["sync"].get("shard_ranks"):
+        tree["sync"].pop("shard_ranks", None)
     del tree["checkpoint"]["accept_changes"]
     if config.task.best == "auto":
         del tree["task"]["best"]
