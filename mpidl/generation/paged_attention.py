@@ -104,7 +104,7 @@ def _cut_tiles(
         return [_Tiles(queries[None], *joined)], places
     size = BLOCK if is_prefill else 1
     longest = max(span.seen for span in spans)
-    by_length: dict[int, list[tuple[Indices, ...]]] = defaultdict(list)
+    by_length: dict[int, list[tuple[Any, ...]]] = defaultdict(list)
     for owner, first, length, seen in spans:
         begin = seen - length
         for start in range(begin - begin % size, seen, size):

@@ -152,7 +152,7 @@ class ModelGroup:
 
     def close(self, predictor: Predictor) -> None:
         """Unload a model on all ranks of the group. Call it on the group's first rank only."""
-        for number, part in (*self._models.items(), *self._pretrained.items()):
+        for number, part in (self._models | self._pretrained).items():
             if part.predictor is predictor:
                 self._do(GroupCommand("close", number))
 
@@ -214,7 +214,7 @@ class ModelGroup:
         self._free()
 
     def _free(self) -> None:
-        for part in (*self._models.values(), *self._pretrained.values()):
+        for part in (self._models | self._pretrained).values():
             part.close()
         self._models.clear()
         self._pretrained.clear()

@@ -67,7 +67,7 @@ def quantize(
     chosen = {name for _, name in matrices(model)} if recipe.mode != "none" else set()
     names = tuple(name for name in model.parameters.slots if name in chosen)
     is_module = is_in_pytorch(predictor.meta.parameters)
-    mode = "weight_only" if is_module and recipe.mode == "dynamic" else recipe.mode
+    mode: Any = "weight_only" if is_module and recipe.mode == "dynamic" else recipe.mode
     about = ckpt.QuantizedStorage(mode, recipe.storage, names, folded, pruned)
     with context.fail_together("quantizing"):
         buffers = quantize_buffers(model, about)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from mpidl.collectives import Group
 from mpidl.comm import losses, objects
@@ -62,7 +63,7 @@ class ShardMesh:
         return self._split(name, self.shard, self.replica)
 
     def _split(self, name: str, color: int, key: int) -> Group:
-        comm = self.context.comm.Split(color, key)
+        comm: Any = self.context.comm.Split(color, key)
         # The watchdog identifies a group by its name.
         group = Group(comm, name=f"{name} of rank {objects.bcast(comm, self.context.rank, int)}")
         group.is_in_step = True
