@@ -50,7 +50,7 @@ import sys, time
 from transformers.models.llama.modeling_llama import LlamaMLP
 from mpidl.cli.main import main
 forward = LlamaMLP.forward
-LlamaMLP.forward = lambda self, x: time.sleep(0.02) or forward(self, x)
+LlamaMLP.forward = lambda self, x: time.sleep(0.1) or forward(self, x)
 sys.exit(main())
 """
 MPIDL = [sys.executable, "-m", "mpidl"]
@@ -59,8 +59,8 @@ MPIDL = [sys.executable, "-m", "mpidl"]
 def run_generate(command: list[str], folder: Path, *options: str) -> float:
     """Return the tokens per second that `mpidl generate` reports for the folder's prompts."""
     files = ["--prompts", str(folder / "in.jsonl"), "--out", str(folder / "out.jsonl")]
-    fixed = ["--temperature=0", f"--max-tokens={MAX_TOKENS}", "--overwrite", "--json"]
-    arguments = [*command, "generate", *options, *files, *fixed]
+    defaults = ["--temperature=0", f"--max-tokens={MAX_TOKENS}", "--overwrite", "--json"]
+    arguments = [*command, "generate", *files, *defaults, *options]
     result = subprocess.run(arguments, check=True, capture_output=True, text=True)
     return float(json.loads(result.stdout)["tokens_per_second"])
 
@@ -130,7 +130,7 @@ def list_pipeline_contenders(folder: Path) -> dict[str, Callable[[], float]]:
     lines = (json.dumps({"prompt": text}) + "\n" for text in draw_texts(128))
     (folder / "in.jsonl").write_text("".join(lines))
     command = [sys.executable, "-c", SLEEPING]
-    options = str(folder / "model"), "--ignore-eos"
+    options = str(folder / "model"), "--ignore-eos", "--max-tokens=12"
     return {
         "1 rank": partial(run_generate, command, folder, *options),
         "4 stages": partial(
