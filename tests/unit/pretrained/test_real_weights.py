@@ -56,9 +56,10 @@ def test_images(context):
     np.testing.assert_allclose(predict(predictor, records)["embedding"], expected, atol=1e-4)
 
 
-@pytest.mark.parametrize("dtype", ["", "float32"])  # only the latter is batched
-def test_greedy_replies(context, dtype):
-    predictor = opened("HuggingFaceTB/SmolLM2-135M-Instruct", context, dtype=dtype)
+@pytest.mark.parametrize(("dtype", "engine"), [("", "transformers"), ("float32", "auto")])
+def test_greedy_replies(context, dtype, engine):
+    """In bf16, the paged engine rounds differently, which changes one of these replies."""
+    predictor = opened("HuggingFaceTB/SmolLM2-135M-Instruct", context, dtype=dtype, engine=engine)
     model = transformers.AutoModelForCausalLM.from_pretrained(predictor.path, dtype=dtype or "auto")
     tokenizer = transformers.AutoTokenizer.from_pretrained(predictor.path)
     turns = {"system": "Be brief.", "user": "Name three fruits."}.items()
