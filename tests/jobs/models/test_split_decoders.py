@@ -69,7 +69,7 @@ def test_a_server_generates_with_a_group(sizes):
     assert answer["choices"][0]["text"] == expected["text"]
 
 
-@pytest.mark.exhaustive("SIGSTOP-pipeline=2")
+@pytest.mark.exhaustive()
 @pytest.mark.parametrize("sizes", ["pipeline=2", "tensor=2"])
 @pytest.mark.parametrize("fault", ["SIGKILL", "SIGSTOP"])
 def test_a_dead_rank_ends_the_job(fault, sizes, monkeypatch):

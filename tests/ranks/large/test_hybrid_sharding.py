@@ -18,6 +18,7 @@ def hybrid(context):
 
 
 @pytest.mark.quick("Idioms")
+@pytest.mark.exhaustive("Idioms", "Routed")
 @pytest.mark.parametrize("name", ["Idioms", "Routed", "Normalized", "Clamped"])
 def test_run_equals_the_unsharded_run_and_resumes(context, shared_path, hybrid, name):
     sections = {
