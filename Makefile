@@ -150,13 +150,13 @@ GPU_PYTHONS := $(VENV)/bin/python $(VENV)/cuda/bin/python python3 python
 GPU_PY = $(or $(shell for python in $(GPU_PYTHONS); do \
            $$python -c 'import cupy' 2>/dev/null && echo $$python && break; done),python3)
 
-test-gpu: ## test kernels, layers, optimizers and models on a real GPU (8 minutes, no setup)
-	@$(GPU_PY) scripts/test_gpu.py
+test-gpu: ## test whole steps, kernels and layers on a real GPU (no setup; ARGS="--minutes 30")
+	@$(GPU_PY) scripts/test_gpu.py $(ARGS)
 
 test-wheels: ## test the GPU extras alongside PyTorch's CUDA wheels (10 GB of disk, no GPU)
 	@scripts/test_wheels.sh
 
-bench-gpu: ## benchmark GPU all-reduces, matmuls and steps against PyTorch (ARGS=--dry: no GPU)
+bench-gpu: ## benchmark GPU steps, epochs and all-reduces against PyTorch (ARGS=--dry: no GPU)
 	@$(GPU_PY) scripts/bench/gpu/run.py $(ARGS)
 
 setup-torch: setup-run ## install mpidl with PyTorch, for the three routes of the README
