@@ -41,7 +41,6 @@ from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo
 from mpidl.sync.conflicts import reject_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.sync.synchronous.buckets import bucket_bytes
-from mpidl.sync.synchronous.zero.mesh import ShardMesh
 from mpidl.task import AUTO, Task
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import construction_options
@@ -85,6 +84,7 @@ def connect_shards(
 ) -> ShardingProtocol:
     """Return the protocol with which these ranks shard a PyTorch module. Collective."""
     from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks
+    from mpidl.sync.synchronous.zero.mesh import ShardMesh
 
     group = Group(context.comm, name="sharded module")
     group.is_in_step = True

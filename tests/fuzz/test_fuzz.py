@@ -46,6 +46,7 @@ INSIDE = {
     "mpidl.inference.results.output": "the version in metadata, which `store` has compared",
     "mpidl.inference.results.store": "metadata in an HDF5 file, compared with what is expected",
     "mpidl.inference.results.journal": "checksummed entries of the same prediction, with types",
+    "mpidl.inference.jobs.prompts": "notes of such entries, with types",
     "mpidl.inference.export.folder": "a configuration that transformers has parsed before",
     "mpidl.serving.wire": "a file of the package",
     "mpidl.serving.models.repository": "what a rank of the same server says of its model",

@@ -68,7 +68,7 @@ def test_validation_does_not_copy_logits():
 
 
 def test_ranks_capture_and_replay_together():
-    """The ranks validate 4 and 5 samples, so that only one of them needs more memory."""
+    """Validate 4 and 5 samples on the two ranks, so that only one needs more memory."""
     ranks = run("cnn", ranks=2, batch=4, samples=32, validation=9, steps=10)
     events = [[event for step in rank["steps"] for event in step] for rank in ranks]
     replays = [[event["graph"] for event in rank if "graph" in event] for rank in events]
