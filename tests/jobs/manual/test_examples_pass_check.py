@@ -4,6 +4,7 @@ Their settings are as printed. Only the datasets are smaller, and downloads are 
 """
 
 import re
+import shutil
 from functools import partial
 from importlib.util import find_spec
 
@@ -54,6 +55,11 @@ def minimal(terminal):
 def ratings(terminal):
     shrink(terminal, "ratings/make_data.py", ratings=6000)
     return run_until_training(terminal, find_block("docs/how-to/embeddings.md", "examples/ratings"))
+
+
+def surrogate(terminal):
+    shutil.copytree(ROOT / "examples/surrogate", terminal.folder, dirs_exist_ok=True)
+    return ["run.toml"]
 
 
 def lora(terminal):
@@ -117,12 +123,13 @@ JOBS = {
     },
     "digits": digits,
     "ratings": ratings,
+    "surrogate": surrogate,
     **{job.__name__: job for job in (lora, module, custom_step, readme, net, table, photos, text)},
 }
 
 
 def test_every_file_of_examples_is_listed():
-    files = ROOT.glob("examples/*/*.toml")
+    files = [path for path in ROOT.glob("examples/*/*.toml") if path.name != "models.toml"]
     assert {path.parent.name if path.stem == "run" else path.stem for path in files} <= JOBS.keys()
 
 
