@@ -112,11 +112,12 @@ def test_a_failed_self_test_names_mixed_versions(
 
 
 def test_attention_multiplies_bfloat16_with_cupy_14_2():
-    def matmul(a, b):
-        assert a.dtype == b.dtype == np.float32
-        return a @ b
+    """This CuPy has no batched matmul in bfloat16, so attention must not call `xp.matmul`."""
 
-    ops = SimpleNamespace(xp=SimpleNamespace(__version__="14.2.0", matmul=matmul))
+    def matmul_each(a, b, out):
+        out[...] = a.astype(np.float32) @ b.astype(np.float32)
+
+    ops = SimpleNamespace(captures=True, matmul_each=matmul_each)
     a = np.arange(8).reshape(2, 2, 2)
     out = np.zeros(a.shape, ml_dtypes.bfloat16)
     _matmul(ops, a.astype(out.dtype), a.astype(out.dtype), out)

@@ -28,7 +28,11 @@ def example(path):
     return pytest.param(path, marks=marks)
 
 
-EXAMPLES = [example(path) for path in sorted((ROOT / "examples").glob("*/*.toml"))]
+EXAMPLES = [
+    example(path)
+    for path in sorted((ROOT / "examples").glob("*/*.toml"))
+    if path.name != "models.toml"  # of a server
+]
 
 
 def config(tmp_path: Path, text: str, *overrides: str) -> Config:

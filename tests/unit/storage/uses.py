@@ -198,7 +198,7 @@ TORCH_ENTRY_POINTS = {
 }
 # These work in memory, or with files of settings and metrics
 OTHER_ENTRY_POINTS = {
-    *("ModelParallel", "ModelParallelStep"),
+    *("InferenceClient", "ModelParallel", "ModelParallelStep"),
     *("Context", "DividedStep", "Division", "MpidlError", "ONNX_CONVERTERS", "ParallelConfig"),
     *("PIPELINE_SCHEDULES", "Run", "StepBatch", "StepOptions", "TrainingStep", "best_interval"),
     *("build_onnx", "create_ops", "describe_onnx", "distributed", "init", "nn", "optim"),
