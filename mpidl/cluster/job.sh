@@ -3,6 +3,7 @@
 state=@NOTES@
 notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
+@CLEAR@
 @OVER@
 [ -z "$task" ] || set -- "${@//%a/$task}"
 

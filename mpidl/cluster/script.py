@@ -62,6 +62,10 @@ SETUP = (
     'source "${MPIDL_VENV:-.venv}/bin/activate"',
 )
 SAMPLE_NOTES = "${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID"
+CLEAR_NOTES = """\
+# Job ids can repeat, so files that a first start finds here belong to another job.
+[ -n "${SLURM_RESTART_COUNT:-}" ] || rm -f "$notes".*
+"""
 
 
 @dataclass(frozen=True)
@@ -113,6 +117,7 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
         "@PYTHON@": PYTHON.format(shlex.quote(script.python)) if script.python else "python=python",
         "@LAUNCH@": command,
         "@NOTES@": script.notes or shlex.quote(script.path),
+        "@CLEAR@\n": CLEAR_NOTES if script.notes == SAMPLE_NOTES else "",
         "@OVER@\n": "" if request.resubmits or script.kind == "train" else OVER,
         "@AGAIN@": again,
     }

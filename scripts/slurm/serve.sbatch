@@ -29,6 +29,8 @@ task=${SLURM_ARRAY_TASK_ID:-}
 state=${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID
 notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
+# Job ids can repeat, so files that a first start finds here belong to another job.
+[ -n "${SLURM_RESTART_COUNT:-}" ] || rm -f "$notes".*
 [ -z "$task" ] || set -- "${@//%a/$task}"
 
 # mpi_library: print the version string of the MPI library that mpi4py loads, without starting MPI.

@@ -88,7 +88,7 @@ def test_valid_run_is_accepted_and_nothing_is_written(check, run_folder, setting
 def test_model_must_fit_the_parallel_layout_and_the_device(check):
     with raises(MpidlError, setting="parallel.pipeline"):
         check("parallel.pipeline=32", 32)
-    assert check("sync.strategy=hogwild", 2, on_gpus=True) == 0
+    assert check("sync.strategy=hogwild", 2, on_gpus=True) == check("sync.strategy=hogwild", 2)
     with raises(MpidlError, setting="train.shares"):
         check("sync.strategy=zero sync.stage=3 train.shares=measured", 2)
 

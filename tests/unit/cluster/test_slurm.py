@@ -74,7 +74,10 @@ def srun(env: dict[str, str], *command: str) -> subprocess.CompletedProcess[str]
 
 @pytest.mark.quick
 def test_a_submitted_job_trains(slurm: dict[str, str], run_folder: Path) -> None:
-    job = submit(slurm, run_folder)
+    """An earlier job with the same id, as on another cluster, has finished in this folder."""
+    for earlier in range(1, 200):
+        (run_folder / f"sbatch-{earlier}.closed").write_text(f"{earlier}\n")
+    job = submit(slurm | {"MPIDL_JOBS": str(run_folder)}, run_folder)
     ended = wait(slurm, job, run_folder)
     assert ended["JobState"] == "COMPLETED", (run_folder / "err.txt").read_text()
     found = result(run_folder)
