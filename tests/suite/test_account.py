@@ -29,7 +29,8 @@ def test_the_configuration_of_the_account_is_hidden_and_kept(tmp_path):
     del env[MARKER]
     subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, env=env, check=True)
     assert table.read_text() == "of the account"
-    assert [path.name for path in tmp_path.iterdir()] == [".config"]
+    cache = f"mpidl-tests-{os.getuid()}"  # of an account without a home directory
+    assert {path.name for path in tmp_path.iterdir()} - {cache} == {".config"}
 
 
 def test_jobs_share_the_temporary_home_of_the_tests():
