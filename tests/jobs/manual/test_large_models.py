@@ -32,7 +32,8 @@ def test_plan_predict_and_serve(terminal, plan, commands):
     with terminal.serving(commands, "runs/large/endpoint.json"):
         assert terminal.read_json("runs/large/endpoint.json")["models"] == ["large"]
     with h5py.File(folder / "out.h5") as sharded, h5py.File(folder / "whole.h5") as whole:
-        for name in whole:
+        np.testing.assert_array_equal(sharded["source_file"], whole["source_file"])
+        for name in whole.keys() - {"source_file"}:
             np.testing.assert_allclose(sharded[name], whole[name], rtol=1e-4, atol=1e-5)
 
 
