@@ -44,13 +44,13 @@ def test_two_pipelines_generate_and_score_as_one_rank():
     for command in GENERATE, ("predict", "base", "texts.jsonl", "--batch-size=2"):
         results = []
         for ranks, options in (1, ()), (4, ("--parallel=pipeline=2",)):
-            job = mpidl(
-                ranks, *command, *options, "--out=out.jsonl", "--errors=bad.jsonl", "--overwrite"
-            )
+            files = "--out=out.jsonl", "--errors=bad.jsonl", "--overwrite"
+            # PyTorch's rounding depends on the number of threads
+            job = mpidl(ranks, *command, *options, *files, OMP_NUM_THREADS="1")
             assert job.status == 0, job.err
             results.append((read_jsonl("out.jsonl"), read_jsonl("bad.jsonl")))
         assert results[0] == results[1] and len(results[0][1]) == 1
-    job = mpidl(4, *GENERATE, "--parallel=pipeline=2")
+    job = mpidl(4, *GENERATE, "--parallel=pipeline=2", OMP_NUM_THREADS="1")
     assert job.status == 1 and job.err.count("context length") == 1, job.err
 
 
