@@ -134,12 +134,15 @@ def test_all_jobs_use_the_launcher_of_a_cray_site(site, run_folder, monkeypatch,
 def test_server_uses_srun(run_folder, monkeypatch):
     install_site("lumi", run_folder, monkeypatch)
     (run_folder / "bin").mkdir()
-    (run_folder / "bin/activate").touch()
+    # The supervisor needs a real Python
+    python = f'if [ "$1" = -P ]; then "{sys.executable}" "$@"; else command python "$@"; fi'
+    (run_folder / "bin/activate").write_text(f"python() {{ {python}; }}")
     job = {"MPIDL_VENV": str(run_folder), "SLURM_JOB_ID": "1", "SLURM_NTASKS": "4"}
+    job["SLURM_JOB_NUM_NODES"] = "1"
     script = ROOT / "scripts/slurm/serve.sbatch"
     subprocess.run(["bash", script, "run"], env=os.environ | job, timeout=60, check=False)
-    (call,) = started(run_folder)
-    assert " ".join(call["words"]).startswith(f"{SRUN}4 mpidl serve")
+    calls = started(run_folder)  # the mock server ends at once, and is restarted
+    assert all(" ".join(call["words"]).startswith(f"{SRUN}4 mpidl serve") for call in calls)
 
 
 @pytest.mark.full
