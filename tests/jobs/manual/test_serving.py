@@ -51,6 +51,7 @@ def test_clients(terminal, serve, rest, grpc, load, query, client):
 
 @pytest.mark.full
 @pytest.mark.peer
+@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 @checks(PAGE, commands="chat.jsonl", client="import OpenAI")
 def test_from_a_chat_file_to_a_reply(terminal, commands, client):
