@@ -101,7 +101,7 @@ def test_random_numbers_depend_on_neither_ranks_nor_resuming(train, context, fol
 def test_repeated_passes_and_the_trial_leave_no_trace(train, context):
     sections = {"train": {"global_batch": 18, "epochs": 3, "micro_batches": 4}}
     run = train("Stateful", data={"validation": None}, **sections)
-    assert run.layer.module.calls == 3 * (1 if 4 % context.size else 4 // context.size)
+    assert run.layer.module.calls == 3 * -(-4 // context.size)
     sections["train"]["epochs"] = 1
     tried = train("Stateful", "tried", **sections)
     assert tried.steps == run.steps[:1]

@@ -60,7 +60,7 @@ class Recipe(Printed):
         has_empty_rank = 0 < self.samples % self.batch < ranks
         if self.kind == "run" and has_empty_rank and self.has(["spectral norm"]):
             return True
-        accumulates = self.micro_batches > ranks and self.micro_batches % ranks == 0
+        accumulates = self.micro_batches > ranks
         return accumulates and self.has(modules.BLOCKS.keys() - modules.STATELESS.keys())
 
     def module_options(self):

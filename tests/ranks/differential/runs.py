@@ -66,7 +66,7 @@ def _settings(recipe, ranks, dataset, output):
         "train": {
             "epochs": EPOCHS,
             "global_batch": recipe.batch,
-            "micro_batches": recipe.micro_batches or 1 << (ranks - 1).bit_length(),
+            "micro_batches": recipe.micro_batches or ranks,
             "seed": recipe.seed,
             "output": str(output),
         },
