@@ -114,7 +114,7 @@ def check_gpu() -> list[Finding]:
         return _check_cupy("GPU")
     value = f"PyTorch is not installed or not built for {vendor or 'NVIDIA'} GPUs"
     advice = "for PyTorch modules, install a build for this node's GPUs (https://pytorch.org)"
-    if find_torch_vendor():
+    if (built_for := find_torch_vendor()) and (not vendor or vendor == built_for):
         missing = gpus.explain_missing_gpu()
         value, advice = missing.what, f"on CPU nodes nothing to do; else {missing.remedy}"
     return [

@@ -17,6 +17,7 @@ from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model, SelfAttention
 from mpidl.parallel.layers.sharded import DividedHeads
 from mpidl.parallel.samples import RankInGroup
+from tests.support.requirements import needs_c_kernels
 
 pytest.importorskip("torch")
 NET = """
@@ -46,6 +47,7 @@ def build(folder: Path, **options: Any) -> tuple[Model, list[str]]:
     return model, notes
 
 
+@needs_c_kernels
 def test_our_layers_begin_as_the_module(tmp_path: Path, rng: np.random.Generator) -> None:
     x = rng.standard_normal((5, 6)).astype(np.float32)
     (theirs, _), (ours, notes) = (build(tmp_path, kernels=k) for k in ("pytorch", "auto"))
@@ -77,6 +79,7 @@ def net(groups: int = 1):
 """
 
 
+@needs_c_kernels
 def test_auto_leaves_slow_shapes_in_pytorch_and_says_so(tmp_path: Path) -> None:
     (tmp_path / "grouped.py").write_text(GROUPED)
 
