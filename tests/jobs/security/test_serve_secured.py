@@ -197,7 +197,7 @@ def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -
     browser.wait("document.querySelectorAll('#models tr').length === 1")
 
 
-@pytest.mark.full
+@pytest.mark.exhaustive
 def test_who_may_only_use_a_model_gets_its_form(
     server: Serving, site: Site, browser: Browser
 ) -> None:

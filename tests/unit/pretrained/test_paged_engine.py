@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from threadpoolctl import threadpool_limits
 
 from mpidl.errors import BackendError
 from mpidl.generation import Request, Sampling
@@ -68,6 +69,14 @@ def test_a_weak_convolution_is_found_despite_rounding(tmp_path, context, monkeyp
     assert not isinstance(open_engine(tmp_path, context), BatchingEngine)
 
 
+@pytest.fixture
+def one_thread():
+    """With several threads, PyTorch's rounding can depend on the position of a row."""
+    with threadpool_limits(1):
+        yield
+
+
+@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("name", ["mistral", "gemma2", "gpt2", "qwen3-moe"])
 def test_logits_do_not_depend_on_other_requests(tmp_path, context, logits_by_seed, name, dtype):
