@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -230,7 +230,7 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
 
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
     """Open a raw file as `mpidl shard` does."""
-    names = label if isinstance(label, list | tuple) else [label]
+    names = label if isinstance(label, Sequence | Set) else [label]
     if label is not None and not all(isinstance(name, str) for name in names):
         what = f"y must name the label if x is a file, but it is a {type(label).__name__}"
         raise DataError(what, file=path, remedy='pass y="COLUMN", or pass x as an array too')
