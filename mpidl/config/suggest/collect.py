@@ -320,9 +320,12 @@ def _find_lead(facts: Facts, readers: Sequence[Reader], name: str, field: Field)
     """Return the forecast horizon: how many steps a time series' labels are ahead of its inputs."""
     if facts.kind != "series" or not facts.has_field_targets or not facts.has_real_inputs:
         return 0
-    given = [_sample(readers, *feature, COMPARED) for feature in facts.features.items()]
+    # Inputs and labels must come from the same samples, whatever their sizes.
+    largest = max(each.sample_bytes for each in (field, *facts.features.values()))
+    rows = COMPARED // max(1, largest) or 1
+    given = [_sample(readers, *feature, rows) for feature in facts.features.items()]
     series = np.concatenate([values.reshape(*values.shape[:2], -1) for values in given], axis=-1)
-    labels = _sample(readers, name, field, COMPARED)
+    labels = _sample(readers, name, field, rows)
     return leads(series, labels.reshape(*labels.shape[:2], -1))
 
 
@@ -338,14 +341,12 @@ def _count_pixels(facts: Facts, readers: Sequence[Reader], name: str, field: Fie
     return replace(facts, counts=counts)
 
 
-def _sample(
-    readers: Sequence[Reader], name: str, field: Field, limit: int = LOOKED_AT
-) -> NDArray[Any]:
-    """Read about `limit` bytes of evenly spaced samples from each dataset, as (n, ...)."""
+def _sample(readers: Sequence[Reader], name: str, field: Field, max_rows: int = 0) -> NDArray[Any]:
+    """Read evenly spaced samples from each dataset, as (n, ...); by default `LOOKED_AT` bytes."""
+    max_rows = max_rows or max(1, LOOKED_AT // max(1, field.sample_bytes))
     parts = []
     for reader in readers:
         with Reader(reader.folder, driver="posix", verify=False, fields=[name]) as dataset:
-            max_rows = max(1, limit // max(1, field.sample_bytes))
             count = min(len(dataset), max_rows)
             if count:
                 rows = [index * len(dataset) // count for index in range(count)]

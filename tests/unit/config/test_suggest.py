@@ -208,18 +208,19 @@ def test_the_model_follows_from_shape_and_samples(facts: Facts, wanted: dict[str
     assert model_of(facts).items() >= wanted.items()
 
 
+@pytest.mark.parametrize("samples", [40, 300])  # of which all, or only some, are compared
 @pytest.mark.parametrize("ahead", [0, 1, 5])
 def test_a_forecast_gets_a_model_that_does_not_see_the_future(
-    tmp_path: Path, context: Any, ahead: int
+    tmp_path: Path, context: Any, ahead: int, samples: int
 ) -> None:
     """Also where another field lies beside what is forecast, and a few steps are missing."""
-    walks = np.random.default_rng(0).standard_normal((40, 69, 2)).cumsum(1).astype("f4")
+    walks = np.random.default_rng(0).standard_normal((samples, 69, 2)).cumsum(1).astype("f4")
     x, y = walks[:, :64], walks[:, ahead : ahead + 64, 1:].copy()
     y[:, 7] = 0
     if not ahead:
         y = y**2
     source = Source(
-        40, lambda low, high: {"x": x[low:high], "y": y[low:high]}, {"y": {"role": "label"}}
+        samples, lambda low, high: {"x": x[low:high], "y": y[low:high]}, {"y": {"role": "label"}}
     )
     write_dataset(source, tmp_path / "data", WriteOptions(1), context, lambda count: None)
     facts = collect([tmp_path / "data"], None, DataWish(), 1)
