@@ -134,6 +134,8 @@ class Choice(Section, frozen=True):
     KEY: ClassVar[str] = "name"
     REGISTRY: ClassVar[Registry[Any]]
     NONE: ClassVar[str] = ""  # the name that chooses nothing, where there is one
+    # Settings that are newer than the registry: an implementation's option of that name comes first
+    _OVERRIDABLE: ClassVar[tuple[str, ...]] = ()
 
     options: Section = NoOptions()
 
@@ -166,7 +168,7 @@ class Choice(Section, frozen=True):
         option_keys = kind.keys()
         settings, options = {}, {}
         for key, value in tree.items():
-            if key in known:
+            if key in known and not (key in cls._OVERRIDABLE and key in option_keys):
                 settings[key] = value
             elif key in option_keys:
                 options[key] = value

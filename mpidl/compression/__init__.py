@@ -51,6 +51,8 @@ class Compressor(ABC):
     any_order = False
     # Whether `reduce` keeps a CuPy array or a `TensorArray` on its GPU if the group uses NCCL
     _uses_nccl = False
+    # The fraction of a run that `sync.recipe` leaves uncompressed; 0 if it needs no recipe
+    _recipe_warmup: ClassVar[float] = 0.2
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -72,6 +74,9 @@ class Compressor(ABC):
             key: Identifier of the bucket, the same in every step.
             layout: Tensors of the buffer, for compressors that use their shapes.
         """
+
+    def _use_recipe(self) -> None:
+        """Switch on what `sync.recipe` changes after the warmup. Call it before `load_state`."""
 
     def _enqueue(self, values: Any, group: Group, key: str, layout: Layout = ()) -> None:
         """Run `reduce`, but leave checks that would wait for the GPU to `_check_enqueued`."""

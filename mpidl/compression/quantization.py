@@ -30,6 +30,7 @@ from mpidl.compression.error_feedback import Residuals, drop_nonfinite
 from mpidl.optim import RunState
 
 FLUSH = Exchange(0, NOTHING, 0, NOTHING, False)  # empty round that completes the pending one
+DAMPED_FEEDBACK = 0.03  # see `Sign`
 
 Parts = Sequence[NDArray[Any]]
 
@@ -45,6 +46,7 @@ class Quantized(Compressor):
     bits: ClassVar[int]
     block: ClassVar[int] = 1024
     _uses_nccl = True
+    _feedback_rate = 1.0  # the fraction of a residual that one step feeds back
 
     options: Compressor.Options
 
@@ -93,14 +95,17 @@ class Quantized(Compressor):
         on_device = self._stays_on_device(values, group)
         both = self._borrow("packets", 2 * size * nbytes, np.uint8, values if on_device else None)
         packets = _rows(both, 2 * size)  # to the ranks, then from the ranks
-        total = self.owner_residuals.of(key, (each,), values)
+        total = owned = self.owner_residuals.of(key, (each,), values)
+        if self._feedback_rate != 1:  # otherwise the parts are added to the residual itself
+            total = self._borrow("total", each, np.float32, values)
+            total[...] = 0
         residuals = self._sender_residual(key, parts)
         if on_device:
             self._scatter_by_nccl(parts, packets, total, residuals, group, key)
         else:
             rounds = self._scatter(parts, packets, total, residuals, group)
             run_rounds(rounds, both, comm=group, what="compressed reduce-scatter", name=key)
-        self._pack_total(total, packets[size + group.rank], parts[group.rank], group)
+        self._pack_total(total, owned, packets[size + group.rank], parts[group.rank], group)
         if on_device:
             all_gather(both[size * nbytes :], comm=group, name=key)
             for rank in _others(group):
@@ -190,16 +195,34 @@ class Quantized(Compressor):
         if residual is None:
             self.pack(part, packet, seed)
             return
-        ops_for(part).add_and_keep(part, residual)
+        if self._feedback_rate == 1:
+            ops_for(part).add_and_keep(part, residual)
+        else:
+            residual += part
+            part += residual * np.float32(self._feedback_rate)
         self.pack(part, packet, seed)
         self.unpack(packet, residual, -1)
         self._drop_nonfinite(packet, residual)
 
     def _pack_total(
-        self, total: NDArray[Any], packet: NDArray[Any], part: NDArray[Any], group: Group
+        self,
+        total: NDArray[Any],
+        residual: NDArray[Any],
+        packet: NDArray[Any],
+        part: NDArray[Any],
+        group: Group,
     ) -> None:
-        """Quantize `total`, the sum that this rank owns, and leave the quantization error in it."""
-        self.pack(total, packet, self._packet_seed(group.rank, group.size))
+        """Quantize `total`, the sum that this rank owns, into `packet` and `part`.
+
+        Args:
+            residual: Receives the quantization error. It may be `total` itself.
+        """
+        seed = self._packet_seed(group.rank, group.size)
+        if residual is not total:
+            self._pack_part(total, packet, residual, seed)
+            self.unpack(packet, part)
+            return
+        self.pack(total, packet, seed)
         self.unpack(packet, part)
         with np.errstate(invalid="ignore"):  # infinite sums, dropped below
             np.subtract(total, part, out=total)
@@ -269,6 +292,7 @@ class Int8(Quantized):
     """Stochastic int8 quantization with block scales: 1/4 of the bytes (Alistarh et al., 2017)."""
 
     bits = 8
+    _recipe_warmup = 0.0
 
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
         """Quantize to int8 with stochastic rounding, using one scale per block of elements."""
@@ -287,12 +311,20 @@ class Int8(Quantized):
 class Sign(Quantized):
     """1-bit quantization with per-block scales: 1/25 of the bytes (Seide et al., 2014).
 
-    Requires error feedback and a lower learning rate.
+    Requires error feedback. Feeding back the whole error at once delays the gradient by about a
+    step, which makes momentum oscillate. `sync.recipe` spreads the feedback over many steps.
     """
 
     bits = 1
     any_order = True
     block = 128
+    _recipe_warmup = 0.15
+
+    def _use_recipe(self) -> None:
+        self._feedback_rate = DAMPED_FEEDBACK
+        # These residuals are larger, so a run without the recipe must not load them.
+        self.residuals = Residuals("damped")
+        self.owner_residuals = Residuals("damped_owner")
 
     def pack(self, x: NDArray[Any], packet: NDArray[Any], seed: int) -> None:
         """Store the mean magnitude of each block of elements, followed by the sign bits."""
@@ -310,6 +342,7 @@ class Float16(Quantized):
     bits = 16
     any_order = True
     block = 32
+    _recipe_warmup = 0.0
     dtype: ClassVar[np.dtype[Any]] = FLOAT16
 
     def __init__(self, options: Compressor.Options | None = None, *, seed: int = 0) -> None:

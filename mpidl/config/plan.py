@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from mpidl.config.load import Config
 from mpidl.config.sections import TrainConfig
+from mpidl.config.sync import count_warmup_steps, recommend_recipe
 from mpidl.step import passes_per_rank
 
 MEASURED_HEADROOM = 2  # with gradient accumulation, a fast rank gets at most twice an even share
@@ -64,6 +65,11 @@ class RunPlan:
         if optim.schedule == "one_cycle":
             return 0
         return optim.warmup_steps or int(optim.warmup_epochs * self.epoch_steps)
+
+    @property
+    def exact_steps(self) -> int:
+        """The length of the warmup of compression, local SGD or gossip."""
+        return count_warmup_steps(self.config.sync, self.epoch_steps, self.total_steps)
 
     @property
     def milestones(self) -> list[int]:
@@ -146,6 +152,8 @@ class RunPlan:
             batch += f"; {servers} server(s)"
         if config.fault.mode == "spare":
             batch += f"; {config.fault.spares} spare(s)"
+        if self.exact_steps:
+            batch += f"; exact all-reduce up to step {self.exact_steps:,}"
         saves = f"checkpoints {_every(self.checkpoint_intervals)}"
         if config.checkpoint.every_minutes:
             saves += f" and {config.checkpoint.every_minutes:g} minute(s)"
@@ -167,7 +175,7 @@ class RunPlan:
         return text
 
     def find_unused(self, *, has_schedule: bool = True) -> Iterator[str]:
-        """Yield a note for each setting that cannot apply in this run, or only in part."""
+        """Yield a note for each setting that cannot apply in this run, or that the run lacks."""
         config = self.config
         end = f"the run ends at step {self.last_step:,}"
         limits = {
@@ -182,6 +190,10 @@ class RunPlan:
             yield f"train.max_steps is never reached: {end}; train.steps sets the length of a run"
         if has_schedule:
             yield from self._find_unused_schedule(end)
+            if config.optim.name in ("adam", "adamw"):
+                yield from recommend_recipe(config.sync, self.replicas)
+        if self.exact_steps >= self.last_step:
+            yield f"[sync] saves no traffic: its warmup has {self.exact_steps:,} steps, but {end}"
         counted = self.count_validations(self.last_step - 1)
         counted = max(counted - self.count_validations(self.warmup_steps), 0)
         if config.train.patience >= max(counted, 1):

@@ -12,6 +12,7 @@ from msgspec import Meta
 from mpidl.config.callbacks import TRACKERS, read_callback
 from mpidl.config.data import DataConfig as DataConfig
 from mpidl.config.data import Split as Split
+from mpidl.config.sync import SyncConfig as SyncConfig
 from mpidl.errors import ConfigError, nearest
 from mpidl.models import MODELS
 from mpidl.nn import LOSSES
@@ -30,7 +31,6 @@ from mpidl.options import (
     check_keys,
 )
 from mpidl.registry import Choice, Registry
-from mpidl.sync import STRATEGIES
 from mpidl.task import AUTO
 from mpidl.task import TaskConfig as TaskConfig
 from mpidl.usercode.code import is_code
@@ -365,24 +365,6 @@ class TrainConfig(Section, frozen=True):
             return
         remedy = f"choose at most {enough}, or a larger {place.name('global_batch')}"
         raise place.error(what, "micro_batches", remedy=remedy)
-
-
-class SyncConfig(Choice, frozen=True):
-    """Data parallelism: how ranks synchronize. The strategy's options go in the same section.
-
-    Attributes:
-        strategy: Data parallelism strategy. "allreduce" corresponds to DDP; "zero" is sharded data
-            parallel training, and FSDP with stage = 3. See docs/reference/strategies.md.
-        watchdog: Timeout in seconds after which waiting ranks report the missing ranks and abort
-            the job. 0 disables it. "auto" uses MPIDL_WATCHDOG if set, or else learns a timeout for
-            each phase of the run (docs/how-to/resuming.md).
-    """
-
-    KEY: ClassVar[str] = "strategy"
-    REGISTRY: ClassVar[Registry[Any]] = STRATEGIES
-
-    strategy: Annotated[str, OneOf(STRATEGIES)] = "allreduce"
-    watchdog: NotNegativeNumber | Literal["auto"] = "auto"
 
 
 class CheckpointConfig(Section, frozen=True):

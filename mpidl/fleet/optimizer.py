@@ -13,6 +13,7 @@ from mpidl.backend import Array
 from mpidl.collectives import all_reduce, broadcast
 from mpidl.comm import objects
 from mpidl.compat import with_former_arguments, with_former_names
+from mpidl.config.sync import recommend_recipe
 from mpidl.distributed.paddle import is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet import ranks
@@ -21,7 +22,7 @@ from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.modeling.build import build_strategy, localize_batch_norm
 from mpidl.nn import Loss, Model
-from mpidl.optim import Optimizer, Stateful
+from mpidl.optim import Adam, Optimizer, Stateful
 from mpidl.step import passes_per_rank
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
@@ -226,6 +227,9 @@ class DistributedOptimizer:
         )
         with self.context.fail_together("setting up the strategy"):
             self._settings.chosen.check(self._settings.options, run)
+        if isinstance(optimizer, Adam) and self.context.is_root:
+            for text in recommend_recipe(self._settings, self.context.size, in_loop=True):
+                logger.notice(text)
         self.model = model
         self.optimizer = optimizer
         self._loss = loss

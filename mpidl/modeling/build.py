@@ -26,6 +26,7 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
 from mpidl.config.features import RunFeatures, describe_layers
+from mpidl.config.sync import add_warmup
 from mpidl.data.admission import DataAccess
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.errors import ConfigError, DryRunError, ShapeError
@@ -515,6 +516,7 @@ def build_strategy(
 ) -> AnyStrategy:
     """Build the gradient synchronization strategy that `[sync]` selects. Collective."""
     check_compression(config, parameters)
+    run = add_warmup(config, run)
     strategy: AnyStrategy = config.chosen(parameters, context, config.options, run)
     is_packed = getattr(strategy, "compressor", None) is not None or config.strategy == "gossip"
     is_on_gpu = parameters.ops.name == "torch" and parameters.ops.memory > 0

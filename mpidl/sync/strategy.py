@@ -50,6 +50,9 @@ class RunInfo:
         autocasts: Whether PyTorch computes the model, so that mixed precision needs no 16-bit
             copy of the parameters; None if not yet known.
         concurrent: Whether other strategies of this process may send at the same time.
+        total_steps: Number of steps of the run; 0 if unknown.
+        warmup_steps: Steps with an exact all-reduce before a lossy method begins.
+        recipe: Whether a lossy method applies the corrections of `sync.recipe`.
     """
 
     ranks: int = 0
@@ -70,6 +73,9 @@ class RunInfo:
     changes_momentum: bool = False
     autocasts: bool | None = None
     concurrent: bool = False
+    total_steps: int = 0
+    warmup_steps: int = 0
+    recipe: bool = False
 
     @property
     def exact(self) -> bool:
@@ -262,6 +268,11 @@ class Strategy(ABC):
             "equal_shares": not cls.admits_unequal_shares,
             "altered_sums": not cls.sums_gradients(options),
         }
+
+    @classmethod
+    def _recipe_warmup(cls, options: Section) -> float | None:
+        """Return the fraction of a run that `sync.recipe` makes exact; None if no warmup exists."""
+        return None
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:

@@ -255,7 +255,7 @@ def _settings(strategy: str, compression: Any, options: dict[str, Any]) -> SyncC
 
 
 def _attach(optimizer: Any, exchange: StepExchange) -> None:
-    exchange.tracked.add_optimizer(optimizer)
+    exchange.add_optimizer(optimizer)
     with keeping_originals(optimized_tensors(optimizer) if exchange.context.rank else ()):
         exchange.start()
     exchange.allow_join()

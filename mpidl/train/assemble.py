@@ -222,7 +222,7 @@ def assemble_on(
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
     plan, feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
-    run = _complete_run_info(run, feed, context, division)
+    run = _complete_run_info(replace(run, total_steps=plan.total_steps), feed, context, division)
     replicas = division.replicas if division else context
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)

@@ -6,19 +6,15 @@ global batch, whose larger variance shortens Adam's steps.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
-
-import numpy as np
 
 from mpidl.backend import Array
 from mpidl.compat import differences
 from mpidl.log import logger
 from mpidl.optim import Adam, AdamW, Optimizer
 from mpidl.optim.sparse import SparseAdam
+from mpidl.sync.step_length import ESTIMATE_EVERY, estimate_noise, rate_factor
 
-SAMPLE = 4096  # elements from which the gradient noise is estimated
-ESTIMATE_EVERY = 8  # updates
 MOMENTUM_BYTES = 4 << 30  # limit of one server's momentum buffers
 
 
@@ -80,33 +76,9 @@ class UpdateCorrections:
         if self.is_enabled and self.workers > 1 and self._calls % ESTIMATE_EVERY == 0:
             self._warn_once()
             noise = estimate_noise(optimizer, optimizer.count // sharers)
-            self._factor = 1 / math.sqrt(1 - noise + noise / self.workers)
+            self._factor = rate_factor(noise, self.workers)
         self._calls += 1
         return self._factor
-
-
-def estimate_noise(adam: Optimizer, steps: int) -> float:
-    """Return the fraction of Adam's second moment that is variance, or 0 if it is unknown.
-
-    The second moment estimates mean^2 + variance. The squared first moment, after `steps` updates,
-    estimates mean^2 + c * variance, where c is the sum of the squared weights of its average.
-    """
-    beta1, beta2 = adam.decay_rates
-    ranges = adam.parameters.tables.dense_within(0, adam.state["first"].size)
-    if steps < 2 or not beta1 or not ranges:
-        return 0.0
-    stride = sum(b - a for a, b in ranges) // SAMPLE | 1  # odd, unlike most row lengths
-    first, second = (
-        np.concatenate([adam.ops.to_host(array[a:b:stride].copy()) for a, b in ranges], dtype=float)
-        for array in (adam.state["first"], adam.state["second"])
-    )
-    used = second > 0
-    if not used.any():
-        return 0.0
-    bias = 1 - beta1**steps
-    ratio = np.mean(first[used] ** 2 / second[used]) * (1 - beta2**adam.count) / bias**2
-    c = (1 - beta1) / (1 + beta1) * (2 - bias) / bias
-    return float(np.clip((1 - ratio) / (1 - c), 0, 1))
 
 
 class WorkerMomentum:

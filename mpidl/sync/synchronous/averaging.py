@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import astuple, replace
 
 import numpy as np
@@ -12,8 +13,11 @@ from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
+from mpidl.sync.step_length import LocalStepLength
 from mpidl.sync.strategy import RunInfo, StepScalars
-from mpidl.sync.synchronous.strategy import SynchronousStrategy
+from mpidl.sync.synchronous.strategy import SynchronousStrategy, Update
+
+RECIPE_WARMUP = 0.15  # fraction of the run, for local SGD and gossip
 
 
 class ParameterAveraging(SynchronousStrategy):
@@ -36,6 +40,29 @@ class ParameterAveraging(SynchronousStrategy):
         # parameters may differ; `replicas_differ` is also set if only the optimizers do
         self._diverged = False
         self._pending = StepScalars()
+        self._step_length = LocalStepLength(context.size)
+
+    def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:
+        """Take a step of the warmup, with gradients averaged over all ranks. Collective."""
+        sums = self.meet(scalars)
+        if not sums.failed:
+            gradients = self.parameters.gradients
+            share = scalars.count / max(sums.count, 1.0)
+            if sums.present:
+                share = scalars.present / sums.present
+            gradients *= gradients.dtype.type(share)
+            all_reduce(gradients, comm=self.group, name="gradients")
+            self.count_all_reduce(gradients, self.group)
+            update()
+        return sums
+
+    def _local_step(self, scalars: StepScalars, update: Update, step: int) -> None:
+        """Update this rank's replica from its own gradients, unless the rank has failed."""
+        if not scalars.failed:
+            corrects = self.run.recipe
+            with self._step_length.apply(self.optimizer, step) if corrects else nullcontext():
+                update()
+        self.diverge()
 
     def remember(self, scalars: StepScalars) -> StepScalars:
         """Store the failure and stop flags until the ranks next synchronize; return the rest."""
@@ -102,6 +129,7 @@ class ParameterAveraging(SynchronousStrategy):
             to_host = self.parameters.ops.to_host
             state.own |= {name: np.array(to_host(array)) for name, array in self._replica().items()}
             state.own["diverged"] = np.array([float(self._diverged)])
+        self._step_length.save(state)
         return state
 
     def load_state(self, state: RunState) -> None:
@@ -112,6 +140,8 @@ class ParameterAveraging(SynchronousStrategy):
             for name, array in replica.items():
                 array[...] = self.parameters.ops.to_device(state.own.pop(name))
         self._diverged = bool(state.take_number("diverged", 0.0))
+        if self.run.recipe:
+            self._step_length.load(state)
 
     def _replica(self) -> dict[str, Array]:
         buffers = self.optimizer.state if self.optimizer is not None else {}

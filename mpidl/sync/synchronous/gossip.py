@@ -17,7 +17,7 @@ from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
 from mpidl.sync.strategy import RunInfo, StepScalars
-from mpidl.sync.synchronous.averaging import ParameterAveraging
+from mpidl.sync.synchronous.averaging import RECIPE_WARMUP, ParameterAveraging
 from mpidl.sync.synchronous.strategy import Update
 from mpidl.sync.topology import GraphOptions, MixingWeights
 
@@ -51,6 +51,10 @@ class Gossip(ParameterAveraging):
     options: Options
 
     @classmethod
+    def _recipe_warmup(cls, options: Section) -> float | None:
+        return RECIPE_WARMUP
+
+    @classmethod
     def check(cls, options: Any, run: RunInfo) -> None:
         """Also check that the graph connects all ranks."""
         super().check(options, run)
@@ -66,6 +70,7 @@ class Gossip(ParameterAveraging):
         super().__init__(parameters, context, options, run)
         directed = self.options.push_sum
         self.graph = self.options.build(context.size, self.run.seed, directed=directed)
+        self._start_step = self.run.warmup_steps
         self.count = 0
         self.exchanges = 0
         self.weight = 1.0
@@ -73,12 +78,17 @@ class Gossip(ParameterAveraging):
 
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         self.count += 1
-        if not scalars.failed:
-            update()
-        self.diverge()
+        if self.count <= self._start_step:
+            return self._averaged_step(scalars, update)
+        self._local_step(scalars, update, self.count)
         if self.count % self.options.period == 0:
             self._mix()
         return self.meet(scalars) if self.count % MEET == 0 else self.remember(scalars)
+
+    @property
+    def reduces_gradients(self) -> bool:
+        """Return whether gradients are still averaged in every step, as during the warmup."""
+        return bool(self._start_step) and self.count <= self._start_step
 
     def _mix(self) -> None:
         """Replace the parameters with a weighted average of this rank's and its neighbors'."""
@@ -143,6 +153,8 @@ class Gossip(ParameterAveraging):
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
+        if self._start_step and self.optimizer is not None:  # if the run had another strategy
+            self.count = self.optimizer.count
         self.count = int(state.take_number("count", self.count))
         self.exchanges = int(state.take_number("exchanges", self.exchanges))
         self.weight = state.take_number("weight", 1.0)

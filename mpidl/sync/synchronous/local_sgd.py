@@ -8,13 +8,12 @@ import numpy as np
 from msgspec import Meta
 
 from mpidl.backend import Array
-from mpidl.collectives import all_reduce
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import LARGEST, Positive, Rate, Section, Share
 from mpidl.sync.strategy import RunInfo, StepScalars
-from mpidl.sync.synchronous.averaging import ParameterAveraging
+from mpidl.sync.synchronous.averaging import RECIPE_WARMUP, ParameterAveraging
 from mpidl.sync.synchronous.strategy import Update
 
 
@@ -22,7 +21,7 @@ class LocalSGD(ParameterAveraging):
     """Local SGD with periodic parameter averaging (McMahan et al., 2017; Stich, 2019).
 
     Replicas are weighted by the number of samples they have seen. Post-local SGD averages gradients
-    in every step until `start_epoch` (Lin et al., 2020). SlowMo applies outer momentum to the
+    in every step of a warmup (Lin et al., 2020). SlowMo applies outer momentum to the
     change between two averages (Wang et al., 2020).
 
     Attributes:
@@ -36,8 +35,8 @@ class LocalSGD(ParameterAveraging):
 
         Attributes:
             steps: Local steps between averages.
-            start_epoch: Epoch at which local steps begin. Earlier steps average gradients
-                (post-local SGD).
+            start_epoch: Epoch at which local steps begin (post-local SGD); equivalent to
+                warmup_epochs.
             slow_momentum: Outer momentum, applied to the change between averages (SlowMo).
             slow_rate: Outer learning rate, applied to the change between averages (SlowMo).
         """
@@ -49,6 +48,10 @@ class LocalSGD(ParameterAveraging):
 
     options: Options
 
+    @classmethod
+    def _recipe_warmup(cls, options: Section) -> float | None:
+        return RECIPE_WARMUP
+
     def __init__(
         self,
         parameters: FlatParameters,
@@ -58,6 +61,7 @@ class LocalSGD(ParameterAveraging):
     ) -> None:
         super().__init__(parameters, context, options, run)
         self.start_step = int(self.options.start_epoch * self.run.epoch_steps)
+        self.start_step = self.start_step or self.run.warmup_steps
         self.count = 0
         self.averages = 0
         self._samples = 0.0  # of this rank since the last average
@@ -72,10 +76,11 @@ class LocalSGD(ParameterAveraging):
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         self.count += 1
         if self.count <= self.start_step:
-            return self._averaged_step(scalars, update)
-        if not scalars.failed:
-            update()
-        self.diverge()
+            sums = self._averaged_step(scalars, update)
+            if self._slow is not None and not sums.failed:
+                self._slow.restart()
+            return sums
+        self._local_step(scalars, update, self.count)
         self._samples += scalars.count
         if (self.count - self.start_step) % self.options.steps:
             return self.remember(scalars)
@@ -88,22 +93,6 @@ class LocalSGD(ParameterAveraging):
     def reduces_gradients(self) -> bool:
         """Return whether gradients are still averaged in every step (before `start_step`)."""
         return self.count <= self.start_step
-
-    def _averaged_step(self, scalars: StepScalars, update: Update) -> StepScalars:
-        """Take an ordinary data-parallel step, with gradients averaged over all ranks."""
-        sums = self.meet(scalars)
-        if not sums.failed:
-            gradients = self.parameters.gradients
-            share = scalars.count / max(sums.count, 1.0)
-            if sums.present:
-                share = scalars.present / sums.present
-            gradients *= gradients.dtype.type(share)
-            all_reduce(gradients, comm=self.group, name="gradients")
-            self.count_all_reduce(gradients, self.group)
-            update()
-            if self._slow is not None:
-                self._slow.restart()
-        return sums
 
     def combine(self) -> None:
         self.average(self._samples)

@@ -17,6 +17,7 @@ import torch
 from mpidl import distributed as dist
 from mpidl.collectives import Group
 from mpidl.config import SyncConfig
+from mpidl.config.sync import recommend_recipe
 from mpidl.distributed.groups import resolve_group
 from mpidl.errors import ConfigError
 from mpidl.fleet.stopping import stops
@@ -24,9 +25,10 @@ from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.nn.torch.batch_norm import NormReduction
 from mpidl.optim import RunState
-from mpidl.sync import StepScalars, SynchronousStrategy
+from mpidl.sync import AllReduce, StepScalars, SynchronousStrategy
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
+from mpidl.torch.gradients.adam_steps import ADAMS
 from mpidl.torch.gradients.buffer import Flags, GradientBuffer, signature_of
 from mpidl.torch.gradients.tracking import TrackedParameters, owner_of
 from mpidl.torch.joining import members
@@ -148,6 +150,13 @@ class GradientExchange(ABC):
         buffer = self._buffer
         return tensor.requires_grad or (buffer is not None and id(tensor) in buffer.positions)
 
+    def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Track the parameters of an optimizer, and recommend the recipe if it is Adam."""
+        self.tracked.add_optimizer(optimizer)
+        if isinstance(optimizer, ADAMS) and self.context.is_root:
+            for text in recommend_recipe(self.settings, self.context.size, in_loop=True):
+                logger.notice(text)
+
     def _is_outdated(self) -> bool:
         tensors = list(filter(self._is_buffered, self.tracked.named.values()))
         signature = [] if self._buffer is None else self._buffer.signature
@@ -173,6 +182,8 @@ class GradientExchange(ABC):
             self._buffer = GradientBuffer(chosen, self.settings, self.context)
             if previous is not None and self.averages_locally:  # keeps the averaging schedule
                 vars(self._buffer.strategy)["count"] = vars(previous.strategy)["count"]
+            elif previous is not None and isinstance(self._buffer.strategy, AllReduce):
+                self._buffer.strategy.exchange.count = vars(previous.strategy)["exchange"].count
         if previous is None or len(chosen) > len(previous.slots):
             self._exchanges = 0
 

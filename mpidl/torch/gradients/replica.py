@@ -50,7 +50,7 @@ class ReplicaExchange(BackwardExchange):
 
     def attach(self, optimizer: Any) -> None:
         """Track an optimizer, and add the methods of Horovod's `DistributedOptimizer` to it."""
-        self.tracked.add_optimizer(optimizer)
+        self.add_optimizer(optimizer)
         if not hasattr(optimizer, "skip_synchronize"):
             # Instance attributes are not part of an optimizer's pickled state.
             optimizer.synchronize = partial(self._synchronize, id(optimizer))

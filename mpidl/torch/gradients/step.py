@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, proxy
 
 import torch
 
 from mpidl.patches.private import graph_task_id
 from mpidl.sync import StepScalars
+from mpidl.sync.synchronous.averaging import ParameterAveraging
+from mpidl.torch.gradients.adam_steps import ADAMS, TorchAdamSteps
 from mpidl.torch.gradients.exchange import GradientExchange
 
 # The exchange that got the first gradient of the latest backward pass, by the id of that pass
@@ -70,9 +72,12 @@ class StepExchange(GradientExchange):
         if buffer is None:
             update()
             return
-        # Post-local SGD averages gradients until its first local step.
-        progress = vars(buffer.strategy)
-        averages_gradients = progress["count"] < progress.get("start_step", 0)
+        strategy = buffer.strategy
+        assert isinstance(strategy, ParameterAveraging)
+        averages_gradients = vars(strategy)["count"] < strategy.run.warmup_steps
+        optimizer = self.tracked.optimizers[0]()
+        if isinstance(optimizer, ADAMS):
+            strategy._step_length.adam = TorchAdamSteps(proxy(optimizer))
         flags = buffer.empty_flags(outdated=False)
         if averages_gradients:
             buffer.reclaim()

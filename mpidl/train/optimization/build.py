@@ -10,6 +10,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.config.plan import RunPlan
+from mpidl.config.sync import recommend_recipe
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 from mpidl.modeling.build import build_optimizer
@@ -151,6 +152,7 @@ def build_rates(
     strategy.replicated = False  # a rank may be lost after some of a step's updates
     position = describe_run(config, steps, strategy.context)
     optimizers = ModuleOptimizers(layer, strategy.context, position, evaluator)
+    optimizers.adam_notes = tuple(recommend_recipe(config.sync, strategy.context.size))
     while evaluator is not None and not config.optim.ema:
         evaluator.weights = optimizers.applied
         evaluator = evaluator.final_test

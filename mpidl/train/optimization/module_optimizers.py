@@ -62,9 +62,11 @@ class ModuleOptimizers:
 
     Attributes:
         on_gradients: Called with the phase and its gradients by name before each optimizer step.
+        adam_notes: Logged if one of the optimizers is Adam or AdamW.
     """
 
     warmup = 0
+    adam_notes: tuple[str, ...] = ()
     on_gradients: Callable[[int, Mapping[str, Array | TableRows]], None] | None = None
 
     def __init__(
@@ -103,6 +105,9 @@ class ModuleOptimizers:
             logger.status(
                 f"warning: no optimizer of configure_optimizers trains {list_names(names)}"
             )
+        kinds = {kind.__name__ for each in bound.optimizers for kind in type(each).__mro__}
+        for text in self.adam_notes if kinds & {"Adam", "AdamW"} else ():
+            logger.info(text)
         if any(config.is_suspicious for config in bound.schedulers):
             logger.status(
                 'warning: OneCycleLR steps once per epoch; it may need "interval": "step"'

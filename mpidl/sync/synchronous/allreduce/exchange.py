@@ -44,9 +44,11 @@ class BucketExchange:
         exact: Use only algorithms with a fixed summation order.
         compressor: The gradient compressor, if any.
         overlap: See `choose_overlap`.
+        warmup_steps: Number of first steps in which the compressor is not used.
 
     Attributes:
         sent: Number of bytes that this rank has sent.
+        count: Number of steps finished.
     """
 
     parameters: FlatParameters
@@ -55,6 +57,7 @@ class BucketExchange:
     exact: bool
     compressor: Compressor | None
     overlap: str
+    warmup_steps: int = 0
 
     def __post_init__(self) -> None:
         overlap, on_device = self.overlap, self.parameters.ops.xp is not np
@@ -63,6 +66,7 @@ class BucketExchange:
         enter = self._side.enter if self._side is not None else None
         self.thread = CommunicationThread(enter) if overlap == "thread" else None
         self._sent = 0
+        self.count = 0
 
     @property
     def sent(self) -> int:
@@ -88,16 +92,24 @@ class BucketExchange:
             self._side.join()
         if self.compressor is not None:
             self.compressor._check_enqueued(self.group)
+        self.count += 1
 
     def _sum(self, bucket: Bucket) -> None:
         part = self.parameters.message[bucket.start : bucket.stop]
-        if self.compressor is not None:
-            self._sum_compressed(part, bucket, self.compressor)
-            return
-        self._sent += all_reduce_bytes(part.nbytes, self.group.size)
-        all_reduce(
-            part, comm=self.group, algorithm=self.algorithm, exact=self.exact, name=bucket.name
-        )
+        compressor = self.compressor
+        if compressor is None:
+            self._sum_exactly(part, bucket.name)
+        elif self.count >= self.warmup_steps:
+            self._sum_compressed(part, bucket, compressor)
+        else:
+            # `overlap` suits the compressor's transport, so the warmup must use the same one.
+            on_device = compressor._stays_on_device(part, self.group)
+            with nullcontext(part) if on_device else host_view(part) as values:
+                self._sum_exactly(values, bucket.name)
+
+    def _sum_exactly(self, values: Array, name: str) -> None:
+        self._sent += all_reduce_bytes(values.nbytes, self.group.size)
+        all_reduce(values, comm=self.group, algorithm=self.algorithm, exact=self.exact, name=name)
 
     def _sum_compressed(self, part: Array, bucket: Bucket, compressor: Compressor) -> None:
         layouts = bucket.layouts(self.parameters)

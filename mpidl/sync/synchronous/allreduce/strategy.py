@@ -115,6 +115,11 @@ class AllReduce(SynchronousStrategy):
         }
 
     @classmethod
+    def _recipe_warmup(cls, options: Section) -> float | None:
+        choice = getattr(options, "compression", CompressionChoice())
+        return None if choice.name == "none" else getattr(choice.chosen, "_recipe_warmup", None)
+
+    @classmethod
     def sums_gradients(cls, options: Any) -> bool:
         return options.compression.name == "none" and not options.noise_scale
 
@@ -134,6 +139,8 @@ class AllReduce(SynchronousStrategy):
         self.compressor: Compressor | None = chosen.compression.create(self.run.seed)
         if self.compressor is not None:
             self.has_error_feedback = getattr(self.compressor.options, "error_feedback", False)
+            if self.run.recipe:
+                self.compressor._use_recipe()
         if chosen.masked and context.size > 1:
             from mpidl.sync.synchronous.allreduce.masked import MaskedSum
 
@@ -162,6 +169,7 @@ class AllReduce(SynchronousStrategy):
             exact=self.run.exact,
             compressor=self.compressor,
             overlap=self.overlap if context.size > 1 else "off",
+            warmup_steps=0 if chosen.masked else self.run.warmup_steps,
         )
         self.meter = None
         if chosen.noise_scale and context.size > 1:
@@ -309,12 +317,17 @@ class AllReduce(SynchronousStrategy):
         state = super().state()
         if self.compressor is not None:
             state.add("compression", self.compressor.state())
+        if self.exchange.warmup_steps:
+            state.set_numbers(exchanges=self.exchange.count)
         if self.meter is not None:
             state.add("noise", self.meter.state())
         return state
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
+        # A run that had no warmup has not stored the count.
+        updates = self.exchange.count if self.optimizer is None else self.optimizer.count
+        self.exchange.count = int(state.take_number("exchanges", updates))
         if self.compressor is not None:
             saved = state.take_section("compression")
             unused = split_state(saved, self._bucket_names())  # other bucket sizes now
