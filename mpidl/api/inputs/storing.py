@@ -236,6 +236,8 @@ def store_samples(
     digest, apart = _compare(source, given.partitioned, context)
     _check_label(source, wish, context)
     notes = [*source.notes, coding.note] if coding.note else [*source.notes]
+    if wish.task == "language_model" and given.train.y is not None:
+        notes.append("y is not used: a language model predicts each token of x from those before")
     held_out = {VALIDATION: given.validation, TEST: given.test}
     shares = {split: share for split, share in held_out.items() if isinstance(share, float | int)}
     shares = {split: share for split, share in shares.items() if share}

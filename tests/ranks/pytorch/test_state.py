@@ -134,6 +134,8 @@ EXCHANGES = {
     "int8": {"compression": "int8"},
     "local_sgd": {"strategy": "local_sgd", "steps": 2},
     "gossip": {"strategy": "gossip"},
+    "warmup": {"compression": "sign", "recipe": True, "warmup_steps": 5},
+    "recipe": {"strategy": "local_sgd", "steps": 2, "recipe": True, "warmup_steps": 2},
 }
 
 

@@ -242,6 +242,7 @@ OTHER = {
         {"compression": {"name": "topk", "error_feedback": False}},
         "compression.residual",
     ),
+    "recipe": ({"compression": "sign", "recipe": True}, {"recipe": False}, "compression.damped"),
     "buckets": (
         {"compression": "int8", "overlap": "layers", "bucket_mib": 0.002},
         {"overlap": "off"},

@@ -15,7 +15,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import MpidlError
 from mpidl.models import build_layers
 from mpidl.nn import CrossEntropy, Model
-from mpidl.optim import SGD
+from mpidl.optim import SGD, AdamW
 from mpidl.options import Place
 from mpidl.sync import STRATEGIES, RunInfo, Strategy
 from mpidl.train.step.device_step import QueuedModelResults, can_queue
@@ -41,6 +41,9 @@ CASES: list[tuple[str, dict[str, Any]]] = [
         ("allreduce", {"compression": {"name": name}, "overlap": "layers"})
         for name in ("fp16", "sign", "powersgd")
     ),
+    ("allreduce", {"compression": {"name": "sign"}, "overlap": "layers", "recipe": True}),
+    ("allreduce", {"compression": {"name": "topk", "ratio": 1}, "recipe": True}),
+    ("gossip", {"recipe": True}),
 ]
 
 
@@ -65,14 +68,20 @@ def train(
     model = Model(build_layers("mlp", (12,), 5, {"hidden": (60, 50, 40)}), (12,), ops)
     kind = STRATEGIES[name]
     small = {"bucket_mib": 4000 / 2**20} if name in ("allreduce", "zero") else {}
-    options = kind.Options.read(settings | small, Place())
+    settings = settings | small
+    recipe = settings.pop("recipe", False)
+    options = kind.Options.read(settings, Place())
     run = RunInfo(
         ranks=context.size,
         micro_batches=micro_batches * context.size,
         host_memory=ops.name == "numpy",
+        warmup_steps=2 * recipe,
+        recipe=recipe,
     )
     strategy: Any = kind(model.parameters, context, options, run)
     optimizer = SGD(strategy.shard, ops)
+    if recipe and name == "gossip":
+        optimizer = AdamW(strategy.shard, ops, eps=0.01)
     strategy.initialize(0)
     strategy.start()
     made = StepOptions(micro_batches, clip_norm=0.5, graphs="auto")

@@ -68,6 +68,22 @@ TREES: dict[str, dict[str, Any]] = {
     },
     "dropout": {"model": {"name": "vit", "size": "tiny", "dropout": 0.2}},
 }
+LOSSY = {
+    "sign": {"compression": "sign"},
+    "powersgd": {"compression": "powersgd"},
+    "local_sgd": {"strategy": "local_sgd"},
+    "gossip": {"strategy": "gossip"},
+}
+TREES |= {  # the run stops after, at the end of, or within the warmup
+    f"{name}, recipe, warmup {steps}": {
+        "sync": LOSSY[name] | {"recipe": True, "warmup_steps": steps},
+        "optim": {"name": "adamw", "lr": 0.003, "weight_decay": 0.1},
+    }
+    for name, steps in [
+        *((name, steps) for name in ("sign", "local_sgd", "gossip") for steps in (6, STOP + 3)),
+        ("powersgd", STOP),
+    ]
+}
 NET = {"name": "tests.support.own_modules:Net"}
 LONE = NET | {"synchronized": False}  # each rank has statistics of its own
 TREES |= {
