@@ -197,10 +197,6 @@ setup(
             )
             for name in ("bind", "product")
         ),
-        # without OpenSSL's headers the library cryptography seals messages instead
-        Extension(
-            "mpidl._kernels.seal", ["kernels/python/seal.c"], libraries=["crypto"], optional=True
-        ),
     ],
     cmdclass={"build_ext": BuildKernels},
 )

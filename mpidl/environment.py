@@ -32,6 +32,18 @@ _JOB_PREFIXES = (
 )
 
 
+def job_id() -> str:
+    """Return the scheduler's id of this job, or an empty string outside a batch job."""
+    value = next(filter(None, map(os.environ.get, JOB_ID_VARIABLES)), "")
+    return value[:100] if value.isprintable() else ""
+
+
+def restart_count() -> int:
+    """Return how often SLURM has requeued this job; other schedulers do not report it."""
+    value = os.environ.get("SLURM_RESTART_COUNT", "")[:9]
+    return int(value) if value.isdecimal() else 0
+
+
 def outside_job(*more: str) -> dict[str, str]:
     """Return a copy of the environment without MPI launcher variables, for use in a subprocess.
 

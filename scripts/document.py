@@ -479,13 +479,13 @@ SUBJECTS = {
     "Commands and Python API": "__main__ cli api doctor check config testing step",
     "Jobs and scripts": "cluster launch fault observe report",
     "Training": "train modeling task finetune optim augment privacy checkpoint",
-    "Models and kernels": "models nn pretrained backend accelerator usercode patches hub",
+    "Models and kernels": "models nn pretrained backend accelerator usercode patches",
     "Communication": "torch fleet distributed sync compression parallel collectives comm "
     "performance autoload",
     "Inference": "serving inference generation",
-    "Data and files": "data storage security files sharedfs paths",
+    "Data and files": "data storage security files",
     "Foundations": "registry options environment compat migrations extras errors log messages "
-    "installed synonyms",
+    "installed",
 }
 
 

@@ -104,7 +104,7 @@ start_sections() {  # start_sections NAME
     static) section "static tests" tests --tier=both tests/static ;; # one process parses the tree
     unit)
         section "unit tests" tests "${workers[@]}" -m "not mpi and not slurm and not peer" \
-            --ignore=tests/{arm,contract,interpreted,jobs,ranks,static,versions} tests
+            --ignore=tests/{arm,gpu/contract,gpu/ptx/runs,jobs,ranks,static,versions} tests
         ;;
     mpi)
         [ "$tier" != quick ] || counts=(3 2)
@@ -122,7 +122,7 @@ start_sections() {  # start_sections NAME
         section "jobs under mpirun" tests --timeout=400 "${workers[@]}" tests/jobs
         ;;
     devices)
-        reason=$(python -c 'from tests.emulated import find_obstacle; print(find_obstacle())') ||
+        reason=$(python -c 'from tests.gpu.mock_torch import find_obstacle; print(find_obstacle())') ||
             exit
         if [ -n "$reason" ]; then
             echo "SKIPPED [0] tests/ranks/devices: $reason" >"$logs/devices.log"
@@ -177,9 +177,9 @@ start_sections() {  # start_sections NAME
         scripts/setup.sh cuda
         needs "CuPy without a GPU" "CuPy could not be installed" test -x "$venv/cuda/bin/python" ||
             return 0
-        section "CuPy on the PTX interpreter" tests --timeout=3600 tests/interpreted
+        section "CuPy on the PTX interpreter" tests --timeout=3600 tests/gpu/ptx/runs
         [ "$tier" = quick ] || PYTHONPATH=. section "CuPy without a GPU" \
-            "$venv/cuda/bin/python" -m pytest -q tests/contract
+            "$venv/cuda/bin/python" -m pytest -q tests/gpu/contract
         ;;
     peer)
         needs "tests with PEFT, Lightning, Paddle and trackers" "run make setup-peers" \

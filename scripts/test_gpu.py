@@ -186,7 +186,7 @@ def main() -> int:
     end = time.monotonic() + 60 * args.minutes
     replaced = prepare()
     if args.dry:
-        from tests.standin import fake_cupy
+        from tests.gpu.mock_cupy import fake_cupy
 
         fake_cupy.install()
     if args.trials:

@@ -30,9 +30,9 @@ import mpidl  # loads MPI before anything can import h5py
 
 isolate_account()
 if "MPIDL_TEST_DEVICE" in os.environ:
-    from tests import emulated
+    from tests.gpu import mock_torch
 
-    emulated.install(os.environ["MPIDL_TEST_DEVICE"])
+    mock_torch.install(os.environ["MPIDL_TEST_DEVICE"])
 pytest.register_assert_rewrite(
     *(
         module.name
@@ -42,7 +42,7 @@ pytest.register_assert_rewrite(
 )
 pytest_plugins = ["tests.support.tiers"]
 SEED = os.environ.get("SEED", "")
-# The GPU that PyTorch can use: a mode of `tests.emulated`, "cupy" for a real one, or None
+# The GPU that PyTorch can use: a mode of `tests.gpu.mock_torch`, "cupy" for a real one, or None
 TORCH_GPU = "cupy" if os.environ.get("MPIDL_TEST_GPU") == "1" else os.getenv("MPIDL_TEST_DEVICE")
 hypothesis.settings.register_profile(
     "mpidl",
@@ -103,7 +103,7 @@ def _forget_encrypted_inputs() -> None:
 @pytest.fixture(autouse="MPIDL_TEST_DEVICE" in os.environ)
 def _reject_races() -> Generator[None]:
     """Fail a test in which a real GPU could have reordered two accesses to the same memory."""
-    from tests.emulated import order
+    from tests.gpu.mock_torch import order
 
     yield
     races = order.take_races()
@@ -122,7 +122,7 @@ def _hide_gpu_drivers(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 def _cupy_ops() -> Any:
     if os.environ.get("MPIDL_TEST_GPU") != "1":
-        from tests.standin import device, fake_cupy
+        from tests.gpu.mock_cupy import device, fake_cupy
 
         fake_cupy.install()
         device.abandon_captures()

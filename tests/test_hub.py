@@ -14,13 +14,13 @@ from typing import Any
 import pytest
 
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.hub import find_file
 from mpidl.pretrained.folder import open_folder
+from mpidl.pretrained.hub import find_file
 
 FILE = "model.safetensors"
 FRESH_PROCESS = """
 from mpidl.errors import ConfigError
-from mpidl.hub import find_file
+from mpidl.pretrained.hub import find_file
 
 print(find_file("owner/model", "model.safetensors", beside="config.json").read_text())
 try:
@@ -49,7 +49,9 @@ def asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[str, st
 
     monkeypatch.setattr(hub, "model_info", list_files)
     monkeypatch.setattr(hub, "hf_hub_download", download)
-    monkeypatch.setattr("mpidl.hub._listing", lambda snapshot, place: tmp_path / "listing")
+    monkeypatch.setattr(
+        "mpidl.pretrained.hub._listing", lambda snapshot, place: tmp_path / "listing"
+    )
     monkeypatch.chdir(tmp_path)
     return fetched
 

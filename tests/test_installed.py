@@ -88,12 +88,11 @@ def test_an_installed_package_has_its_manual(tmp_path):
     assert pages and all(page.is_file() and page.is_relative_to(site) for page in pages)
 
 
-@pytest.mark.parametrize(("name", "header"), [("bind", "Python.h"), ("seal", "OpenSSL")])
-def test_doctor_reports_a_missing_binding(monkeypatch, name, header):
+def test_doctor_reports_a_missing_binding(monkeypatch):
     assert set(BINDINGS) == {path.stem for path in ROOT.glob("kernels/python/*.c")}
-    monkeypatch.setitem(sys.modules, f"mpidl._kernels.{name}", None)
+    monkeypatch.setitem(sys.modules, "mpidl._kernels.bind", None)
     (finding,) = check_bindings()
-    assert finding.state == "note" and header in finding.advice
+    assert finding.state == "note" and "Python.h" in finding.advice
 
 
 def test_the_entry_point_for_pytorch_is_not_user_code():

@@ -37,6 +37,7 @@ from mpidl.data.custom.dataset import is_map_style
 from mpidl.data.custom.names import is_custom_dataset, name_object, names_dataset, offer_objects
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import STOPPED, ConfigError, MpidlError
+from mpidl.files.paths import expand_path
 from mpidl.log import logger
 from mpidl.modeling.custom.build import is_custom
 from mpidl.modeling.datasets import (
@@ -49,7 +50,6 @@ from mpidl.modeling.datasets import (
 from mpidl.modeling.model_source import is_module
 from mpidl.nn.torch.memory import release_memory
 from mpidl.options import Place
-from mpidl.paths import expand_path
 from mpidl.storage import Operation, SecurityConfig, current_operation, open_channel, site_security
 from mpidl.task.spec import CUSTOM
 from mpidl.train.feed.custom_data import describe_training

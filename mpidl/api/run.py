@@ -19,10 +19,10 @@ from mpidl.api.training import Records
 from mpidl.comm import launcher
 from mpidl.comm.context import current, single_rank
 from mpidl.errors import ConfigError
-from mpidl.fault.lock import check_unlocked
+from mpidl.files.lock import check_unlocked
+from mpidl.files.paths import expand_path
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot
-from mpidl.paths import expand_path
 from mpidl.report.charts import plot_run
 from mpidl.storage import Operation
 from mpidl.task.metrics import describe_metrics

@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
-from mpidl import sharedfs
 from mpidl.api.settings import Tree, essential, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
 from mpidl.errors import CheckpointError, ConfigError
-from mpidl.fault.lock import POLL_SECONDS, RunLockError, acquire_lock
-from mpidl.files import partial_path, publish, write_file
+from mpidl.files import partial_path, publish, sharedfs, write_file
+from mpidl.files.lock import POLL_SECONDS, RunLockError, acquire_lock
 from mpidl.observe.metrics import read_metrics
 from mpidl.storage import is_sealed, signature_path
 from mpidl.train.observers.metrics import METRICS

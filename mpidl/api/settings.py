@@ -20,10 +20,10 @@ from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, nearest
+from mpidl.files.paths import expand_settings
 from mpidl.modeling.model_source import is_module, name_model
 from mpidl.nn.torch.lightning.classes import defines
-from mpidl.paths import expand_settings
-from mpidl.synonyms import find_setting, setting_hint
+from mpidl.options.synonyms import find_setting, setting_hint
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import is_code

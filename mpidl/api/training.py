@@ -16,8 +16,8 @@ from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
 from mpidl.errors import ConfigError
-from mpidl.fault.lock import check_unlocked
 from mpidl.files import write_file
+from mpidl.files.lock import check_unlocked
 from mpidl.log import current_writer, logger
 from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers

@@ -16,11 +16,10 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint, step_in_name
 from mpidl.environment import SAVED
 from mpidl.errors import UNDECODABLE, CheckpointError
-from mpidl.files import write_file
+from mpidl.files import sharedfs, write_file
 from mpidl.log import logger
 
 

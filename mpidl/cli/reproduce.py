@@ -114,7 +114,7 @@ def _configuration(provenance: Provenance, args: ReproduceCommand) -> Config:
     from mpidl.config import build_config
     from mpidl.config.inputs import EXPANDED
     from mpidl.config.load import override
-    from mpidl.paths import expand_settings
+    from mpidl.files.paths import expand_settings
     from mpidl.usercode.allowed import distrust
 
     chosen = provenance.chosen

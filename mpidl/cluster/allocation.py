@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.work import SavedWork
-from mpidl.comm.launcher import job_id
 from mpidl.compat import differences
+from mpidl.environment import job_id
 from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.notes import JobNotes

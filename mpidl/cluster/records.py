@@ -8,10 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.environment import JOBS
 from mpidl.errors import UNDECODABLE
-from mpidl.files import write_file
+from mpidl.files import sharedfs, write_file
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 

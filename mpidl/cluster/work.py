@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from mpidl import sharedfs
+from mpidl.files import sharedfs
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.identity import NAME, read_run_record
 from mpidl.launch.settings import PLACEHOLDER

@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl.environment import JOB_ID_VARIABLES, RANK_VARIABLES
+from mpidl.environment import RANK_VARIABLES
+from mpidl.environment import job_id as job_id
 from mpidl.errors import PlatformError
 
 # In order of precedence: if mpirun runs inside an srun task, mpirun's size is the right one.
@@ -207,23 +208,12 @@ def parse_srun_types(output: str) -> list[str]:
 _is_parallel = True
 
 
-def job_id() -> str:
-    """Return the scheduler's id of this job, or an empty string outside a batch job."""
-    value = next(filter(None, map(os.environ.get, JOB_ID_VARIABLES)), "")
-    return value[:100] if value.isprintable() else ""
-
-
 def array_task() -> str:
     """Return the index of this task in its job array, or an empty string outside an array."""
     index = read_count(["MPIDL_TASK", "SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX"], -1)
     if index < 0:  # LSF counts from 1
         index = read_count(["LSB_JOBINDEX"], 0) - 1
     return str(index) if index >= 0 else ""
-
-
-def restart_count() -> int:
-    """Return how often SLURM has requeued this job; other schedulers do not report it."""
-    return read_count(["SLURM_RESTART_COUNT"], 0)
 
 
 def set_parallel(is_parallel: bool) -> None:

@@ -387,11 +387,19 @@ mpidl.train.step.rates mpidl.train.optimization.build
 _FIFTH_ROWS = """
 mpidl.backend.cuda.checks.ways mpidl.backend.cuda.checks.fast_paths
 mpidl.distributed.values mpidl.comm.codec
+mpidl.fault.lock mpidl.files.lock
 mpidl.generation.pretrained mpidl.generation.transformers_engine
+mpidl.hub mpidl.pretrained.hub
 mpidl.inference.custom.job mpidl.inference.jobs.job
 mpidl.inference.export.adapter mpidl.inference.export.folder
 mpidl.nn.torch.cuda mpidl.nn.torch.device
 mpidl.nn.torch.snapshot.generators mpidl.usercode.generators
+mpidl.paths mpidl.files.paths
+mpidl.sharedfs mpidl.files.sharedfs
+mpidl.sharedfs.kinds mpidl.files.sharedfs.kinds
+mpidl.sharedfs.lookup mpidl.files.sharedfs.lookup
+mpidl.sharedfs.pages mpidl.files.sharedfs.pages
+mpidl.synonyms mpidl.options.synonyms
 """
 
 MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())

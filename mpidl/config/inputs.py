@@ -14,7 +14,7 @@ from mpidl.data.admission import manifest_digest
 from mpidl.data.custom.names import is_custom_dataset, names_dataset
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.paths import map_settings
+from mpidl.files.paths import map_settings
 from mpidl.storage import SECURITY_PATHS
 from mpidl.usercode.code import SUFFIX
 

@@ -37,10 +37,10 @@ from mpidl.environment import SECURITY
 from mpidl.errors import ConfigError
 from mpidl.fault import FaultConfig
 from mpidl.files import read_toml
+from mpidl.files.paths import expand_settings
 from mpidl.models.defaults import add_former_defaults, add_new_defaults
 from mpidl.options import Place, Section
 from mpidl.parallel.section import ParallelConfig
-from mpidl.paths import expand_settings
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.storage import Access, SecurityConfig, open_channel, site_security
 from mpidl.sync import RunInfo
@@ -269,8 +269,8 @@ def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
         return
     if weights.endswith(".h5"):  # a checkpoint of a run, whose file run.toml has the section
         return
-    from mpidl.hub import find_file
     from mpidl.models.weights import read_settings
+    from mpidl.pretrained.hub import find_file
 
     path = find_file(weights, "model.safetensors", beside="config.json")
     if read_settings(path).get("name") == "gpt":  # this file may override the end-of-text token

@@ -73,7 +73,6 @@ BINDINGS = {
     "bind": "kernel calls",
     "product": "small matmuls",
     "fast_shared": "small all-reduces",
-    "seal": "encryption",
 }
 
 
@@ -87,12 +86,10 @@ def check_bindings() -> list[Finding]:
             missing.append(purpose)
     if not missing:
         return [Finding("C bindings", "all compiled")]
-    needed = []
-    if missing != [BINDINGS["seal"]]:
-        needed.append("a C compiler and Python.h (python3-dev, or a module's or conda's Python)")
-    if BINDINGS["seal"] in missing:
-        needed.append("OpenSSL's headers (libssl-dev)")
-    advice = f"slower code replaces them; reinstall mpidl with {', and '.join(needed)}"
+    advice = (
+        "slower code replaces them; reinstall mpidl with a C compiler and Python.h (python3-dev, "
+        "or a module's or conda's Python)"
+    )
     return [Finding("C bindings", f"missing for {', '.join(missing)}", "note", advice)]
 
 

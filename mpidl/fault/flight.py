@@ -29,11 +29,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from mpidl import sharedfs
 from mpidl.comm import journal
 from mpidl.comm.phases import PHASES
 from mpidl.errors import DataError
-from mpidl.files import reading
+from mpidl.files import reading, sharedfs
 
 STACKS_SUFFIX = ".stacks"
 TEXT_BYTES, SIGNAL_BYTES = 1 << 18, 1 << 12  # of a rank's text area, and of the signals in it

@@ -23,8 +23,8 @@ from mpidl.comm.activity import on_messages
 from mpidl.comm.context import Context
 from mpidl.comm.phases import PHASES
 from mpidl.errors import ConfigError, nearest
+from mpidl.files.sharedfs import exists
 from mpidl.log import logger
-from mpidl.sharedfs import exists
 
 KINDS: Mapping[str, str] = {
     "kill": "ends at once, as by kill -9",

@@ -23,7 +23,6 @@ from time import monotonic
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from mpidl import sharedfs
 from mpidl.comm import journal, phases
 from mpidl.errors import MpidlError
 from mpidl.fault import flight
@@ -37,6 +36,7 @@ from mpidl.fault.flight import (
     NodeSlot,
     Stacks,
 )
+from mpidl.files import sharedfs
 from mpidl.log import logger
 
 if TYPE_CHECKING:  # a launched script must be the first to import NumPy

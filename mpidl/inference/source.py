@@ -147,8 +147,8 @@ def _is_run(path: Path) -> bool:
 def is_pretrained(path: Path) -> bool:
     """Return whether a name is a Hugging Face folder or could be on the Hub, without a download."""
     from mpidl import checkpoint as ckpt
-    from mpidl.hub import MODEL
     from mpidl.pretrained.folder import ADAPTER, CONFIG
+    from mpidl.pretrained.hub import MODEL
 
     if (path / CONFIG).is_file() or (path / ADAPTER).is_file():
         with suppress(CheckpointError):
@@ -178,8 +178,8 @@ def _locate(path: Path, options: ModelOptions) -> ModelSource:
 
 
 def _locate_code(name: str, options: ModelOptions) -> ModelSource:
-    from mpidl.hub import WEIGHTS, find_file, list_shards
     from mpidl.pretrained.folder import pickle_error
+    from mpidl.pretrained.hub import WEIGHTS, find_file, list_shards
     from mpidl.usercode.code import split_name
 
     code, weights = Path(split_name(name, "the model")[0]), Path(options.weights)

@@ -18,10 +18,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
-from mpidl.files import write_file
+from mpidl.files import sharedfs, write_file
 from mpidl.launch import identity
 from mpidl.launch.files import runs
 from mpidl.launch.files.contents import find_defect, holds_optimizer

@@ -21,12 +21,11 @@ from pathlib import Path
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.comm import launcher
 from mpidl.comm.mpi import set_limit
 from mpidl.errors import UNDECODABLE, PlatformError
-from mpidl.files import write_file
-from mpidl.sharedfs.kinds import is_local
+from mpidl.files import sharedfs, write_file
+from mpidl.files.sharedfs.kinds import is_local
 
 # The first of these groups that a launcher sets is equal on all ranks, and differs between jobs.
 JOB_NAMES = (

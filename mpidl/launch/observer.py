@@ -25,14 +25,13 @@ from weakref import WeakSet
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.accelerator.gpus import current_gpu, device_module
 from mpidl.comm import phases
 from mpidl.errors import LOST, STOPPED, UNDECODABLE, ConfigError
 from mpidl.fault import flight
 from mpidl.fault.flight import NodeSlot
 from mpidl.fault.recorder import Recorder
-from mpidl.files import write_file
+from mpidl.files import sharedfs, write_file
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding

@@ -69,7 +69,7 @@ def _read_normalization(
     names: list[str], weights: str
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and std of pixels in [0, 255]; empty unless the models declare one pair."""
-    from mpidl.hub import find_file, read_json_config
+    from mpidl.pretrained.hub import find_file, read_json_config
 
     declared: list[Any] = []
     if weights:  # as timm writes it

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 import mpidl
-from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE, DataError
+from mpidl.files import sharedfs
 
 LAUNCH_VERSION = 1  # also of the files of mpidl 0.5.0, which do not record it
 

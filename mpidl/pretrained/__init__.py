@@ -1,4 +1,4 @@
 """Hugging Face models: their folders, processors and modules, for training and inference.
 
-`folder` and `sentence` do not import PyTorch. The other modules need transformers.
+`hub`, `folder` and `sentence` do not import PyTorch. The other modules need transformers.
 """

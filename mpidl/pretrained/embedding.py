@@ -9,8 +9,8 @@ import torch
 
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
-from mpidl.hub import WEIGHTS
 from mpidl.pretrained.folder import PICKLED, loading, pickle_error
+from mpidl.pretrained.hub import WEIGHTS
 from mpidl.pretrained.sentence import EmbeddingRecipe, EmbeddingStage
 
 

@@ -12,7 +12,14 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError, MpidlError, SecurityError
-from mpidl.hub import INDEX, WEIGHTS, find_snapshot, list_shards, read_json_config, weight_files
+from mpidl.pretrained.hub import (
+    INDEX,
+    WEIGHTS,
+    find_snapshot,
+    list_shards,
+    read_json_config,
+    weight_files,
+)
 from mpidl.usercode.stored_models import stored_folder
 
 CONFIG, ADAPTER = "config.json", "adapter_config.json"

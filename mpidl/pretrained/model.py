@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
-from mpidl.hub import read_json_config
 from mpidl.pretrained.embedding import EmbeddingHead
 from mpidl.pretrained.folder import (
     ADAPTER,
@@ -27,6 +26,7 @@ from mpidl.pretrained.folder import (
     remote_code_error,
     unsupported_model,
 )
+from mpidl.pretrained.hub import read_json_config
 from mpidl.pretrained.packing import packing, supports_packing
 from mpidl.pretrained.processor import IGNORED, IMAGE_FILES, ModelKind, Processor
 from mpidl.pretrained.sentence import MODULES, EmbeddingRecipe, read_recipe

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from mpidl.errors import ConfigError
-from mpidl.hub import read_json_config
+from mpidl.pretrained.hub import read_json_config
 
 MODULES = "modules.json"
 # The key in a pooling configuration -> the mode, in the order in which modes are concatenated

@@ -13,10 +13,10 @@ import msgspec
 
 from mpidl.errors import ConfigError
 from mpidl.files import read_toml
-from mpidl.hub import MODEL
+from mpidl.files.paths import expand_path, map_settings
 from mpidl.inference.source import ModelOptions
 from mpidl.options import Place, Section
-from mpidl.paths import expand_path, map_settings
+from mpidl.pretrained.hub import MODEL
 from mpidl.serving.protocol.tensors import DTYPES, MOST_AXES, TensorSpec
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]

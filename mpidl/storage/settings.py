@@ -21,9 +21,9 @@ from mpidl.environment import JOB_CERTIFICATE, SECURITY
 from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import read_toml
+from mpidl.files.paths import expand_settings
 from mpidl.log import logger
 from mpidl.options import SET, OneOf, Place, Positive, Section
-from mpidl.paths import expand_settings
 from mpidl.registry import Choice, Registry
 from mpidl.storage.sealed import require
 

@@ -22,7 +22,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-from mpidl import sharedfs
+from mpidl.files import sharedfs
 from mpidl.usercode.imports import INIT, Folders, ImportedFile, added_folders
 from mpidl.usercode.local import is_installed
 

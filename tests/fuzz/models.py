@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.fuzz.target import Target, by_file, target
 
 
-@target("index of sharded weights", "mpidl.hub")
+@target("index of sharded weights", "mpidl.pretrained.hub")
 def _index(folder: Path) -> Target:
     from mpidl.pretrained.folder import open_folder
 

@@ -84,9 +84,9 @@ def _flight(folder: Path) -> Target:
     return Target([content], by_file(folder / f"other{flight.SUFFIX}", flight.read))
 
 
-@target("lock of a run directory", "mpidl.fault.lock")
+@target("lock of a run directory", "mpidl.files.lock")
 def _lock(folder: Path) -> Target:
-    from mpidl.fault.lock import LockHolder
+    from mpidl.files.lock import LockHolder
 
     def read(content: bytes) -> None:
         if (holder := LockHolder.parse(content)) is not None:

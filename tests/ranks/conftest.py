@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from mpidl.comm import launcher
-from tests import emulated
+from tests.gpu import mock_torch
 from tests.jobs.pool import drawing
 
 
@@ -25,15 +25,15 @@ def _without_curves() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _on_emulated_device(request: pytest.FixtureRequest) -> Iterator[None]:
     """Put the tensors of a test marked `default_device` on the emulated GPU, if it is installed."""
-    if emulated.mode and request.node.get_closest_marker("host_only"):
+    if mock_torch.mode and request.node.get_closest_marker("host_only"):
         pytest.skip("does not apply to GPUs")
-    if emulated.mode and "sparse" in request.node.name:
+    if mock_torch.mode and "sparse" in request.node.name:
         pytest.skip("the emulated GPU has no sparse tensors")
-    if not (emulated.mode and request.node.get_closest_marker("default_device")):
+    if not (mock_torch.mode and request.node.get_closest_marker("default_device")):
         yield
         return
     import torch
 
-    with torch.device("cuda", launcher.rank() % emulated.DEVICES) as device:
+    with torch.device("cuda", launcher.rank() % mock_torch.DEVICES) as device:
         torch.cuda.set_device(device)
         yield

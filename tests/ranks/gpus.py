@@ -6,8 +6,8 @@ from contextlib import contextmanager
 import pytest
 
 from mpidl.comm.device import nccl
-from tests.standin import device, fake_cupy
-from tests.standin.settings import configured
+from tests.gpu.mock_cupy import device, fake_cupy
+from tests.gpu.mock_cupy.settings import configured
 
 
 @contextmanager

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl import sharedfs
-from mpidl.sharedfs import PAGE
+from mpidl.files import sharedfs
+from mpidl.files.sharedfs import PAGE
 
 
 @pytest.mark.parametrize("seed", range(10))

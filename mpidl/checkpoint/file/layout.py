@@ -26,7 +26,7 @@ from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset
 from mpidl.collectives.schedule import segments
 from mpidl.data.storage import hdf5
 from mpidl.files import reserve
-from mpidl.sharedfs import PageWriter
+from mpidl.files.sharedfs import PageWriter
 from mpidl.storage import PLAINTEXT, Protection
 
 BLOCK = 16 << 20  # bytes per checksum, and thus the smallest unit that a rank can verify

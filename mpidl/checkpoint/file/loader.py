@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from mpidl import sharedfs
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import (
     OWN,
@@ -42,6 +41,7 @@ from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
+from mpidl.files import sharedfs
 from mpidl.storage import is_sealed
 
 

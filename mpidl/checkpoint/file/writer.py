@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.backend import Array
 from mpidl.checkpoint.file.format import NAN_FILE, SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
@@ -27,8 +26,8 @@ from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot, sele
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.errors import CheckpointError, MpidlError, SecurityError
-from mpidl.fault.lock import RunLockError, verify_lock
-from mpidl.files import partial_path, publish
+from mpidl.files import partial_path, publish, sharedfs
+from mpidl.files.lock import RunLockError, verify_lock
 from mpidl.messages import MessageText
 from mpidl.optim import RunState
 from mpidl.storage import Protection, SealFor, choose_protection, current_operation

@@ -17,7 +17,7 @@ from mpidl.doctor.finding import Finding
 from mpidl.doctor.probe import mapped_libraries
 from mpidl.doctor.site import PAGE
 from mpidl.errors import PlatformError
-from mpidl.sharedfs.kinds import LOCAL, MEMORY
+from mpidl.files.sharedfs.kinds import LOCAL, MEMORY
 
 Version = tuple[int, ...]
 

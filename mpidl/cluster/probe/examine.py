@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from mpidl import sharedfs
 from mpidl.cluster.jobs import read_reason
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system
@@ -25,6 +24,7 @@ from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, ask, clock
 from mpidl.cluster.script import Script, render_head, render_launcher
 from mpidl.doctor.finding import Finding
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
+from mpidl.files import sharedfs
 from mpidl.log import logger, route_notes
 
 MODULES = re.compile(r"^\S*(?:mpi|hdf5|cuda|python)\S*$", re.IGNORECASE | re.MULTILINE)

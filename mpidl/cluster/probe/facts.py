@@ -12,11 +12,11 @@ from typing import Literal
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.cluster.schedulers.base import answer
 from mpidl.doctor.finding import Finding
 from mpidl.errors import ENOTSUPP, PlatformError
-from mpidl.sharedfs.kinds import find_kind, mounts
+from mpidl.files import sharedfs
+from mpidl.files.sharedfs.kinds import find_kind, mounts
 
 Answer = Literal["yes", "no", "unknown"]
 

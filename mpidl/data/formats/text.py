@@ -27,8 +27,8 @@ from mpidl.data.sources.source import Importer, Roles, Source
 from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.files import reading
-from mpidl.hub import find_file
 from mpidl.options import Section
+from mpidl.pretrained.hub import find_file
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl import sharedfs
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
+from mpidl.files import sharedfs
 
 Placement = tuple[int, str]  # byte offset and dtype of a contiguous HDF5 dataset
 

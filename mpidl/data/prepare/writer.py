@@ -18,7 +18,6 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 import mpidl
-from mpidl import sharedfs
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.comm.objects import gather_to_root
@@ -48,7 +47,7 @@ from mpidl.data.storage.described.origins_file import save_origins, with_origins
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, MpidlError
-from mpidl.files import reserve, sync, writing
+from mpidl.files import reserve, sharedfs, sync, writing
 from mpidl.log import Writer, logger, route_notes
 from mpidl.messages import MessageText, Option
 from mpidl.storage import SealFor, choose_protection

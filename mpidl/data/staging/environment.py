@@ -16,7 +16,6 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl import sharedfs
 from mpidl.comm.context import Context
 from mpidl.data.staging.receiver import Verify
 from mpidl.data.staging.stage import distribute
@@ -24,7 +23,7 @@ from mpidl.data.staging.store import UNPACKED, Original, hold_lock
 from mpidl.data.storage.locations import StageConfig
 from mpidl.data.storage.staged_copy import CopiedFile
 from mpidl.errors import ConfigError, DataError, PlatformError, os_remedy
-from mpidl.files import partial_path, publish, sync
+from mpidl.files import partial_path, publish, sharedfs, sync
 
 PACK, DIGEST = "environment.tar", "sha256"
 _SCRIPT = 1 << 20  # bytes: larger files in bin/ are programs

@@ -27,7 +27,7 @@ from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.extras import pip_install
 from mpidl.files import COPY, read_error, reading
-from mpidl.sharedfs import PAGE
+from mpidl.files.sharedfs import PAGE
 from mpidl.storage import MAGIC, is_sealed, open_encrypted, refuse_plain
 from mpidl.usercode.python_state import list_names
 

@@ -13,7 +13,7 @@ from mpidl.data.schema.manifest import Shard
 from mpidl.data.storage.shard_checks import Stamp, verify_shard
 from mpidl.data.storage.staged_copy import raise_if_canceled
 from mpidl.files import reading
-from mpidl.sharedfs import PAGE
+from mpidl.files.sharedfs import PAGE
 from mpidl.storage import content_sha256
 
 ENTRY_BYTES = 16  # of each shard in a progress file

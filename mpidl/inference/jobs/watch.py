@@ -16,7 +16,6 @@ from typing import Literal
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.storage.shard_checks import Stamp
@@ -28,7 +27,7 @@ from mpidl.errors import (
     UnreadableError,
     as_unicode,
 )
-from mpidl.files import partial_path, reading, writing
+from mpidl.files import partial_path, reading, sharedfs, writing
 from mpidl.inference.jobs.job import PredictionJob, PredictionResult, hdf5_beside
 from mpidl.inference.results.store import OtherPrediction, remove_partial
 from mpidl.log import logger

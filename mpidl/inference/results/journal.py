@@ -1,7 +1,8 @@
 """Per-rank journals of the chunks that have been written to a shared prediction file.
 
-Hosts must not update the same page of a file (`mpidl.sharedfs`). A rank therefore writes only whole
-pages of the prediction file, and appends the remaining bytes and its checksums to its own journal.
+Hosts must not update the same page of a file (`mpidl.files.sharedfs`). A rank therefore writes only
+whole pages of the prediction file, and appends the remaining bytes and its checksums to its own
+journal.
 """
 
 from __future__ import annotations
@@ -15,10 +16,9 @@ from pathlib import Path
 import msgspec
 
 import mpidl
-from mpidl import sharedfs
 from mpidl.comm import phases
 from mpidl.errors import UNDECODABLE, DataError
-from mpidl.files import sync
+from mpidl.files import sharedfs, sync
 from mpidl.migrations.opening import refuse
 from mpidl.pretrained.preview import TokenCounts
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from mpidl.comm.context import Context
 from mpidl.errors import DataError
-from mpidl.fault.lock import LockFile, RunLockError, acquire_lock
 from mpidl.files import writing
+from mpidl.files.lock import LockFile, RunLockError, acquire_lock
 
 
 @contextmanager

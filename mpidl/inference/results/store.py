@@ -24,14 +24,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl import sharedfs
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import UNDECODABLE, DataError, UnreadableError
-from mpidl.files import partial_path, reading, reserve, sync, write_atomically, writing
+from mpidl.files import partial_path, reading, reserve, sharedfs, sync, write_atomically, writing
 from mpidl.inference.results import journal
 from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote

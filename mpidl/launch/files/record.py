@@ -13,8 +13,8 @@ from typing import Literal
 
 import msgspec
 
-from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE
+from mpidl.files import sharedfs
 
 FOLDER = "file-events"
 SCRATCH_PREFIX = ".mpidl-save-"

@@ -14,8 +14,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
-from mpidl import sharedfs
-from mpidl.files import sync
+from mpidl.files import sharedfs, sync
 from mpidl.launch.files.record import SCRATCH_PREFIX
 from mpidl.log import logger
 

@@ -29,9 +29,9 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from mpidl import sharedfs
 from mpidl.environment import SAVED
 from mpidl.errors import LOST, MpidlError, RankLostError
+from mpidl.files import sharedfs
 
 # Errors of CUDA, HIP and NVML that a faulty device or driver causes, unlike a bug of the program
 _HARDWARE = re.compile(

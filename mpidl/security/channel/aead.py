@@ -1,36 +1,31 @@
-"""Authenticated encryption (AEAD): AES-256-GCM and ChaCha20-Poly1305 (RFC 5116, RFC 8439).
-
-There are two implementations with identical output: OpenSSL's EVP interface in C
-(`kernels/python/seal.c`, which releases the GIL) and `cryptography`, which may bundle a newer
-OpenSSL. A one-time benchmark selects the faster.
-"""
+"""Authenticated encryption (AEAD): AES-256-GCM and ChaCha20-Poly1305 (RFC 5116, RFC 8439)."""
 
 from __future__ import annotations
 
 import platform
-import time
 from functools import cache
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 
-try:
-    from mpidl._kernels.seal import Key as _Compiled
-except ImportError:  # built without OpenSSL's headers, or libcrypto is missing
-    _Compiled = None
-
 KEY, NONCE, TAG = 32, 12, 16  # bytes
 AES, CHACHA = "aes-256-gcm", "chacha20-poly1305"
 SUITES = (AES, CHACHA)  # in the order in which they are preferred
-PROBE = 1 << 18  # message size of the benchmark in bytes
 
 
-class CipherKey(Protocol):
+class CipherKey:
     """A key for one direction of messages."""
+
+    def __init__(self, suite: str, secret: bytes, sealing: bool) -> None:
+        aead = load_extra("cryptography.hazmat.primitives.ciphers.aead", "encryption")
+        kind = {AES: aead.AESGCM, CHACHA: aead.ChaCha20Poly1305}[suite]
+        cipher = kind(secret)
+        self._work = cipher.encrypt_into if sealing else cipher.decrypt_into
+        self._invalid = load_extra("cryptography.exceptions", "encryption").InvalidTag
 
     def run(self, nonce: bytes, aad: bytes, given: Any, out: Any) -> bool:
         """Encrypt or decrypt a message; return False if authentication fails.
@@ -41,19 +36,6 @@ class CipherKey(Protocol):
             given: The input. A ciphertext ends with its 16-byte tag.
             out: Output buffer, 16 bytes longer or shorter than the input. Zeroed on failure.
         """
-
-
-class _CryptographyKey:
-    """A `CipherKey` implemented with the `cryptography` package."""
-
-    def __init__(self, suite: str, secret: bytes, sealing: bool) -> None:
-        aead = load_extra("cryptography.hazmat.primitives.ciphers.aead", "encryption")
-        kind = {AES: aead.AESGCM, CHACHA: aead.ChaCha20Poly1305}[suite]
-        cipher = kind(secret)
-        self._work = cipher.encrypt_into if sealing else cipher.decrypt_into
-        self._invalid = load_extra("cryptography.exceptions", "encryption").InvalidTag
-
-    def run(self, nonce: bytes, aad: bytes, given: Any, out: Any) -> bool:
         try:
             self._work(nonce, given, aad, out)
         except self._invalid:
@@ -63,7 +45,7 @@ class _CryptographyKey:
 
 
 def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
-    """Create a cipher key, using whichever of the available implementations is faster.
+    """Create a cipher key.
 
     Args:
         suite: One of `SUITES`.
@@ -76,28 +58,7 @@ def make_key(suite: str, secret: bytes, *, sealing: bool) -> CipherKey:
             f"{KEY} bytes long",
             remedy=f"choose one of {', '.join(SUITES)}",
         )
-    return _fastest(suite)(suite, secret, sealing)  # type: ignore[no-any-return]
-
-
-def available() -> list[Any]:
-    """Return the available implementations of `CipherKey`; each takes (suite, secret, sealing)."""
-    return [kind for kind in (_Compiled, _CryptographyKey) if kind is not None]
-
-
-@cache
-def _fastest(suite: str) -> Any:
-    message, out = np.zeros(PROBE, np.uint8), np.empty(PROBE + TAG, np.uint8)
-
-    def seconds(kind: Any) -> float:
-        key, taken = kind(suite, bytes(KEY), True), []
-        for turn in range(4):
-            start = time.perf_counter()
-            key.run(turn.to_bytes(NONCE, "big"), b"", message, out)
-            taken.append(time.perf_counter() - start)
-        return min(taken)
-
-    kinds = available()
-    return min(kinds, key=seconds) if len(kinds) > 1 else kinds[0]
+    return CipherKey(suite, secret, sealing)
 
 
 @cache

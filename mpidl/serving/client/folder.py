@@ -13,10 +13,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl import sharedfs
 from mpidl.data.sources.source import unusable
 from mpidl.errors import UNDECODABLE, ConfigError, DataError, PlatformError
-from mpidl.files import reading, write_atomically, writing
+from mpidl.files import reading, sharedfs, write_atomically, writing
 from mpidl.serving.client.query import DAMAGED, read_npz
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.endpoint import FILE, MODELS

@@ -16,9 +16,9 @@ import msgspec
 from mpidl.data.admission import DataAccess
 from mpidl.errors import MpidlError, SecurityError, wrap
 from mpidl.generation.text import BYTES, Coder
-from mpidl.hub import MODEL
 from mpidl.inference.source import ModelOptions, ModelSource, locate_model
 from mpidl.log import logger
+from mpidl.pretrained.hub import MODEL
 from mpidl.pretrained.processor import Processor
 from mpidl.serving.models.table import TableInput, list_classes, open_table_input
 from mpidl.serving.protocol.errors import NotFound, ServingError, Unavailable, UnknownModel

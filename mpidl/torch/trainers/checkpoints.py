@@ -20,11 +20,11 @@ import numpy as np
 import torch
 import torch.distributed as c10d
 
-from mpidl import launch, sharedfs
+from mpidl import launch
 from mpidl.accelerator.checksums import HostChecksums
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import STOPPED, CheckpointError, ConfigError, MpidlError
-from mpidl.files import write_file
+from mpidl.files import sharedfs, write_file
 from mpidl.launch.identity import check_identity, record_checkpoint
 from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from mpidl import sharedfs
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.files import sharedfs
 from mpidl.nn.torch.snapshot import codec
 
 

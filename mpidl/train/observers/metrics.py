@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.comm import losses
 from mpidl.errors import PlatformError, wrap
-from mpidl.fault.lock import has_lost_lock
+from mpidl.files.lock import has_lost_lock
 from mpidl.log import logger
 from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.progress import Progress

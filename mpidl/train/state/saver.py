@@ -33,8 +33,8 @@ from mpidl.data.loading.label_mix import warn_if_sorted
 from mpidl.data.loading.sampler import Order
 from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
 from mpidl.errors import ConfigError, MpidlError, NumericsError, PlatformError, UnreadableError
-from mpidl.fault.lock import has_lost_lock, verify_lock
 from mpidl.files import sync, write_file
+from mpidl.files.lock import has_lost_lock, verify_lock
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, SettingName
 from mpidl.modeling.python_state import (

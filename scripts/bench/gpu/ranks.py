@@ -137,7 +137,7 @@ def goes_on(ranks: Ranks, end: float) -> bool:
 
 def main(folder: Path, sizes: list[int], end: float, place: list[int]) -> None:
     if "MPIDL_STANDIN" in os.environ:  # tests of this script
-        from tests.standin import fake_cupy
+        from tests.gpu.mock_cupy import fake_cupy
 
         fake_cupy.install()
     ranks = alone(folder, *place) if place else by_mpi()

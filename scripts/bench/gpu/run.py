@@ -54,14 +54,14 @@ def chosen(examples: dict[str, Any], names: str) -> dict[str, Any]:
 
 def dry(names: str) -> None:
     """What a step asks of the device, on the stand-in, which does nothing of it."""
-    from tests.standin import fake_cupy
+    from tests.gpu.mock_cupy import fake_cupy
 
     fake_cupy.install()
     from mpidl.backend.cupy_ops import CupyOps
     from mpidl.backend.numpy_ops import NumpyOps
     from scripts.bench.gpu.steps import REAL, SMALL, Session, build
-    from tests.standin import device
-    from tests.standin.counters import counted
+    from tests.gpu.mock_cupy import device
+    from tests.gpu.mock_cupy.counters import counted
 
     queue = device.submit
     device.submit = lambda work, stream=None, together=False: queue(int, stream)  # not done

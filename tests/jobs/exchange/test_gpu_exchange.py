@@ -13,7 +13,7 @@ from tests.jobs.helpers import Job, finish, has_line, start
 pytestmark = pytest.mark.full
 HEAD = f"""{SHORT_WATCHDOG}
 import time
-from tests.standin import fake_cupy
+from tests.gpu.mock_cupy import fake_cupy
 fake_cupy.install()
 import cupy, numpy as np
 import mpidl.distributed as dist

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from tests.emulated import find_obstacle
+from tests.gpu.mock_torch import find_obstacle
 from tests.jobs.helpers import MODULE, finish, has_line, mpidl, start
 from tests.support.jobs.fault_tolerance import SHRINK, train
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.full
-EMULATED = sys.executable, "-m", "tests.emulated", "rocm"
+EMULATED = sys.executable, "-m", "tests.gpu.mock_torch", "rocm"
 LOOP = """
 import os, torch
 import mpidl.torch as hvd

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from mpidl.observe.metrics import read_metrics
+from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import MODULE, has_line, require
-from tests.standin.compiler import require_compiler
 from tests.support.jobs.fault_tolerance import SHRINK, SPARE, parameters, train, train_undisturbed
 
 pytestmark = pytest.mark.full
@@ -82,7 +82,7 @@ def test_the_best_checkpoint_comes_after_a_loss_while_it_is_written(run_folder: 
 def test_gpus_that_exchange_by_nccl_go_on_without_a_rank(run_folder: Path) -> None:
     """A sum that waits for the lost one ends, and those that are left connect anew."""
     require_compiler()
-    played = sys.executable, "-m", "tests.standin.run", "devices=3"
+    played = sys.executable, "-m", "tests.gpu.mock_cupy.run", "devices=3"
     lost = train(
         3, run_folder, *SHRINK, faults="kill:1@reduce=5", program=played, MPIDL_BACKEND="auto"
     )

@@ -53,7 +53,7 @@ def test_a_serial_h5py_and_the_mock_gpu_give_the_same_result(terminal):
     on_cpus = terminal.python(serial, run, ranks=2)
     assert on_cpus.count("POSIX") == 1
     mock = f"import mpidl, sys; sys.path.append({str(ROOT)!r})"
-    mock += "; from tests.standin import fake_cupy; fake_cupy.install()"
+    mock += "; from tests.gpu.mock_cupy import fake_cupy; fake_cupy.install()"
     terminal.env["MPIDL_STANDIN"] = "devices=2"
     on_gpus = terminal.python(mock, run, ranks=2)
     assert "cupy kernels" in on_gpus

@@ -9,8 +9,8 @@ import h5py
 import numpy as np
 import pytest
 
+from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import finish, has_line, mpidl, start
-from tests.standin.compiler import require_compiler
 from tests.support.jobs.failures import expect
 from tests.support.jobs.language_model import CONFIG
 from tests.support.serving.job import Serving
@@ -140,7 +140,7 @@ def test_groups_of_gpus_write_what_a_cpu_does(run: str, parallel: str) -> None:
     """The prompt goes through them in one pass."""
     require_compiler()
     text = "--prompt", "cdefghabcdefghabcdef", *TEXT[2:]
-    command = "-m", "tests.standin.run", "devices=2", "generate", run, *text
+    command = "-m", "tests.gpu.mock_cupy.run", "devices=2", "generate", run, *text
     job = finish(start(2, sys.executable, *command, "--parallel", parallel, MPIDL_BACKEND="auto"))
     assert job.status == 0, job.err
     assert job.out == mpidl(1, "generate", run, *text).out

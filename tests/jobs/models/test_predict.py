@@ -15,7 +15,7 @@ import mpidl as mpidl_package
 from mpidl.cli.predict import STOPPED
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.errors import DataError
-from mpidl.fault.lock import acquire_lock
+from mpidl.files.lock import acquire_lock
 from tests.jobs.helpers import finish, mpidl, start, wait_until
 from tests.support.jobs.results import children_of
 from tests.support.jobs.small_run import blobs, write, write_run

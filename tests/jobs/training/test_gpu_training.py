@@ -16,9 +16,9 @@ import numpy as np
 import pytest
 
 from mpidl.observe.metrics import read_metrics
+from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import Job, environment, finish, has_line, require, start
 from tests.jobs.pool import Pools
-from tests.standin.compiler import require_compiler
 from tests.support.commands import series
 from tests.support.jobs.small_run import blobs, write
 
@@ -104,7 +104,7 @@ class Gpus:
     def __init__(self, folder: Path) -> None:
         require_compiler()
         self.folder = folder
-        self.pools = Pools("tests.standin.run")
+        self.pools = Pools("tests.gpu.mock_cupy.run")
         self._count = 0
         self._on_cpu: dict[tuple[str, int], np.ndarray] = {}
 

@@ -17,9 +17,9 @@ import pytest
 import mpidl.distributed as dist
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.device import nccl
+from tests.gpu.mock_cupy import nccl as played
+from tests.gpu.mock_cupy.settings import configured
 from tests.ranks.gpus import fresh_gpus, only_gpu
-from tests.standin import nccl as played
-from tests.standin.settings import configured
 
 pytestmark = pytest.mark.mpi
 

@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from mpidl.errors import ConfigError  # noqa: E402
-from tests import emulated  # noqa: E402
+from tests.gpu import mock_torch  # noqa: E402
 from tests.ranks.custom_step import runs  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
@@ -24,7 +24,7 @@ def check_against_one_rank(run, context, folder, module):
     def check():
         run.check_same_bits(runs.Run(context.alone(), folder, module, "alone"))
 
-    if context.size in (2, 4) and not emulated.mode:  # NCCL sums in another order
+    if context.size in (2, 4) and not mock_torch.mode:  # NCCL sums in another order
         context.on_root(check, "training on one rank")
 
 

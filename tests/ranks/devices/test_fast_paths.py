@@ -7,7 +7,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
@@ -27,7 +27,7 @@ from tests.support.devices.meter import Meter  # noqa: E402
 from tests.support.devices.runs import FILE, TORCH, train  # noqa: E402
 
 pytestmark = pytest.mark.mpi
-on_gpus = pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")
+on_gpus = pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 with_stage_3 = pytest.mark.parametrize("sync", [{}, STAGE_3], ids=["allreduce", "zero3"])
 BFLOAT16 = {"precision": "bfloat16", "micro_batches": 1}
 
@@ -45,7 +45,7 @@ def measure(context, folder, sections, steps=5):
     }
     meter = Meter()
     gc.collect()
-    with emulated.counting() as start:
+    with mock_torch.counting() as start:
         trainer = Trainer(build_config(tree, "test"), context, observers=[meter])
     with closing(trainer):
         trainer.prepare()
@@ -82,7 +82,7 @@ def update(ops, name, layers, dtype, options):
     for buffer in parameters.values, parameters.gradients:
         buffer[...] = ops.to_device(rng.normal(size=buffer.size).astype(dtype))
     optimizer.step_without({"w1"}, 0.1)
-    with emulated.counting() as cost:
+    with mock_torch.counting() as cost:
         optimizer.step(0.1)
     return [ops.to_host(array) for array in (parameters.values, *optimizer.state.values())], cost
 
@@ -116,7 +116,7 @@ def test_unequal_blocks_need_one_call(context, xp, name):
     expected = np.arange(7.0) + context.rank
     actual = xp.asarray(expected)
     collective(actual.copy())  # connects
-    with emulated.counting() as cost:
+    with mock_torch.counting() as cost:
         block = collective(actual)
     if name == "reduce_scatter":
         np.testing.assert_array_equal(block.get(), collective(expected))
@@ -159,7 +159,7 @@ def test_a_compiled_module_sends_during_backward(context, shared_path, monkeypat
 
     def compile_backward(graph, inputs):
         def run(*args):
-            sent[graph] = emulated.collectives.total()
+            sent[graph] = mock_torch.collectives.total()
             return graph(*args)
 
         return make_boxed_func(run)

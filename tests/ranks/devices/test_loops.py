@@ -6,7 +6,7 @@ import time
 import numpy as np
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 import torch.distributed as c10d  # noqa: E402
@@ -22,7 +22,7 @@ from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.skipif(not emulated.mode, reason="needs the emulated device"),
+    pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
     pytest.mark.usefixtures("world"),
 ]
 
@@ -41,7 +41,7 @@ def step_costs(route, width=2, steps=5):
         hvd.use_all_ranks(model, optimizer, torch.utils.data.DataLoader(range(8), 4), quiet=False)
     x, costs = torch.randn(2, 3, 2, 2, device="cuda"), []
     for _ in range(steps):
-        with emulated.counting() as cost:
+        with mock_torch.counting() as cost:
             optimizer.zero_grad()
             if route == "synchronized":
                 loss = model(x).square().mean()
@@ -231,7 +231,7 @@ def test_collectives_of_the_backend_stay_on_the_gpu(is_async, dtype):
 
     c10d.all_reduce(filled(1, 0), group=group)
     with torch.cuda.stream(torch.cuda.Stream()):
-        with emulated.counting() as cost:
+        with mock_torch.counting() as cost:
             run(c10d.all_reduce, filled(2, rank + 1, dtype))
             run(c10d.broadcast, filled(2, rank, dtype), 1)
             run(
@@ -277,7 +277,7 @@ def test_horovod(how, monkeypatch):
         ("broadcast", {"root_rank": 1}, [2, 2]),
         ("allgather", {}, [1, 1, 2, 2]),
     ]
-    with emulated.counting() as cost:
+    with mock_torch.counting() as cost:
         with torch.cuda.stream(side := torch.cuda.Stream()):
             results = {}
             for name, arguments, _ in calls[:: -1 if hvd.rank() and how != "blocking" else 1]:

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
@@ -21,7 +21,7 @@ from tests.support.raising import raises  # noqa: E402
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.full,
-    pytest.mark.skipif(not emulated.mode, reason="needs the emulated device"),
+    pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
 ]
 SMALL_GPU = 1 << 18  # holds less than a rank's half of the module `Wide`
 
@@ -30,12 +30,12 @@ SMALL_GPU = 1 << 18  # holds less than a rank's half of the module `Wide`
 def failing_on_last_rank(context, remedy, free=1 << 40):
     """Limit the last rank's free memory, and expect the same error on all ranks."""
     if context.rank == context.size - 1:
-        emulated.lib.emu_limit(emulated.figures()["used"] + free)
+        mock_torch.lib.emu_limit(mock_torch.figures()["used"] + free)
     try:
         with raises(MpidlError, match="GPU memory") as caught:
             yield
     finally:
-        emulated.lib.emu_limit(1 << 40)
+        mock_torch.lib.emu_limit(1 << 40)
     assert caught.value.agreed and remedy in caught.value.remedy
 
 

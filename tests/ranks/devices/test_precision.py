@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 pytest.importorskip("torch")
 
@@ -19,7 +19,7 @@ from tests.ranks.large.runs import STAGE_3, assert_same, make_job
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.skipif(not emulated.mode, reason="needs the emulated device"),
+    pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
 ]
 
 
@@ -81,10 +81,10 @@ def test_16_bits_with_every_zero_stage(context, shared_path, precision):
 def test_check_needs_little_more_memory_than_the_job(context, shared_path, model, optimizer):
     config = configure(shared_path, model, optim={"name": optimizer})
     gc.collect()
-    with emulated.counting() as job:
+    with mock_torch.counting() as job:
         train(config, context)
     gc.collect()
-    with emulated.counting() as check:
+    with mock_torch.counting() as check:
         report = check_job(config, context, steps=2)
     ratio = max(context.allgather_object(check.peak / job.peak, float))
     print(f"mpidl check takes {ratio:.2f} times the memory of the job")

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
@@ -28,7 +28,7 @@ from tests.unit.finetune import bases  # noqa: E402
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.full,
-    pytest.mark.skipif(not emulated.mode, reason="needs the emulated device"),
+    pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
 ]
 
 

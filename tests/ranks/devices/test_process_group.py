@@ -16,12 +16,12 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm import losses
 from mpidl.comm.device import nccl
 from mpidl.errors import RankLostError
-from tests import emulated
+from tests.gpu import mock_torch
 from tests.support.devices.arrays import xp  # noqa: F401
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.mpi
-on_gpus = pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")
+on_gpus = pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 DTYPES = "f4", "f8", "f2", BFLOAT16, "c8", "i1", "u1", "i2", "i4", "u4", "i8"
 
 
@@ -147,11 +147,11 @@ def test_a_rank_can_use_a_second_gpu(context, xp):
 def test_the_watchdog_sees_a_collective_until_the_gpu_completes_it(context, xp):
     group, values = Group(context.comm, name="tensors"), xp.zeros(4)
     group.connect_devices(values)
-    if context.rank == 0 and emulated.mode != "cupy":
+    if context.rank == 0 and mock_torch.mode != "cupy":
         collectives.all_reduce(values, comm=group, name="late")
         assert group.call is None and group.awaited()[1].name == "late"
     context.comm.Barrier()
-    if context.rank or emulated.mode == "cupy":
+    if context.rank or mock_torch.mode == "cupy":
         collectives.all_reduce(values, comm=group, name="late")
     values.get()
     assert group.awaited()[1] is None

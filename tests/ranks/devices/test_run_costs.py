@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
@@ -18,7 +18,7 @@ from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.skipif(not emulated.mode, reason="needs the emulated device"),
+    pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
     pytest.mark.usefixtures("world"),
 ]
 FILE = resnet.__file__
@@ -37,7 +37,7 @@ def ddp():
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     x, y = torch.randn(2, 3, 2, 2), torch.tensor([0, 1])
     for _ in range(3):
-        with emulated.counting() as cost:
+        with mock_torch.counting() as cost:
             optimizer.zero_grad()
             with torch.autocast("cuda", torch.bfloat16):
                 scores = model(x.cuda(non_blocking=True))
@@ -51,7 +51,7 @@ def count_on_host(monkeypatch, owner, name):
     function = getattr(owner, name)
 
     def counted(*args, **options):
-        emulated.collectives[f"host {name}"] += 1
+        mock_torch.collectives[f"host {name}"] += 1
         return function(*args, **options)
 
     monkeypatch.setattr(owner, name, counted)

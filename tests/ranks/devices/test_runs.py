@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 import mpidl  # noqa: E402
 from mpidl import checkpoint as ckpt  # noqa: E402
 from mpidl.errors import BackendError, MpidlError, NumericsError  # noqa: E402
-from tests import emulated  # noqa: E402
+from tests.gpu import mock_torch  # noqa: E402
 from tests.ranks.custom_step import runs  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 from tests.support.devices.runs import FILE, TORCH, model, train  # noqa: E402
@@ -150,7 +150,7 @@ def test_custom_step_resumes(context, folder, case):
     sections["backend"] = {"name": TORCH}
     runs.Run(context, folder, module, **sections | {"train": sections["train"] | {"max_steps": 2}})
     actual = runs.Run(context, folder, module, resume=True, **sections)
-    assert all(p.is_cuda == bool(emulated.mode) for p in actual.layer.module.parameters())
+    assert all(p.is_cuda == bool(mock_torch.mode) for p in actual.layer.module.parameters())
     assert_same(Path(expected.result.checkpoint), Path(actual.result.checkpoint), 1e-5)
     for name, value in expected.evaluations[-1].items():
         assert actual.evaluations[-1][name] == pytest.approx(value, rel=1e-4), name
@@ -188,20 +188,20 @@ def test_late_errors_reach_all_ranks(context, folder, fault, kind, word):
     assert ckpt.read_checkpoint(path).meta.step == runs.STEPS
 
 
-@pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")
+@pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 @pytest.mark.parametrize("place", ["step", "optimizer"])
 def test_out_of_memory_on_one_rank(context, folder, place):
-    emulated.lib.emu_limit(emulated.figures()["used"] + (1 << 28))
+    mock_torch.lib.emu_limit(mock_torch.figures()["used"] + (1 << 28))
     try:
         with raises(MpidlError, match="GPU memory") as caught:
             train(context, folder, TORCH, model("Large", place=place))
     finally:
-        emulated.lib.emu_limit(1 << 40)
+        mock_torch.lib.emu_limit(1 << 40)
     assert caught.value.agreed and "sync.strategy" in caught.value.remedy
     assert ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "checkpoints")[0]).meta.step == 3
 
 
-@pytest.mark.skipif(bool(emulated.mode), reason="needs a PyTorch without GPUs")
+@pytest.mark.skipif(bool(mock_torch.mode), reason="needs a PyTorch without GPUs")
 @pytest.mark.parametrize("backend", ["torch", "cupy"])
 def test_a_module_requires_a_gpu_of_pytorch(context, folder, backend):
     if torch.cuda.is_available():
@@ -211,20 +211,20 @@ def test_a_module_requires_a_gpu_of_pytorch(context, folder, backend):
     assert caught.value.agreed
 
 
-@pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")
+@pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 def test_each_rank_has_its_own_gpu(context, folder):
     train(context, folder, TORCH, {}, steps=1)
     assert context.allgather_object(torch.cuda.current_device(), int) == [*range(context.size)]
 
 
-@pytest.mark.skipif(not emulated.mode, reason="needs the emulated device")
+@pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 @pytest.mark.parametrize("sync", [{}, STAGE_3], ids=["allreduce", "zero3"])
 def test_the_dry_run_uses_the_gpu(context, folder, sync):
     history = train(context, folder, TORCH, model("GpuOnly") | {"sync": sync}, steps=2)[1]
     assert len(history.steps) == 2
 
 
-@pytest.mark.skipif(emulated.mode != "cupy", reason="needs the emulated device with CuPy")
+@pytest.mark.skipif(mock_torch.mode != "cupy", reason="needs the emulated device with CuPy")
 def test_a_built_in_model_with_a_pytorch_loss_keeps_cupy(context, folder):
     sections = CASES["weighted_loss"] | {"model": {"name": "mlp"}}
     paths = [train(context, folder / name, name, sections)[0] for name in ("numpy", "cupy")]

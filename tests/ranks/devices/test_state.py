@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
@@ -12,7 +12,7 @@ from tests.support.pytorch.restarts import restart  # noqa: E402, F401
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.skipif(not emulated.mode, reason="needs the emulated device"),
+    pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
 ]
 
 
@@ -22,7 +22,7 @@ def test_a_loop_does_not_wait_and_restores_the_gpus_generator(shared_folder):
     state = hvd.State(shared_folder, model=model, optimizer=optimizer)
     steps = state.loop(range(4), variables=lambda: total)
     generator.manual_seed(11 + hvd.rank())
-    with emulated.counting() as cost:
+    with mock_torch.counting() as cost:
         for _ in zip(range(4), steps, strict=False):
             optimizer.step()
             total = total + 1
@@ -57,7 +57,7 @@ def test_only_the_first_step_after_a_restart_waits_for_verification(shared_folde
     waiting = []
     for last in 4, 8:
         for step in hvd.State(shared_folder, model=model, optimizer=optimizer).loop(range(last)):
-            with emulated.counting() as cost:
+            with mock_torch.counting() as cost:
                 optimizer.step()
             waiting += [step] * bool(cost.waits)
     assert waiting == [4]

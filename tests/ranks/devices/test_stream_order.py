@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
@@ -14,7 +14,7 @@ from tests.support.devices.runs import model, train  # noqa: E402
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.skipif(emulated.mode not in ("cuda", "rocm"), reason="needs the emulated device"),
+    pytest.mark.skipif(mock_torch.mode not in ("cuda", "rocm"), reason="needs the emulated device"),
 ]
 
 
@@ -67,7 +67,7 @@ def backward_on_side(x, side, is_safe):
 
 def take_races():
     torch.cuda.synchronize()
-    return emulated.order.take_races()
+    return mock_torch.order.take_races()
 
 
 @pytest.mark.parametrize("is_safe", [True, False])

@@ -13,7 +13,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.snapshot import pieces as selection
 from mpidl.data.storage import hdf5
 from mpidl.errors import CheckpointError
-from mpidl.sharedfs import PageWriter
+from mpidl.files.sharedfs import PageWriter
 from tests.support.training.resume import STOP, folder, train  # noqa: F401
 
 pytestmark = pytest.mark.mpi

@@ -20,8 +20,8 @@ from mpidl.options import Place
 from mpidl.sync import STRATEGIES, RunInfo, Strategy
 from mpidl.train.step.device_step import QueuedModelResults, can_queue
 from mpidl.train.step.engine import StepBatch, StepOptions, TrainingStep
+from tests.gpu.mock_cupy.counters import counted
 from tests.ranks.gpus import only_gpu
-from tests.standin.counters import counted
 from tests.support.queued import queued_step
 from tests.support.strategies.devices import (
     ROUTES,

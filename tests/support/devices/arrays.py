@@ -5,7 +5,7 @@ import pytest
 from mpidl.accelerator import gpus
 from mpidl.accelerator.array import tensor_module
 from mpidl.comm.device import nccl
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 
@@ -14,4 +14,4 @@ torch = pytest.importorskip("torch")
 def xp(context, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setattr(nccl, "_communicators", {})
-    return tensor_module(gpus.select_gpu(context.rank) if emulated.mode else torch.device("cpu"))
+    return tensor_module(gpus.select_gpu(context.rank) if mock_torch.mode else torch.device("cpu"))

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
@@ -43,9 +43,9 @@ def resnet50(width=2):
 def one_order_of_calls():
     """Check that all ranks make the NCCL calls of a block in one order, and never concurrently."""
     torch.cuda.synchronize()
-    first = len(emulated.nccl.calls)
+    first = len(mock_torch.nccl.calls)
     yield
-    calls = emulated.nccl.calls[first:]
+    calls = mock_torch.nccl.calls[first:]
     local = [f"{call.name} {call.nbytes}" for call in calls]
     assert local and all(other == local for other in init().allgather_object(local, list[str]))
     # A new communicator tests itself with one integer, on a stream of its own.

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests import emulated
+from tests.gpu import mock_torch
 
 pytest.importorskip("torch")
 
@@ -31,7 +31,7 @@ class Meter(Observer):
     def pass_started(self):
         self._counting.close()
         self.count_collectives()
-        self.costs.append(self._counting.enter_context(emulated.counting()))
+        self.costs.append(self._counting.enter_context(mock_torch.counting()))
 
     def step_finished(self, record):
         self.is_late.append(len(self.costs) == record.step + 1)

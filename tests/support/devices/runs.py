@@ -8,11 +8,11 @@ pytest.importorskip("torch")
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
 from mpidl.train.trainer import Trainer
-from tests import emulated
+from tests.gpu import mock_torch
 from tests.ranks.devices import run_code
 from tests.ranks.optimization.runs import History
 
-TORCH = "torch" if emulated.mode else "torch-cpu"
+TORCH = "torch" if mock_torch.mode else "torch-cpu"
 FILE = run_code.__file__
 
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from mpidl.backend.examples.compare import on_device
 from mpidl.backend.kernels import structs
 from mpidl.backend.plain import PLAIN
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 FEW = settings(
     max_examples=6, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import BatchNorm, Conv2D, GroupNorm, Model, Recompute, Residual
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 FEW = settings(
     max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 EPS = 1e-3
-needs_standin = pytest.mark.skipif(
+needs_mock_gpu = pytest.mark.skipif(
     os.environ.get("MPIDL_TEST_GPU") == "1", reason="the stand-in counts what is asked of it"
 )
 
@@ -157,9 +157,9 @@ def test_16_bits_are_only_stored(gpu_ops: Any, dtype: Any, rng: np.random.Genera
     np.testing.assert_allclose(gpu_ops.to_host(y)[0].astype(np.float64), unit, atol=0.02)
 
 
-@needs_standin
+@needs_mock_gpu
 def test_a_layer_asks_the_host_for_nothing(gpu_ops: Any) -> None:
-    from tests.standin.counters import counted
+    from tests.gpu.mock_cupy.counters import counted
 
     layers = [BatchNorm(relu=True), BatchNorm(synchronized=False), GroupNorm(2, relu=True)]
     model = Model(layers, (4, 4, 8), gpu_ops, input_gradient=True)

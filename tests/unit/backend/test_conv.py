@@ -15,7 +15,7 @@ from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.cuda import conv
 from mpidl.backend.cuda.stem import pack_stem
 from mpidl.backend.plain.conv import col2im, im2col
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 FEW = settings(
     max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -179,7 +179,7 @@ def test_all_ways_to_compile_a_tile_fit_a_multiprocessor_twice(
     family: str, real: str, width: int
 ) -> None:
     pytest.importorskip("cuda.bindings.nvrtc", reason="cuda-bindings is not installed")
-    from tests.standin.nvrtc import report
+    from tests.gpu.mock_cupy.nvrtc import report
 
     exact = int(real == "float" and width == 64)
     tile = f"-DCOLS={width}", "-DWHOLE=1", f"-DEXACT={exact}"
@@ -205,7 +205,7 @@ UNET = [(256, 3, 64, 3, 1), (128, 128, 128, 3, 1), (64, 256, 256, 3, 1), (32, 51
 def test_no_launch_leaves_half_of_a_device_idle(
     gpu_ops: Any, images: int, shape: tuple[int, ...]
 ) -> None:
-    from tests.standin.outline import OutlineOps, outline
+    from tests.gpu.mock_cupy.outline import OutlineOps, outline
 
     size, c, outputs, k, stride = shape
     g = ConvGeometry(

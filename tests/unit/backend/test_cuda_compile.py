@@ -9,8 +9,8 @@ import pytest
 from mpidl.backend import kernels
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
-from tests.standin.harness import KERNEL
-from tests.standin.nvrtc import report
+from tests.gpu.mock_cupy.harness import KERNEL
+from tests.gpu.mock_cupy.nvrtc import report
 
 pytest.importorskip("cuda.bindings.nvrtc", reason="cuda-bindings is not installed")
 ARCHITECTURES = ["sm_80", "sm_90"]

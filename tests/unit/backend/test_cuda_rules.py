@@ -23,7 +23,7 @@ extern "C" __global__ void add(float *data, float number, int n) {
 def cp() -> Any:
     """CuPy, or the stand-in."""
     if not REAL:
-        from tests.standin import fake_cupy
+        from tests.gpu.mock_cupy import fake_cupy
 
         fake_cupy.install()
     return pytest.importorskip("cupy")

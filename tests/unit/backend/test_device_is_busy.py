@@ -28,7 +28,7 @@ MODELS: dict[str, Known] = {
 @pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("name", MODELS)
 def test_no_kernel_leaves_half_of_the_device_idle(gpu_ops: Any, name: str, dtype: Any) -> None:
-    from tests.standin.outline import OutlineOps, outline
+    from tests.gpu.mock_cupy.outline import OutlineOps, outline
 
     layers, classes, shape, given = MODELS[name]
     ops = OutlineOps()

@@ -1,7 +1,7 @@
 """Products of bfloat16 and of bytes on CPUs, by each set of instructions.
 
-The kernels run on a model of the instructions (tests/standin/dots.py), and as they are where this
-processor has them.
+The kernels run on a model of the instructions (tests/gpu/mock_cupy/dots.py), and as they are if
+this processor has them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.contract.int8 import pack_int8, quantize_columns
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.errors import BackendError
-from tests.standin import dots
+from tests.gpu.mock_cupy import dots
 
 WAYS = "amx", "avx512", "plain"
 SHAPES = (1, 1, 1), (3, 5, 7), (16, 32, 32), (33, 65, 37), (5, 0, 4), (230, 530, 40), (7, 40, 2060)

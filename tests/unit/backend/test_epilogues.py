@@ -11,7 +11,7 @@ import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import Activation, Dense, LayerNorm, Model, Recompute, ReLU, Residual
-from tests.standin import cublaslt
+from tests.gpu.mock_cupy import cublaslt
 
 ON_GPU = os.environ.get("MPIDL_TEST_GPU") == "1"
 HALF = np.dtype(ml_dtypes.bfloat16)

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from mpidl.errors import BackendError
-from tests.standin import cublaslt
+from tests.gpu.mock_cupy import cublaslt
 
 ON_GPU = os.environ.get("MPIDL_TEST_GPU") == "1"
 HALF = np.dtype(ml_dtypes.bfloat16)

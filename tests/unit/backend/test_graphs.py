@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.standin import memory
-from tests.standin.settings import configured
+from tests.gpu.mock_cupy import memory
+from tests.gpu.mock_cupy.settings import configured
 
 
 def adding(ops: Any, count: int = 3) -> tuple[Any, Callable[[], None]]:

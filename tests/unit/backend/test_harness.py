@@ -6,7 +6,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 REVERSE = """
 extern "C" __global__ void reverse(int *data, int n) {

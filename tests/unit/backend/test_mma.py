@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from mpidl.backend.kernels import expand_includes
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 LANES = np.arange(32)
 GROUP, PLACE = LANES // 4, LANES % 4
@@ -122,7 +122,7 @@ def test_what_a_gpu_refuses_is_an_error() -> None:
 @pytest.mark.parametrize("real", ["f16", "bf16", "float"])
 def test_the_instructions_assemble(real: str, architecture: str) -> None:
     pytest.importorskip("cuda.bindings.nvrtc", reason="cuda-bindings is not installed")
-    from tests.standin.nvrtc import compile_cubin
+    from tests.gpu.mock_cupy.nvrtc import compile_cubin
 
     options = [f"--gpu-architecture={architecture}", f"-DREAL={real}", "-DACC=float"]
     for code in (MULTIPLY.replace("CALL", CALLS[real]), LOAD.replace("WAIT", "copy_wait<0>();")):

@@ -21,9 +21,9 @@ from mpidl.backend.examples import FREE, operations
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
+from tests.gpu.mock_cupy import fake_cupy
+from tests.gpu.mock_cupy import trials as mock_trials
 from tests.paths import ROOT
-from tests.standin import fake_cupy
-from tests.standin import trials as mock_trials
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     monkeypatch.setenv("MPIDL_GPU_TRIALS", "on")
     monkeypatch.setenv("MPIDL_BACKEND", "auto")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setattr(prove, "COMMAND", (sys.executable, "-m", "tests.standin.trials"))
+    monkeypatch.setattr(prove, "COMMAND", (sys.executable, "-m", "tests.gpu.mock_cupy.trials"))
     monkeypatch.setattr(fast_paths, "_enabled", {})
 
     def set_faults(faults: str = "") -> None:
@@ -121,9 +121,9 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
 def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path) -> None:
     """Two processes ask at once: one tries, and the other takes what it has found."""
     program = (
-        "import sys; from tests.standin import fake_cupy; fake_cupy.install(); "
+        "import sys; from tests.gpu.mock_cupy import fake_cupy; fake_cupy.install(); "
         "from mpidl.backend.cuda.checks import prove; "
-        "prove.COMMAND = (sys.executable, '-m', 'tests.standin.trials'); "
+        "prove.COMMAND = (sys.executable, '-m', 'tests.gpu.mock_cupy.trials'); "
         "print(len(prove.prove(0).findings))"
     )
     ranks = [

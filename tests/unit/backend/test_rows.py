@@ -11,7 +11,7 @@ import pytest
 from mpidl.backend.examples.cases import CASES
 from mpidl.backend.examples.compare import on_device
 from mpidl.backend.plain import PLAIN
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 KERNELS = (
     "row_norm_forward",

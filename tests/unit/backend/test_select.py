@@ -14,8 +14,8 @@ from mpidl.backend import select as gpu_presence
 from mpidl.backend.select import ChosenBackend, join
 from mpidl.errors import BackendError
 from mpidl.nn import Dense, Model
-from tests.standin import fake_cupy
-from tests.standin.settings import configured
+from tests.gpu.mock_cupy import fake_cupy
+from tests.gpu.mock_cupy.settings import configured
 from tests.support.raising import raises
 
 

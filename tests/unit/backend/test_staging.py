@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.standin import device
-from tests.standin.settings import configured
+from tests.gpu.mock_cupy import device
+from tests.gpu.mock_cupy.settings import configured
 
 
 @pytest.fixture(params=["seed=0", "seed=1", "seed=2"])

@@ -10,7 +10,7 @@ import pytest
 from mpidl.backend.examples.cases import CASES
 from mpidl.backend.examples.compare import on_device
 from mpidl.backend.plain import PLAIN
-from tests.standin.harness import HostModule
+from tests.gpu.mock_cupy.harness import HostModule
 
 SUMS = ("column_sums", "row_norm_parameters", "segment_moments", "segment_dots", "pair_loss")
 

@@ -14,7 +14,7 @@ from mpidl.backend.tensors.compress import COMPRESSION
 from mpidl.errors import BackendError
 from mpidl.modeling.inputs import Scale
 from mpidl.nn import LOSSES
-from tests import emulated
+from tests.gpu import mock_torch
 from tests.support.raising import raises
 
 
@@ -123,7 +123,7 @@ def test_extensions_get_common_functions_on_any_device(torch_ops):
 
 def test_other_functions_need_cupy(torch_ops):
     x = torch_ops.to_device(np.array([[3.0, 1.0], [2.0, 5.0]]))
-    if emulated.mode == "cupy":
+    if mock_torch.mode == "cupy":
         np.testing.assert_array_equal(torch_ops.xp.cumsum(x).get(), [3, 4, 6, 11])
         assert float(np.prod(x)) == float(x.prod()) == 30
     else:

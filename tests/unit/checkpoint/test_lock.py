@@ -18,8 +18,8 @@ import pytest
 from msgspec.structs import replace
 
 from mpidl.checkpoint.lock.job import RunLock
-from mpidl.fault import lock as lock_file
-from mpidl.fault.lock import (
+from mpidl.files import lock as lock_file
+from mpidl.files.lock import (
     LOCK_NAME,
     LockHolder,
     RunLockError,

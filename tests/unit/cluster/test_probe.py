@@ -21,7 +21,7 @@ from mpidl.cluster.probe.job import find_interfaces, pairs, visible_gpus
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.doctor.finding import Finding
-from mpidl.sharedfs.kinds import find_kind
+from mpidl.files.sharedfs.kinds import find_kind
 from tests.support.cluster.reports import HOME, NODE, report
 
 MOUNTS = r"""

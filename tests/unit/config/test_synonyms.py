@@ -7,7 +7,7 @@ import mpidl
 from mpidl.config import Config, build_config
 from mpidl.errors import ConfigError
 from mpidl.options import Place, choices_of, unknown_key
-from mpidl.synonyms import DIFFERENCES, SETTINGS, VALUES
+from mpidl.options.synonyms import DIFFERENCES, SETTINGS, VALUES
 
 
 def remedy_for(section, key, value, model="gpt"):

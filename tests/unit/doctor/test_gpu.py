@@ -11,7 +11,7 @@ from mpidl.backend.cuda.checks.verdict import GpuVerdict, TrialResult
 from mpidl.cli.main import main
 from mpidl.doctor import gpu
 from mpidl.errors import BackendError
-from tests.standin import fake_cupy
+from tests.gpu.mock_cupy import fake_cupy
 
 
 def test_a_table_of_what_was_tried(monkeypatch: Any, capsys: pytest.CaptureFixture[str]) -> None:

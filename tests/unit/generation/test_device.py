@@ -12,7 +12,7 @@ from mpidl.generation.decoder import ROWS, Cache, Decoder
 from mpidl.generation.engine import BLOCK
 from mpidl.models.architectures import gpt
 from mpidl.nn import Model, SelfAttention
-from tests.standin.counters import counted
+from tests.gpu.mock_cupy.counters import counted
 from tests.support.generation.tiny_gpt import LENGTH, VOCABULARY, prompts
 from tests.support.generation.tiny_gpt import model as host_model
 

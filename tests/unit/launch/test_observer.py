@@ -14,12 +14,12 @@ import pytest
 import mpidl
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault.flight import Event, Flight, Stack
+from mpidl.files.sharedfs import kinds
 from mpidl.launch import meeting, note_checkpoint, note_resume, stalls, steps
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.meeting import meet
 from mpidl.launch.observer import ScriptObserver, begin_job
 from mpidl.report.facts import read_facts
-from mpidl.sharedfs import kinds
 from tests.jobs.helpers import LIMIT
 from tests.support.raising import raises
 

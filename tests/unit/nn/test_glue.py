@@ -8,7 +8,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn.layers.conv import MaxPoolND
 from mpidl.nn.logits import padded_logits
 from mpidl.train.step.passes import TrainingPasses
-from tests.standin.counters import counted
+from tests.gpu.mock_cupy.counters import counted
 
 WIDTH = 8
 

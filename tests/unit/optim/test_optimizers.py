@@ -155,7 +155,7 @@ def test_clipping_scales_to_the_limit_and_not_below(ops: Any, rng: np.random.Gen
 @pytest.mark.parametrize("divided", [False, True])
 def test_clipping_tells_a_gpu_nothing_anew(gpu_ops: Any, divided: bool) -> None:
     """Which ranges the gradients have is known, and the factor travels with the launch."""
-    from tests.standin.counters import counted
+    from tests.gpu.mock_cupy.counters import counted
 
     parameters = Model([Dense(5), Dense(3)], (4,), gpu_ops).parameters
     parameters.reduce_parts = (lambda sums: None) if divided else None

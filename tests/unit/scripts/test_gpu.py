@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.gpu.mock_cupy import fake_cupy
 from tests.paths import ROOT
-from tests.standin import fake_cupy
 
 # As on a machine that is lent for an hour: found by all modules that are imported after it
 BARE = """
@@ -82,7 +82,7 @@ SUMS = """
 import time
 from scripts.bench.gpu import run as gpu
 from scripts.bench.gpu import exchange as gpu_exchange
-from tests.standin import fake_cupy
+from tests.gpu.mock_cupy import fake_cupy
 
 fake_cupy.install()
 gpu_exchange.measure(gpu.row, time.monotonic() + 60, (1 << 16, 1 << 18))

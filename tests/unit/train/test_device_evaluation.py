@@ -10,8 +10,8 @@ from mpidl.errors import MpidlError
 from mpidl.modeling.evaluate import evaluate
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import CrossEntropy, Dense, Model
-from tests.standin import memory
-from tests.standin.settings import configured
+from tests.gpu.mock_cupy import memory
+from tests.gpu.mock_cupy.settings import configured
 from tests.support.tasks import classification
 
 SAMPLES, HIDDEN = 300, 4096  # 16 KiB of activations per sample

@@ -20,7 +20,7 @@ from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.checkpoint.stores.node_memory import agree_on_folder
 from mpidl.config import build_config
 from mpidl.errors import ConfigError, UnreadableError
-from mpidl.sharedfs import PageWriter
+from mpidl.files.sharedfs import PageWriter
 from mpidl.task.spec import InputSpec, TargetSpec
 from mpidl.train.observers.events import Observer, StepRecord
 from mpidl.train.trainer import Trainer

@@ -2,7 +2,7 @@
 
 CuPy rejects cuBLAS calls during stream capture, because a cuBLAS handle is bound to one stream.
 cuBLASLt takes the stream as an argument of each matmul. The bindings use the library that CuPy has
-loaded, and a call takes about 1.5 us. `tests/contract/test_cublaslt.py` checks them against the
+loaded, and a call takes about 1.5 us. `tests/gpu/contract/test_cublaslt.py` checks them against the
 library's header.
 """
 

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
-from mpidl.sharedfs import PAGE
+from mpidl.files.sharedfs import PAGE
 
 SPAN_BYTES = 16 << 20  # limit on a read that covers several requested positions
 Box = Sequence[range]  # one range for each axis

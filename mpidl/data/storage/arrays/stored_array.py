@@ -20,7 +20,7 @@ from mpidl.data.storage.arrays.tasks import MAX_TASK_BYTES, MIN_TASK_BYTES, run_
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import fitting_rows, runs
 from mpidl.data.storage.row_readers import RowReader
-from mpidl.sharedfs import PAGE
+from mpidl.files.sharedfs import PAGE
 
 _Slab = tuple[tuple[int, ...], tuple[int, ...]]  # origin and shape within a row
 OBJECT_BYTES = 1024  # approximate memory of a `StoredArray` without its chunk table

@@ -31,7 +31,9 @@ def test_the_library_of_this_process_can_be_asked(context: Any) -> None:
 def test_a_message_is_tried_between_two_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, devices: int, works: bool
 ) -> None:
-    (tmp_path / "cupy.py").write_text("from tests.standin import fake_cupy\nfake_cupy.install()\n")
+    (tmp_path / "cupy.py").write_text(
+        "from tests.gpu.mock_cupy import fake_cupy\nfake_cupy.install()\n"
+    )
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")
     monkeypatch.setenv("MPIDL_STANDIN", f"devices={devices}")
     gpu_aware.tried.cache_clear()

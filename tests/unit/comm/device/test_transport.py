@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl.comm import transport
-from tests.standin import fake_cupy
+from tests.gpu.mock_cupy import fake_cupy
 
 
 @pytest.fixture(autouse=True)

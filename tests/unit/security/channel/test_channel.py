@@ -54,8 +54,7 @@ def test_a_run_without_a_channel_loads_nothing() -> None:
     code = (
         "import sys, mpidl.train.trainer, mpidl.cli.main, mpidl.distributed; "
         "print([name for name in sys.modules if name.startswith('cryptography') or name in "
-        "('mpidl.security.channel.encrypted_ranks', 'mpidl.security.channel.aead', "
-        "'mpidl._kernels.seal')])"
+        "('mpidl.security.channel.encrypted_ranks', 'mpidl.security.channel.aead')])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

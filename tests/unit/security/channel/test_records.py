@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import random
 import threading
@@ -51,28 +50,21 @@ VECTORS = {
 }
 
 
-@pytest.mark.parametrize("maker", aead.available())
 @pytest.mark.parametrize("suite", SUITES)
-def test_vectors(suite: str, maker: Any) -> None:
+def test_vectors(suite: str) -> None:
     key, nonce, aad, plain, sealed = map(bytes.fromhex, VECTORS[suite])
     out, back = np.empty(len(sealed), np.uint8), np.empty(len(plain), np.uint8)
-    assert maker(suite, key, True).run(nonce, aad, plain, out) and out.tobytes() == sealed
-    opening = maker(suite, key, False)
+    assert aead.CipherKey(suite, key, True).run(nonce, aad, plain, out) and out.tobytes() == sealed
+    opening = aead.CipherKey(suite, key, False)
     assert opening.run(nonce, aad, out, back) and back.tobytes() == plain
     out[0] ^= 1
     assert not opening.run(nonce, aad, out, back) and not back.any(), "wiped"
     assert not opening.run(nonce, aad + b"x", np.frombuffer(sealed, np.uint8), back)
 
 
-def test_the_compiled_cipher_is_available_if_it_was_built() -> None:
-    built = all(map(importlib.util.find_spec, ("mpidl._kernels", "mpidl._kernels.seal")))
-    assert len(aead.available()) == 1 + built
-
-
-@pytest.mark.parametrize("maker", aead.available())
 @pytest.mark.parametrize("suite", SUITES)
-def test_threads_can_share_a_key(suite: str, maker: Any) -> None:
-    shared, plain = maker(suite, SECRET, True), np.arange(1 << 18).astype(np.uint8)
+def test_threads_can_share_a_key(suite: str) -> None:
+    shared, plain = aead.CipherKey(suite, SECRET, True), np.arange(1 << 18).astype(np.uint8)
 
     def encrypt(key: Any, number: int) -> bytes:
         out = np.empty(plain.size + TAG, np.uint8)
@@ -81,7 +73,7 @@ def test_threads_can_share_a_key(suite: str, maker: Any) -> None:
 
     with ThreadPoolExecutor(4) as pool:
         tags = list(pool.map(encrypt, [shared] * 64, range(64)))
-    assert tags == [encrypt(maker(suite, SECRET, True), number) for number in range(64)]
+    assert tags == [encrypt(aead.CipherKey(suite, SECRET, True), number) for number in range(64)]
 
 
 def test_keys_refuse_what_does_not_fit() -> None:
@@ -89,18 +81,6 @@ def test_keys_refuse_what_does_not_fit() -> None:
         aead.make_key("null", SECRET, sealing=True)
     with pytest.raises(SecurityError):
         aead.make_key(AES, b"short", sealing=True)
-
-
-@pytest.mark.skipif(aead._Compiled is None, reason="the C kernels are not built")
-def test_the_compiled_cipher_rejects_wrong_arguments() -> None:
-    with pytest.raises(ValueError, match="Key"):
-        aead._Compiled("null", SECRET, True)
-    key = aead._Compiled(AES, SECRET, True)
-    for nonce, room in ((bytes(11), 26), (bytes(12), 25), (bytes(12), 27)):
-        with pytest.raises(ValueError, match="other lengths"):
-            key.run(nonce, b"", bytes(10), bytearray(room))
-    with pytest.raises(BufferError):
-        key.run(bytes(12), b"", bytes(10), bytes(26))
 
 
 def both(suite: str = AES, limits: KeyLimits | None = None) -> tuple[Sender, Receiver]:

@@ -48,7 +48,7 @@ def test_labels_that_are_left_out(gpu_ops: Any, context: Any, micro_batches: int
 
 @pytest.mark.parametrize("name", MODELS)
 def test_a_step_is_one_graph_from_the_second_on(gpu_ops: Any, context: Any, name: str) -> None:
-    from tests.standin.counters import counted
+    from tests.gpu.mock_cupy.counters import counted
 
     step = make(queued_step, gpu_ops, context, name, graphs="auto")
     train(step, 2)
@@ -93,7 +93,7 @@ def test_optimizers_that_read_sums_step_with_the_host(gpu_ops: Any, context: Any
 @pytest.mark.parametrize("graphs", ["off", "auto"])
 def test_nothing_waits_within_a_step(gpu_ops: Any, context: Any, graphs: str) -> None:
     """The host asks for the scalars of a step only when the next one is queued."""
-    from tests.standin.counters import counted
+    from tests.gpu.mock_cupy.counters import counted
 
     step = make(queued_step, gpu_ops, context, "gpt", micro_batches=2, clip_norm=1.0, graphs=graphs)
     train(step, 2)  # the first steps allocate and compile

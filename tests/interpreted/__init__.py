@@ -1,4 +1,0 @@
-"""mpidl's GPU backend with the real CuPy on the PTX interpreter of `tests.softgpu`.
-
-`scripts/test.sh cuda` runs these tests. Each starts processes in the environment that has CuPy.
-"""
