@@ -142,7 +142,6 @@ class Repository:
         audit: AuditedCommand | None = None,
     ) -> None:
         self._audit = audit or AuditedCommand()
-        self._logged: dict[Version, tuple[int, int]] = {}  # (succeeded, failed) at the last log
         self._read = settings
         self.settings = settings()
         self._dispatcher = dispatcher
@@ -317,7 +316,7 @@ class Repository:
                 f"the dtypes and shapes of {name!r} are unknown. For clients that read its "
                 f"metadata, such as coffea and perf_analyzer, declare models.{name}.input"
             )
-        stats = ModelStatistics()
+        stats = self._choose_statistics(name, number, about)
         kind = RecordWorkload if about.takes_records else BatchWorkload
         workload = kind(handle, Batcher(settings), workers, stats=stats)
         version = Version(name, number, settings, load, about, workload, None, coder, stats)
@@ -325,6 +324,13 @@ class Repository:
         version.classes = list_classes(spec) if spec else about.class_names
         self._schedule(version)
         return version
+
+    def _choose_statistics(self, name: str, number: str, about: Loaded) -> ModelStatistics:
+        """Return the statistics of the version that is replaced, unless the model has changed."""
+        previous = self._models.get(name, {}).get(number)
+        if previous is not None and _is_same_model(previous.about, about):
+            return previous.stats
+        return ModelStatistics()
 
     async def _open_on_all(self, workers: list[Worker], handle: int, load: Load) -> list[Loaded]:
         """Load a version on its ranks: one at a time if the others must keep serving."""
@@ -422,7 +428,7 @@ class Repository:
             version.outliers.tell(self._audit, version.model, version.number)
         stats = version.stats
         now = stats.success.count, stats.fail.count
-        before = self._logged.get(version, (0, 0))
+        before = stats.audited
         if now != before:
             self._audit.add(
                 "serve.answered",
@@ -431,7 +437,7 @@ class Repository:
                 answers=now[0] - before[0],
                 refused=now[1] - before[1],
             )
-            self._logged[version] = now  # only now, so that a failed write is retried next time
+            stats.audited = now  # only now, so that a failed write is retried next time
 
     def _choose(self, instances: int) -> list[Worker]:
         """Choose the ranks for a new version, preferring ranks with fewer models."""
@@ -503,7 +509,6 @@ class Repository:
             version.generation.close()
         await self._close_on(workload.workers, workload.handle)
         self._log_counts(version)
-        self._logged.pop(version, None)
         self._audit.add("model.unloaded", object=version.model, version=version.number)
 
     async def _close_on(self, workers: list[Worker], handle: int) -> None:

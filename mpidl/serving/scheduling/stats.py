@@ -82,6 +82,7 @@ class ModelStatistics:
         latency: Latency histogram of successful requests.
         tokens: Number of generated tokens.
         first_token: Histogram of the time to first token.
+        audited: The numbers of successful and failed requests that the audit log has recorded.
     """
 
     success: Duration = field(default_factory=Duration)
@@ -97,6 +98,7 @@ class ModelStatistics:
     latency: Histogram = field(default_factory=Histogram)
     tokens: int = 0
     first_token: Histogram = field(default_factory=Histogram)
+    audited: tuple[int, int] = (0, 0)
 
     def add_batch(self, rows: int, waited: list[int], times: tuple[int, int, int]) -> None:
         """Record a completed batch of `rows` samples.

@@ -25,6 +25,16 @@ from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, rows_of, settle, sums, until, with_server
 
 
+def test_loading_an_unchanged_model_keeps_its_statistics(tmp_path: Path) -> None:
+    async def test(made: Made) -> None:
+        await made.infer((0, 1))
+        await made.repository.load("m")
+        await made.infer((0, 1), (1, 1))
+        assert made.server.statistics("m")[0]["inference_count"] == 3
+
+    with_server(tmp_path, test)
+
+
 def test_requests_that_wait_become_one_batch(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         made.transport.hold = True
