@@ -51,7 +51,7 @@ class Compressor(ABC):
     any_order = False
     # Whether `reduce` keeps a CuPy array or a `TensorArray` on its GPU if the group uses NCCL
     _uses_nccl = False
-    # The fraction of a run that `sync.recipe` leaves uncompressed; 0 if it needs no recipe
+    # The fraction of a run that `sync.recipe` leaves uncompressed; 0 if no recipe is needed
     _recipe_warmup: ClassVar[float] = 0.2
 
     def __init_subclass__(cls, **options: Any) -> None:

@@ -36,6 +36,7 @@ class TopK(Compressor):
 
     options: Options
     any_order = True
+    _recipe_warmup = 0.25
 
     def __init__(self, options: Options | None = None, *, seed: int = 0) -> None:
         super().__init__(options, seed=seed)

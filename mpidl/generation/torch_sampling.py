@@ -33,7 +33,7 @@ class ModelSampler:
     def find_processors(
         self, prompt: tuple[int, ...], limit: int, stop: frozenset[int], has_penalty: bool
     ) -> LogitsProcessorList:
-        """Return the logits processors that `generate` applies before those of its caller."""
+        """Return the logits processors that `generate` applies before the caller's processors."""
 
         def marker(ids: Tensor, scores: Tensor) -> Tensor:
             return scores

@@ -29,7 +29,7 @@ def rate_factor(noise: float, workers: int) -> float:
 
 
 def sample_stride(elements: int) -> int:
-    """Return a stride that selects about `SAMPLE` elements: odd, unlike most row lengths."""
+    """Return a stride that selects about `SAMPLE` elements. It is odd, so it crosses columns."""
     return elements // SAMPLE | 1
 
 

@@ -1,4 +1,4 @@
-"""Draws the plots of docs/evidence from the tables that the benchmarks have put there."""
+"""Draws the plot of docs/evidence from the table that its benchmark has put there."""
 
 from __future__ import annotations
 
@@ -37,20 +37,12 @@ def draw_bandwidth(axes: Axes, table: Columns) -> None:
     axes.legend(frameon=False)
 
 
-def draw_time_to_accuracy(axes: Axes, table: Columns) -> None:
-    bars = axes.barh(table["strategy"], to_numbers(table["seconds"]))
-    axes.bar_label(bars, fmt="%.1f", padding=3)
-    axes.invert_yaxis()
-    axes.set(xlabel="seconds to 80 % accuracy, with one slow host among four")
-
-
 def main() -> None:
-    for name, draw in {"collectives": draw_bandwidth, "pace-time": draw_time_to_accuracy}.items():
-        figure = Figure(figsize=(7, 3.2), layout="constrained")
-        axes = figure.subplots()
-        axes.spines[["top", "right"]].set_visible(False)
-        draw(axes, read_columns(name))
-        figure.savefig(PAGES[0].with_name(f"{name}.png"), dpi=120)
+    figure = Figure(figsize=(7, 3.2), layout="constrained")
+    axes = figure.subplots()
+    axes.spines[["top", "right"]].set_visible(False)
+    draw_bandwidth(axes, read_columns("collectives"))
+    figure.savefig(PAGES[0].with_name("collectives.png"), dpi=120)
 
 
 if __name__ == "__main__":

@@ -64,16 +64,12 @@ done'
 if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
-    bench pace-hosts 600 scripts/bench/strategies/hosts.sh throughput
-    bench pace-time 600 scripts/bench/strategies/hosts.sh time
+    bench network-bound 900 scripts/bench/collectives/link_speeds.sh
+    bench pace-hosts 600 scripts/bench/strategies/hosts.sh
+    bench convergence 7200 scripts/bench/strategies/convergence.sh
 fi
-bench async-accuracy 3600 bash -c 'for ranks in 8 16; do
-    mpirun -n "$ranks" python scripts/bench/strategies/accuracy.py || exit
-done'
-bench averaging-accuracy 900 mpirun -n 4 python scripts/bench/strategies/accuracy.py \
-    --strategies allreduce local_sgd gossip
+bench recipes 1800 mpirun -n 8 python scripts/bench/strategies/recipes.py
 bench checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py write
-bench compression 900 mpirun -n 2 python scripts/bench/collectives/compression.py
 bench tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py
 bench bubble 100 mpirun -n 4 python scripts/bench/step/bubble.py
 bench serve 900 python scripts/bench/serving/serve.py
@@ -96,17 +92,15 @@ extra zero 900 bash -c 'for ranks in 2 8 16; do
 done'
 extra asynchronous 100 mpirun -n 2 python scripts/bench/collectives/asynchronous.py
 extra torch-backend 300 mpirun -n 2 python scripts/bench/collectives/torch_backend.py
-extra pace-node 600 mpirun -n 4 python scripts/bench/strategies/pace.py throughput
-extra pace-mpich 600 env MPICH=.venv/mpi/mpich@5.0.2 scripts/bench/strategies/hosts.sh throughput
+extra pace-node 600 mpirun -n 4 python scripts/bench/strategies/pace.py
+extra pace-mpich 600 env MPICH=.venv/mpi/mpich@5.0.2 scripts/bench/strategies/hosts.sh
 extra uneven 600 mpirun -n 2 python scripts/bench/step/uneven.py examples/fashion-mnist/mlp.toml \
     --slower 3
 extra checkpoint-costs 600 mpirun -n 2 python scripts/bench/data/checkpoint.py steps memory
 extra recorder 300 mpirun -n 2 python scripts/bench/step/recorder.py
 extra recovery 300 python scripts/bench/step/recovery.py examples/fashion-mnist/mlp.toml
-if { wants network-bound || wants staging; } && scripts/netns/cluster.sh possible; then
+if [[ $wanted == *" staging "* ]] && scripts/netns/cluster.sh possible; then
     scripts/netns/cluster.sh up 4 200
-    bench network-bound 600 scripts/netns/cluster.sh run 4 \
-        python scripts/bench/collectives/network_bound.py
     extra staging 300 scripts/netns/cluster.sh run 4 \
         python scripts/bench/data/staging.py data/fashion-mnist/train
     scripts/netns/cluster.sh down

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# hosts.sh PART [OPTION...]: run pace.py on 4 simulated hosts with links of 1 Gbit/s. Needs root.
+# hosts.sh [OPTION...]: run pace.py on 4 simulated hosts with links of 1 Gbit/s. Needs root.
 # With MPICH=FOLDER, use that Python environment and its MPICH (see `scripts/setup.sh mpi`).
 set -euo pipefail
 here=$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")

@@ -1,11 +1,10 @@
-"""Throughput and time to accuracy of each strategy when ranks are slow.
+"""Throughput of each strategy when ranks are slow.
 
-    mpirun -n 4 python scripts/bench/strategies/pace.py throughput
-    mpirun -n 4 python scripts/bench/strategies/pace.py time
+    mpirun -n 4 python scripts/bench/strategies/pace.py
 
-Both parts train the same Fashion-MNIST MLP of 1.1 MB with `mpidl.fit`. A pass also sleeps for
-50 ms, as a host waits for its GPU, so ranks may outnumber cores. With "straggler", rank 1 sleeps
-four times as long; with "jitter", any pass does so with probability 0.1.
+The strategies train the same Fashion-MNIST MLP of 1.1 MB with `mpidl.fit`. A pass also sleeps
+for 50 ms, as a host waits for its GPU, so ranks may outnumber cores. With "straggler", rank 1
+sleeps four times as long; with "jitter", any pass does so with probability 0.1.
 """
 
 from __future__ import annotations
@@ -16,7 +15,8 @@ import time
 from typing import Any
 
 import numpy as np
-from fashion import ASYNCHRONOUS, DATA, SYNCHRONOUS, sections
+from language import OUTPUT
+from recipes import DATA
 
 import mpidl
 from mpidl.nn import Dense, Flatten, Layer
@@ -24,8 +24,13 @@ from mpidl.observe.table import markdown_table
 
 PASS = 0.05  # seconds
 WARM_UP = 3  # passes of each rank that the throughput omits
-TARGET = 0.80  # validation accuracy
 MODES = ("steady", "straggler", "jitter")
+OPTIM = {"name": "sgd", "lr": 0.05, "nesterov": True, "weight_decay": 1e-4, "warmup_epochs": 0.5}
+STRATEGIES = (
+    *("allreduce", "local_sgd", "gossip", "async_gossip", "hogwild"),
+    *("parameter_server", "parameter_server+overlap"),
+    *("one_sided_server", "one_sided_server+overlap"),
+)
 
 
 class Pace:
@@ -64,31 +69,19 @@ def network(input_shape: Any, outputs: int) -> list[Layer]:
     return [Flatten(), *hidden, Sleep(), Dense(outputs)]
 
 
-class Stopwatch:
-    """A callback that ends the run at the target accuracy."""
-
-    seconds = float("inf")
-    steps = 0
-
-    def on_train_start(self, run: Any) -> None:
-        self.started = time.perf_counter()
-
-    def on_validation_end(self, run: Any) -> None:
-        if run.metrics["accuracy"] >= TARGET and not self.steps:
-            self.seconds = time.perf_counter() - self.started
-            self.steps = run.step
-            run.stop()
-
-
-def fit(**settings: Any) -> None:
-    output = {"output": "runs/pace", "overwrite": True, "verbose": False}
-    mpidl.fit(DATA / "train", model=network, test=None, **output, **settings)
-
-
 def measure_throughput(strategy: str, mode: str) -> float:
     """Return the workers' passes per second, relative to workers that only sleep."""
     PACE.reset(mode)
-    fit(validation=None, **sections(strategy, max_steps=40))
+    name, _, option = strategy.partition("+")
+    mpidl.fit(
+        DATA / "train",
+        model=network,
+        validation=None,
+        sync={"strategy": name} | ({option: True} if option else {}),
+        optim=OPTIM,
+        train={"epochs": 2, "global_batch": 256, "micro_batches": 1, "max_steps": 40},
+        **OUTPUT,
+    )
     ranks = mpidl.init().allgather_object(PACE.passes[WARM_UP:], list[tuple[float, float]])
     workers = [np.array(passes) for passes in ranks if len(passes) > 2]
     count = sum(len(passes) - 1 for passes in workers)
@@ -97,29 +90,16 @@ def measure_throughput(strategy: str, mode: str) -> float:
     return float(count / span / ideal)
 
 
-def measure_time(strategy: str) -> dict[str, Any]:
-    """Return the steps and the seconds to the target with a straggler, including validations."""
-    PACE.reset("straggler")
-    watch = Stopwatch()
-    fit(validation=DATA / "test", callbacks=[watch], **sections(strategy, validate_every=30))
-    return {"steps": watch.steps, "seconds": watch.seconds}
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=["throughput", "time"])
     parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
-    parser.add_argument("--strategies", nargs="+", default=[*SYNCHRONOUS, *ASYNCHRONOUS])
+    parser.add_argument("--strategies", nargs="+", default=STRATEGIES)
     args = parser.parse_args()
-    rows: list[dict[str, Any]] = []
-    for strategy in args.strategies:
-        row: dict[str, Any] = {"strategy": strategy}
-        rows.append(row)
-        if args.part == "throughput":
-            row |= {mode: f"{measure_throughput(strategy, mode):.2f}" for mode in args.modes}
-        else:
-            row |= measure_time(strategy)
-            row[f"/ {args.strategies[0]}"] = f"{row['seconds'] / rows[0]['seconds']:.2f}"
+    rows = [
+        {"strategy": strategy}
+        | {mode: f"{measure_throughput(strategy, mode):.2f}" for mode in args.modes}
+        for strategy in args.strategies
+    ]
     if mpidl.init().is_root:
         print(markdown_table(rows))
 

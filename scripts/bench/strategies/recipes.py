@@ -16,13 +16,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from fashion import DATA
 from language import LOSSY, OUTPUT
 
 import mpidl
 from mpidl.observe.table import markdown_table
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
+DATA = (EXAMPLES.parent / "data" / "fashion-mnist").resolve()
 
 
 def train_cnn(sync: dict[str, Any], seed: int) -> float:

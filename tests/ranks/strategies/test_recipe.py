@@ -43,7 +43,7 @@ def test_the_warmup_is_exact_and_ends_at_its_step(context, folder, monkeypatch, 
     monkeypatch.setitem(TREES, "exact", base)
     train(context, folder, "exact", "exact")
     exact = read_losses(context, folder / "exact")
-    recipe = {"recipe": True}, 8 if method in ("topk", "powersgd") else 6
+    recipe = {"recipe": True}, {"topk": 10, "powersgd": 8}.get(method, 6)
     for name, (settings, steps) in (LENGTHS | {"recipe": recipe}).items():
         monkeypatch.setitem(TREES, "lossy", base | {"sync": METHODS[method] | settings})
         train(context, folder, "lossy", name)

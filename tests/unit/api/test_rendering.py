@@ -86,3 +86,12 @@ def test_notes_of_fit_name_no_options(tmp_path, capsys) -> None:
     mpidl.fit(X, X.sum(axis=1), epochs=1, output=tmp_path / "run")
     notes = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note")]
     assert notes and not re.search("--[a-z]|'label'.*regression", "\n".join(notes))
+
+
+def test_a_language_model_notes_that_it_ignores_y(tmp_path, capsys) -> None:
+    tokens = np.arange(72).reshape(8, 9) % 5
+    model = {"name": "gpt", "width": 8, "depth": 1, "heads": 1}
+    for y in tokens[:, 1:], None:
+        run = {"epochs": 1, "output": tmp_path / "run", "overwrite": True}
+        mpidl.fit(tokens[:, :-1], y, task="language_model", model=model, **run)
+        assert ("y is not used" in capsys.readouterr().err) == (y is not None)

@@ -26,7 +26,7 @@ def make_plan(sync, optimizer="adamw", ranks=2, **train):
     ("sync", "steps"),
     [
         ({"compression": "topk"}, 0),
-        ({"compression": "topk", "recipe": True}, 200),
+        ({"compression": "topk", "recipe": True}, 250),
         ({"compression": "sign", "recipe": True}, 150),
         ({"compression": "sign", "recipe": True, "warmup_steps": 0}, 0),
         ({"compression": "int8", "warmup_epochs": 1.5}, 150),
