@@ -200,6 +200,14 @@ class Trials:
             settings["data.verify"] = False
         if config.train.shares == "measured":
             settings["train.shares"] = "even"
+        if config.sync.recipe or config.sync.warmup_steps or config.sync.warmup_epochs:
+            # The few steps of a trial would otherwise all belong to the exact warmup.
+            sync = config.sync.to_tree() | {"warmup_steps": 0}
+            settings["sync"] = {
+                key: value
+                for key, value in sync.items()
+                if key not in ("warmup_epochs", "start_epoch")
+            }
         if config.privacy.is_on and config.privacy.seed is None:
             settings["privacy.seed"] = context.bcast_object(secrets.randbits(31), int)
         with context.fail_together("preparing the check"):

@@ -10,6 +10,7 @@ from mpidl.backend import Ops
 from mpidl.collectives import watchdog
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
+from mpidl.comm import launcher
 from mpidl.comm.context import Context
 from mpidl.compat import differences, with_former_names
 from mpidl.compat.names import warn
@@ -18,6 +19,7 @@ from mpidl.config import SyncConfig
 from mpidl.distributed.paddle import is_paddle_imported, is_paddle_object
 from mpidl.errors import ConfigError
 from mpidl.fleet.paddle_strategy import check_paddle_flags, connect_paddle, require_all_reduce
+from mpidl.log import logger
 from mpidl.migrations import settings_1
 from mpidl.nn import Model
 from mpidl.options import Place
@@ -75,7 +77,13 @@ class DistributedStrategy:
         """
         tree = rename_options(self.name, self.options or {})
         remedy = "check the options (docs/reference/strategies.md)"
-        return SyncConfig.read(tree, Place(("sync",), lambda name: "fleet.init", remedy=remedy))
+        place = Place(("sync",), lambda name: "fleet.init", _note_on_first_rank, remedy)
+        return SyncConfig.read(tree, place)
+
+
+def _note_on_first_rank(text: str) -> None:
+    if launcher.rank() == 0:  # MPI may not have started yet
+        logger.notice(text)
 
 
 def init(

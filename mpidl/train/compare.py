@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -152,7 +153,7 @@ def compare_strategies(
     configs = []
     for index, spec in enumerate(specs):
         sets = [*overrides, *spec.overrides, f"train.output={out}/{index}-{spec.strategy}"]
-        config, context = load_on_root(context, path, sets)
+        config, context = load_on_root(context, path, sets, note=partial(_note_on_sync, spec))
         configs.append(config)
     with context.fail_together("checking the strategies"):  # before the first one trains
         for config in configs:
@@ -244,3 +245,9 @@ def _row(outcome: StrategyOutcome, split: str, slowed: bool) -> dict[str, str]:
         kept = "-" if outcome.kept is None else f"{100 * outcome.kept:.0f} %"
         row["others keep beside a slow rank"] = kept
     return row
+
+
+def _note_on_sync(spec: Spec, text: str) -> None:
+    """Log a note if it is about [sync]; the other notes would repeat for each strategy."""
+    if text.startswith("sync."):
+        logger.info(f"{spec.strategy}: {text}")

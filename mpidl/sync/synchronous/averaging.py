@@ -53,6 +53,7 @@ class ParameterAveraging(SynchronousStrategy):
             gradients *= gradients.dtype.type(share)
             all_reduce(gradients, comm=self.group, name="gradients")
             self.count_all_reduce(gradients, self.group)
+            self._merge_replicas()  # they differ if a run has resumed with a longer warmup
             update()
         return sums
 
@@ -98,15 +99,17 @@ class ParameterAveraging(SynchronousStrategy):
     def synchronize(self) -> StepScalars:
         """Average the replicas and their optimizer states."""
         sums = self.meet(StepScalars())
-        if sums.failed:
-            return sums
+        if not sums.failed:
+            self._merge_replicas()
+        return sums
+
+    def _merge_replicas(self) -> None:
         if self._diverged:
             self.replicas_differ = True  # subclasses written for 0.1.0 set only `_diverged`
             self.combine()
         if self.replicas_differ:
             self.average_optimizers()
             self.replicas_differ = False
-        return sums
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return whether the replicas have just been averaged."""

@@ -35,8 +35,8 @@ class LocalSGD(ParameterAveraging):
 
         Attributes:
             steps: Local steps between averages.
-            start_epoch: Epoch at which local steps begin (post-local SGD); equivalent to
-                warmup_epochs.
+            start_epoch: Epoch at which local steps begin (post-local SGD). Prefer
+                warmup_epochs, which all lossy methods take.
             slow_momentum: Outer momentum, applied to the change between averages (SlowMo).
             slow_rate: Outer learning rate, applied to the change between averages (SlowMo).
         """

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from mpidl.sync.step_length import noise_fraction, sample_stride
 
 ADAMS = torch.optim.Adam, torch.optim.AdamW
+_STATE = {"step", "exp_avg", "exp_avg_sq"}
 
 
 @dataclass(frozen=True)
@@ -26,7 +27,9 @@ class TorchAdamSteps:
         fractions = []
         sizes = []
         for group in self.adam.param_groups:
-            states = [state for p in group["params"] if (state := self.adam.state.get(p))]
+            states = [self.adam.state.get(tensor, {}) for tensor in group["params"]]
+            # A subclass may keep another state.
+            states = [state for state in states if state.keys() >= _STATE]
             if size := sum(state["exp_avg"].numel() for state in states):
                 beta1, beta2 = map(float, group["betas"])
                 steps = int(states[0]["step"])

@@ -70,10 +70,14 @@ def test_pipeline_passes(check):
 
 @pytest.mark.parametrize(
     ("setting", "advice"),
-    [("sync.compression=topk", "sync.compression"), ("sync.strategy=local_sgd", "sync.strategy")],
+    [
+        ("sync.compression=topk", "sync.compression"),
+        ("sync.strategy=local_sgd", "sync.strategy"),
+        ("sync.compression=sign sync.recipe=true", "sync.compression"),
+    ],
 )
 def test_inexact_strategy_is_named(check, setting, advice):
-    findings = check(setting, job="built-in")
+    findings = check(*setting.split(), job="built-in")
     assert statuses(findings) == EXACT | {"ranks": "failed"}
     assert [text.split()[0] for text in findings["ranks"].settings] == [advice]
 

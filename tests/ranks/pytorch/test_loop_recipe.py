@@ -78,3 +78,22 @@ def test_adam_gets_a_note_that_names_the_recipe(capfd):
 def test_the_recipe_needs_the_length_of_the_warmup():
     with raises(ConfigError, "warmup_steps, about 15%"):
         wrap(strategy="local_sgd", recipe=True)
+
+
+def test_an_option_without_effect_gets_a_note(capfd):
+    wrap(warmup_steps=5)
+    assert ("sync.warmup_steps" in capfd.readouterr().err) == (hvd.rank() == 0)
+
+
+def test_a_subclass_of_adam_may_have_another_state():
+    class Counting(torch.optim.AdamW):
+        def step(self):
+            self.state[weight]["calls"] = self.state[weight].get("calls", 0) + 1
+
+    weight = torch.nn.Parameter(torch.ones(2))
+    options = {"strategy": "gossip", "recipe": True, "warmup_steps": 1}
+    optimizer = hvd.DistributedOptimizer(Counting([weight]), **options)
+    weight.grad = torch.ones(2)
+    for _ in range(3):
+        optimizer.step()
+    assert optimizer.state[weight] == {"calls": 3}

@@ -148,6 +148,14 @@ def test_compressors_strategies_and_schedulers_resume_exactly(name, shared_folde
     assert train_with(EXCHANGES[name], shared_folder / "parts", 7) == expected
 
 
+@pytest.mark.filterwarnings("ignore:.*lr_scheduler")
+def test_a_warmup_that_is_over_does_not_begin_on_resume(shared_folder):
+    expected = train_with(EXCHANGES["topk"], shared_folder / "whole", 7)
+    train_with(EXCHANGES["topk"], shared_folder / "parts", 3)
+    later = EXCHANGES["topk"] | {"warmup_steps": 2}
+    assert train_with(later, shared_folder / "parts", 7) == expected
+
+
 def test_a_value_of_one_rank_that_cannot_be_restored_is_rejected_on_all(shared_folder):
     state = hvd.State(shared_folder, best={})
     if hvd.rank() == hvd.size() - 1:

@@ -79,6 +79,15 @@ def test_a_warmup_that_is_over_does_not_begin_on_resume(context, folder, monkeyp
     assert sent[0] == sent[1]
 
 
+def test_a_longer_warmup_first_merges_the_replicas(context, folder, monkeypatch):
+    sync = {"strategy": "local_sgd", "slow_momentum": 0.5, "steps": 4, "recipe": True}
+    monkeypatch.setitem(TREES, "slow", {"sync": sync})
+    train(context, folder, "slow", "longer", train_max_steps=12)
+    train(context, folder, "slow", "longer", resume=True, train_epochs=8, train_max_steps=22)
+    end = ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "longer" / "checkpoints")[0])
+    assert end.meta.step == 22 and "strategy.parameters" not in end.meta.own
+
+
 @pytest.mark.ranks(1, 3)
 def test_damped_feedback_follows_its_formula_and_loses_nothing(context):
     """Each rank has a different constant gradient, as with sorted data."""

@@ -317,7 +317,6 @@ class AllReduce(SynchronousStrategy):
         state = super().state()
         if self.compressor is not None:
             state.add("compression", self.compressor.state())
-        if self.exchange.warmup_steps:
             state.set_numbers(exchanges=self.exchange.count)
         if self.meter is not None:
             state.add("noise", self.meter.state())
@@ -325,7 +324,7 @@ class AllReduce(SynchronousStrategy):
 
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
-        # A run that had no warmup has not stored the count.
+        # A run without a compressor, or of release 0.6.0, has not stored the count.
         updates = self.exchange.count if self.optimizer is None else self.optimizer.count
         self.exchange.count = int(state.take_number("exchanges", updates))
         if self.compressor is not None:
