@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from mpidl.cli.arguments import Faults, Overrides, RunFile
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import Context, init
+from mpidl.environment import SAVED
 from mpidl.errors import STOPPED, MpidlError
 from mpidl.log import logger, print_line, route_messages
 
@@ -267,6 +268,8 @@ def _next_command(trainer: Trainer, result: RunResult) -> str:
     from mpidl.usercode.code import CLASSIFIER, IMAGE_CLASSIFIER
 
     task, run = trainer.parts.task, shlex.quote(str(trainer.output))
+    if result.stopped and SAVED.read():  # the batch script restarts the run by itself
+        return "mpidl jobs"
     if result.stopped:
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--resume-from")  # the run now has a newer checkpoint
