@@ -268,7 +268,7 @@ def _next_command(trainer: Trainer, result: RunResult) -> str:
     from mpidl.usercode.code import CLASSIFIER, IMAGE_CLASSIFIER
 
     task, run = trainer.parts.task, shlex.quote(str(trainer.output))
-    if result.stopped and SAVED.read():  # the batch script restarts the run by itself
+    if result.stopped and SAVED.value:  # the batch script restarts the run by itself
         return "mpidl jobs"
     if result.stopped:
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)

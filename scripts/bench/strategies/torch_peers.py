@@ -17,6 +17,7 @@ from language import BATCH, DEVICE, GPT, OPTIM, STEPS, TOKENS, Outcome, read_win
 from numpy.typing import NDArray
 from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.parallel import DistributedDataParallel
 
 import mpidl
@@ -84,7 +85,7 @@ def train(method: str, seed: int, warmup: int, steps: int = STEPS) -> Outcome:
             averager.average_parameters(module.parameters())
         outcome.losses.append(loss.item())
     if steps == STEPS:
-        PeriodicModelAverager(1).average_parameters(module.parameters())
+        average_parameters(module.parameters(), dist.group.WORLD)
         with torch.no_grad():
             final = compute_loss(module, held_out[rank::size])
         dist.all_reduce(final)
