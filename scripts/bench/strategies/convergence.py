@@ -38,6 +38,7 @@ TIMED_STEPS = 32
 TIMED_PASSES = 24  # the last ones of each rank; a multiple of the period of local SGD
 CONDITIONS = ("slow", "fast", "straggler")
 ASYNCHRONOUS = ("async_gossip", "hogwild", "parameter_server", "one_sided_server")
+SKIPPING = ("async_gossip", "hogwild")  # skip averages on a slow link, and then learn differently
 
 
 @dataclass(frozen=True)
@@ -93,8 +94,10 @@ def train(method: Method, seed: int, warmup: int, steps: int, **settings: Any) -
 
 def learn(name: str, method: Method, seed: int) -> dict[str, Any]:
     """Return the final loss, rank 0's traffic, and the mean training loss of each window."""
-    outcome = train(method, seed, method.warmup, STEPS)
     world = mpidl.init()
+    if method.group == "asynchronous":  # busy cores would delay the background transfers
+        DEVICE.seconds_per_sample = PASS * world.size / BATCH
+    outcome = train(method, seed, method.warmup, STEPS)
     windows = STEPS // WINDOW
     # Asynchronous workers take different numbers of steps, and a server takes none.
     everyone = world.allgather_object(outcome.losses, list[float])
@@ -141,11 +144,14 @@ def describe(name: str, learned: dict[str, Any], times: dict[str, Any]) -> dict[
         "loss": f"{statistics.mean(losses):.2f} ({min(losses):.2f} to {max(losses):.2f})",
         "without recipe": f"{statistics.mean(plain):.2f}" if plain else "",
         "bytes": f"{sent:.2f}",
-        "steps": f"{steps:,.0f}",
+        "steps": f"{steps:,.0f}" if np.isfinite(steps) else "never",
     }
     for condition, seconds in times.items():
         warmup = method.warmup * seconds[method.exact]
-        row[condition] = f"{warmup + (steps - method.warmup) * seconds[name]:.0f} s"
+        total = warmup + (steps - method.warmup) * seconds[name]
+        row[condition] = f"{total:.0f} s" if np.isfinite(total) else "never"
+    if name in SKIPPING:
+        row["slow"] = ""
     return row
 
 
