@@ -64,7 +64,7 @@ done'
 if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
-    bench network-bound 900 scripts/bench/collectives/link_speeds.sh
+    bench links 900 scripts/bench/strategies/links.sh
     bench pace-hosts 600 scripts/bench/strategies/hosts.sh
     bench convergence 7200 scripts/bench/strategies/convergence.sh
 fi
@@ -99,8 +99,11 @@ extra uneven 600 mpirun -n 2 python scripts/bench/step/uneven.py examples/fashio
 extra checkpoint-costs 600 mpirun -n 2 python scripts/bench/data/checkpoint.py steps memory
 extra recorder 300 mpirun -n 2 python scripts/bench/step/recorder.py
 extra recovery 300 python scripts/bench/step/recovery.py examples/fashion-mnist/mlp.toml
-if [[ $wanted == *" staging "* ]] && scripts/netns/cluster.sh possible; then
+if [[ $wanted == *" staging "* || $wanted == *" network-bound "* ]] &&
+    scripts/netns/cluster.sh possible; then
     scripts/netns/cluster.sh up 4 200
+    extra network-bound 600 scripts/netns/cluster.sh run 4 \
+        python scripts/bench/collectives/network_bound.py
     extra staging 300 scripts/netns/cluster.sh run 4 \
         python scripts/bench/data/staging.py data/fashion-mnist/train
     scripts/netns/cluster.sh down

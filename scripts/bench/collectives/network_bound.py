@@ -21,7 +21,7 @@ import mpidl  # noqa: F401  (MPI before anything else)
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.ring import ring
 from mpidl.comm.context import init
-from mpidl.compression import COMPRESSORS, create
+from mpidl.compression import create
 from mpidl.observe.table import markdown_table
 from mpidl.performance.cost import predict
 from mpidl.performance.measure import measure_machine, time_interleaved
@@ -48,8 +48,8 @@ def main() -> None:
     calls: dict[str, Callable[[], None]] = {
         "fp32 ring": partial(fresh, all_reduce, comm=group, algorithm="ring")
     }
-    for name in COMPRESSORS:
-        compressor = create(name)
+    for name in ("fp16", "int8", "sign", "topk", "powersgd"):
+        compressor = create(name, ratio=0.01) if name == "topk" else create(name)
         calls[name] = partial(fresh, compressor.reduce, group, "bucket 0")
     taken = time_interleaved(calls, group, seconds=0, min_rounds=args.repeats)
     predicted = predict(ring, length, group.size, machine)
@@ -64,8 +64,8 @@ def main() -> None:
         "times_faster": {name: taken["fp32 ring"] / value for name, value in taken.items()},
     }
     if context.is_root:
-        row = {"link, Gbit/s": f"{8 * machine.to_json()['bandwidth_gb_s']:.1f}"}
-        row |= {name: f"{taken['fp32 ring'] / taken[name]:.1f}" for name in COMPRESSORS}
+        faster: dict[str, object] = {"speedup over": "fp32 ring"}
+        row = faster | {name: taken["fp32 ring"] / value for name, value in taken.items()}
         print(json.dumps(result) if args.json else markdown_table([row]))
 
 

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# link_speeds.sh: run network_bound.py on 2 simulated hosts, with links of several speeds. Needs root.
+# links.sh: run links.py on 2 simulated hosts, with a slow and a fast link. Needs root.
 set -euo pipefail
 here=$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")
 cluster=$here/../../netns/cluster.sh
 CLUSTER=$(mktemp -d)
 export CLUSTER SHARED_FS=coherent OWNER=$$
 trap '"$cluster" down; rm -rf "$CLUSTER"' EXIT
-"$cluster" up 2 200
+"$cluster" up 2 1000
 cd "$CLUSTER/shared"
-for mbit in 200 1000 2500 5000 off; do
+for mbit in 1000 off; do  # the limiter itself is too slow for rates in between
     "$cluster" rate "$mbit"
-    "$cluster" run 2 OMP_NUM_THREADS=1 python "$here/network_bound.py" </dev/null
+    "$cluster" run 2 OMP_NUM_THREADS=1 python "$here/links.py" "${mbit/off/unlimited}" </dev/null
 done
