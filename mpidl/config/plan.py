@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from mpidl.config.load import Config
 from mpidl.config.sections import TrainConfig
-from mpidl.config.sync import count_warmup_steps, recommend_recipe
+from mpidl.config.sync import count_warmup_steps, needs_no_recipe, recommend_recipe
 from mpidl.step import passes_per_rank
 
 MEASURED_HEADROOM = 2  # with gradient accumulation, a fast rank gets at most twice an even share
@@ -66,10 +66,10 @@ class RunPlan:
             return 0
         return optim.warmup_steps or int(optim.warmup_epochs * self.epoch_steps)
 
-    @property
-    def exact_steps(self) -> int:
-        """The length of the warmup of compression, local SGD or gossip."""
-        return count_warmup_steps(self.config.sync, self.epoch_steps, self.total_steps)
+    def count_exact_steps(self, *, has_schedule: bool = True) -> int:
+        """Return the length of the warmup of compression, local SGD or gossip."""
+        optimizer = self.config.optim.name if has_schedule else ""
+        return count_warmup_steps(self.config.sync, self.epoch_steps, self.total_steps, optimizer)
 
     @property
     def milestones(self) -> list[int]:
@@ -152,8 +152,8 @@ class RunPlan:
             batch += f"; {servers} server(s)"
         if config.fault.mode == "spare":
             batch += f"; {config.fault.spares} spare(s)"
-        if self.exact_steps:
-            batch += f"; exact all-reduce up to step {self.exact_steps:,}"
+        if exact := self.count_exact_steps(has_schedule=has_schedule):
+            batch += f"; exact all-reduce up to step {exact:,}"
         saves = f"checkpoints {_every(self.checkpoint_intervals)}"
         if config.checkpoint.every_minutes:
             saves += f" and {config.checkpoint.every_minutes:g} minute(s)"
@@ -192,8 +192,10 @@ class RunPlan:
             yield from self._find_unused_schedule(end)
             if config.optim.name in ("adam", "adamw"):
                 yield from recommend_recipe(config.sync, self.replicas)
-        if self.exact_steps >= self.last_step:
-            yield f"[sync] saves no traffic: its warmup has {self.exact_steps:,} steps, but {end}"
+            if config.sync.recipe and needs_no_recipe(config.sync, config.optim.name):
+                yield "sync.recipe has no effect: with SGD, this method needs no recipe"
+        if (exact := self.count_exact_steps(has_schedule=has_schedule)) >= self.last_step:
+            yield f"[sync] saves no traffic: its warmup has {exact:,} steps, but {end}"
         counted = self.count_validations(self.last_step - 1)
         counted = max(counted - self.count_validations(self.warmup_steps), 0)
         if config.train.patience >= max(counted, 1):

@@ -77,11 +77,14 @@ class SyncConfig(Choice, frozen=True):
         return name
 
 
-def count_warmup_steps(sync: SyncConfig, epoch_steps: int, total_steps: int) -> int:
+def count_warmup_steps(
+    sync: SyncConfig, epoch_steps: int, total_steps: int, optimizer: str = ""
+) -> int:
     """Return the number of exact steps with which a lossy method starts.
 
     Args:
         total_steps: The length of the run; 0 in a user's training loop, where it is unknown.
+        optimizer: The name in [optim]; "" if the run has another optimizer.
 
     Raises:
         ConfigError: The warmup depends on a length that is unknown.
@@ -100,7 +103,14 @@ def count_warmup_steps(sync: SyncConfig, epoch_steps: int, total_steps: int) -> 
     if sync.recipe and fraction and not total_steps:
         remedy = f"also pass warmup_steps, about {fraction:.0%} of the loop's steps"
         raise _unknown_length("recipe", "the run", remedy)
-    return int(fraction * total_steps) if sync.recipe else 0
+    if not sync.recipe or needs_no_recipe(sync, optimizer):
+        return 0
+    return int(fraction * total_steps)
+
+
+def needs_no_recipe(sync: SyncConfig, optimizer: str) -> bool:
+    """Return whether a method that has a recipe gains nothing from it with this optimizer."""
+    return optimizer == "sgd" and sync._method in ("topk", "powersgd", "local_sgd", "gossip")
 
 
 def _unknown_length(name: str, what: str, remedy: str) -> ConfigError:
@@ -114,7 +124,7 @@ def _unknown_length(name: str, what: str, remedy: str) -> ConfigError:
 
 def add_warmup(sync: SyncConfig, run: RunInfo) -> RunInfo:
     """Return `run` with the warmup and the recipe that `sync` selects."""
-    steps = count_warmup_steps(sync, run.epoch_steps, run.total_steps)
+    steps = count_warmup_steps(sync, run.epoch_steps, run.total_steps, run.optimizer)
     return replace(run, warmup_steps=steps, recipe=bool(sync.recipe and sync._recipe_warmup))
 
 

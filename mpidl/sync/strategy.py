@@ -36,7 +36,7 @@ class RunInfo:
         ranks: Number of training ranks; 0 if not yet known.
         micro_batches: Micro-batches per step, counted over all ranks.
         precision: Dtype of activations and matmuls.
-        optimizer: Name of the optimizer, for messages.
+        optimizer: Name of the optimizer; "" if a module creates its own.
         per_tensor: Whether the optimizer needs whole tensors, as LARS and LAMB do.
         sparse_updates: Whether the optimizer leaves elements with zero gradient unchanged.
         saves_within_epochs: Whether checkpoints are saved in mid-epoch.

@@ -56,6 +56,7 @@ from mpidl.train.optimization.build import (
     Rates,
     build_ema,
     build_run_optimizer,
+    find_configuring_layer,
 )
 from mpidl.train.optimization.tables import select_sparse_tables
 from mpidl.train.step.engine import StepOptions, TrainingStep
@@ -222,7 +223,7 @@ def assemble_on(
     if config.privacy.is_on:
         private = _prepare_privacy(config, data.train, teacher, context)
     plan, feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
-    run = _complete_run_info(replace(run, total_steps=plan.total_steps), feed, context, division)
+    run = _complete_run_info(run, plan, feed, context, division)
     replicas = division.replicas if division else context
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
@@ -396,12 +397,14 @@ def _build_standard_model(
 
 
 def _complete_run_info(
-    run: RunInfo, feed: Feed, context: Context, division: Division | None
+    run: RunInfo, plan: RunPlan, feed: Feed, context: Context, division: Division | None
 ) -> RunInfo:
     """Add the step counts to `run`, and check that all ranks have matching models. Collective."""
     backends = set(context.allgather_object(feed.inputs.model.ops.name, str))
     run = replace(run, epoch_steps=feed.loader.steps, mixed=len(backends) > 1)
-    run = replace(run, micro_batches=feed.micro_batches)
+    run = replace(run, micro_batches=feed.micro_batches, total_steps=plan.total_steps)
+    if find_configuring_layer(feed.inputs.model) is not None:
+        run = replace(run, optimizer="")  # [optim] does not describe the module's optimizers
     if division is None:
         check_same_model(feed.inputs.model, context)
     else:

@@ -79,9 +79,19 @@ def test_a_warmup_that_is_over_does_not_begin_on_resume(context, folder, monkeyp
     assert sent[0] == sent[1]
 
 
+@pytest.mark.parametrize("method", ["topk", "local_sgd"])
+def test_the_recipe_leaves_sgd_unchanged(context, folder, monkeypatch, method):
+    losses = []
+    for recipe in False, True:
+        monkeypatch.setitem(TREES, "sgd", {"sync": METHODS[method] | {"recipe": recipe}})
+        train(context, folder, "sgd", f"sgd-{recipe}", train_max_steps=12)
+        losses.append(read_losses(context, folder / f"sgd-{recipe}"))
+    assert losses[0] == losses[1]
+
+
 def test_a_longer_warmup_first_merges_the_replicas(context, folder, monkeypatch):
     sync = {"strategy": "local_sgd", "slow_momentum": 0.5, "steps": 4, "recipe": True}
-    monkeypatch.setitem(TREES, "slow", {"sync": sync})
+    monkeypatch.setitem(TREES, "slow", {"sync": sync, "optim": {"name": "adam", "lr": 0.003}})
     train(context, folder, "slow", "longer", train_max_steps=12)
     train(context, folder, "slow", "longer", resume=True, train_epochs=8, train_max_steps=22)
     end = ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "longer" / "checkpoints")[0])

@@ -37,7 +37,7 @@ def make_plan(sync, optimizer="adamw", ranks=2, **train):
 )
 def test_the_length_of_the_warmup(sync, steps):
     plan, _ = make_plan(sync, max_steps=500)  # which must not move the switch
-    assert plan.exact_steps == steps
+    assert plan.count_exact_steps() == steps
     assert (f"exact all-reduce up to step {steps}" in plan.describe()) == bool(steps)
 
 
@@ -47,6 +47,7 @@ def test_the_length_of_the_warmup(sync, steps):
         ({"compression": "sign"}, {}, "sync.recipe = true"),
         ({"strategy": "gossip"}, {"optimizer": "adam"}, "sync.recipe = true"),
         (LOCAL, {"optimizer": "sgd"}, ""),
+        (LOCAL | {"recipe": True}, {"optimizer": "sgd"}, "sync.recipe has no effect"),
         (LOCAL, {"ranks": 1}, ""),
         (LOCAL | {"recipe": False}, {}, ""),
         (LOCAL | {"recipe": True}, {}, ""),
@@ -60,6 +61,13 @@ def test_the_length_of_the_warmup(sync, steps):
 def test_notes(sync, more, words):
     _, notes = make_plan(sync, **more)
     assert [words in note for note in notes] == [True] * bool(words)
+
+
+def test_with_sgd_only_sign_needs_a_warmup():
+    sign, _ = make_plan({"compression": "sign", "recipe": True}, "sgd")
+    local, _ = make_plan(LOCAL | {"recipe": True}, "sgd")
+    assert [sign.count_exact_steps(), local.count_exact_steps()] == [150, 0]
+    assert local.count_exact_steps(has_schedule=False) == 150  # the module chooses its optimizer
 
 
 @pytest.mark.parametrize("other", ["warmup_epochs", "start_epoch"])
