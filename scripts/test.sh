@@ -122,7 +122,7 @@ start_sections() {  # start_sections NAME
         section "jobs under mpirun" tests --timeout=400 "${workers[@]}" tests/jobs
         ;;
     devices)
-        reason=$(python -c 'from tests.gpu.mock_torch import find_obstacle; print(find_obstacle())') ||
+        reason=$(python -c 'import tests.gpu.mock_torch as mock; print(mock.find_obstacle())') ||
             exit
         if [ -n "$reason" ]; then
             echo "SKIPPED [0] tests/ranks/devices: $reason" >"$logs/devices.log"

@@ -21,7 +21,8 @@ END
 install() { "$python" -m pip install -q --no-compile "$@"; }
 check() {  # EXPECTED TITLE
     echo "== $2"
-    MPIDL_TEST_WHEELS=$1 PYTHONPATH=. "$python" -m pytest -q tests/gpu/contract/test_pytorch_wheels.py
+    MPIDL_TEST_WHEELS=$1 PYTHONPATH=. "$python" -m pytest -q \
+        tests/gpu/contract/test_pytorch_wheels.py
 }
 
 install uv pytest pytest-timeout hypothesis -r <(packages)

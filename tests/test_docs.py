@@ -120,6 +120,7 @@ def test_the_manual_is_short() -> None:
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
     written = [page for page in pages if not str(page.relative_to(ROOT)).startswith(GENERATED)]
     texts = [GENERATED_TABLE.sub("", page.read_text()) for page in written]
+    texts = [re.sub(r"(?s)```console\n.*?```", "", text) for text in texts]  # program output
     assert sum(len(text.split()) for text in texts) <= MAX_WORDS
 
 

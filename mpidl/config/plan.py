@@ -66,8 +66,14 @@ class RunPlan:
             return 0
         return optim.warmup_steps or int(optim.warmup_epochs * self.epoch_steps)
 
+    @property
+    def _is_lossy(self) -> bool:
+        return self.config.sync._recipe_warmup is not None
+
     def count_exact_steps(self, *, has_schedule: bool = True) -> int:
         """Return the length of the warmup of compression, local SGD or gossip."""
+        if not self._is_lossy:
+            return 0
         optimizer = self.config.optim.name if has_schedule else ""
         return count_warmup_steps(self.config.sync, self.epoch_steps, self.total_steps, optimizer)
 
@@ -190,12 +196,8 @@ class RunPlan:
             yield f"train.max_steps is never reached: {end}; train.steps sets the length of a run"
         if has_schedule:
             yield from self._find_unused_schedule(end)
-            if config.optim.name in ("adam", "adamw"):
-                yield from recommend_recipe(config.sync, self.replicas)
-            if config.sync.recipe and needs_no_recipe(config.sync, config.optim.name):
-                yield "sync.recipe has no effect: with SGD, this method needs no recipe"
-        if (exact := self.count_exact_steps(has_schedule=has_schedule)) >= self.last_step:
-            yield f"[sync] saves no traffic: its warmup has {exact:,} steps, but {end}"
+        if self._is_lossy:
+            yield from self._find_unused_recipe(end, has_schedule=has_schedule)
         counted = self.count_validations(self.last_step - 1)
         counted = max(counted - self.count_validations(self.warmup_steps), 0)
         if config.train.patience >= max(counted, 1):
@@ -207,6 +209,16 @@ class RunPlan:
                 f"checkpoint.keep_every = {kept} has no effect: no checkpoint is planned at a "
                 f"multiple of it before {end}; set checkpoint.every_steps"
             )
+
+    def _find_unused_recipe(self, end: str, *, has_schedule: bool) -> Iterator[str]:
+        sync = self.config.sync
+        optimizer = self.config.optim.name if has_schedule else ""
+        if optimizer in ("adam", "adamw"):
+            yield from recommend_recipe(sync, self.replicas)
+        if sync.recipe and needs_no_recipe(sync, optimizer):
+            yield "sync.recipe has no effect: with SGD, this method needs no recipe"
+        if (exact := self.count_exact_steps(has_schedule=has_schedule)) >= self.last_step:
+            yield f"[sync] saves no traffic: its warmup has {exact:,} steps, but {end}"
 
     def _find_unused_schedule(self, end: str) -> Iterator[str]:
         optim = self.config.optim

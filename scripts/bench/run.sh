@@ -65,7 +65,7 @@ if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
     bench links 900 scripts/bench/strategies/links.sh
-    bench pace-hosts 600 scripts/bench/strategies/hosts.sh
+    extra pace-hosts 600 scripts/bench/strategies/hosts.sh
     bench convergence 7200 scripts/bench/strategies/convergence.sh
 fi
 bench recipes 1800 mpirun -n 8 python scripts/bench/strategies/recipes.py

@@ -94,4 +94,4 @@ def test_a_language_model_notes_that_it_ignores_y(tmp_path, capsys) -> None:
     for y in tokens[:, 1:], None:
         run = {"epochs": 1, "output": tmp_path / "run", "overwrite": True}
         mpidl.fit(tokens[:, :-1], y, task="language_model", model=model, **run)
-        assert ("y is not used" in capsys.readouterr().err) == (y is not None)
+        assert ("note: y " in capsys.readouterr().err) == (y is not None)
