@@ -63,4 +63,4 @@ def _sample(moments: list[torch.Tensor], size: int) -> NDArray[np.float64]:
         real = torch.view_as_real(moment) if moment.is_complex() else moment
         parts.append(real.reshape(-1)[offset::stride].float())
         offset = (offset - real.numel()) % stride
-    return torch.cat(parts).cpu().numpy().astype(np.float64)
+    return np.asarray(torch.cat(parts).cpu(), np.float64)
