@@ -28,6 +28,7 @@ def compressed(name):
     return {"sync": {"compression": {"name": name}}}
 
 
+RECIPE = {"recipe": True, "warmup_steps": 2}
 CASES = {
     "sgd": {"optim": {"nesterov": True, "weight_decay": 0.1, "clip_norm": 0.5, "ema": 0.5}},
     "adamw": {"optim": ADAM | {"name": "adamw", "weight_decay": 0.1}},
@@ -55,6 +56,8 @@ CASES = {
     "zero3": {"sync": STAGE_3},
     **{name: {"sync": {"strategy": name}} for name in ("local_sgd", "gossip", "robust")},
     **{name: compressed(name) for name in ("fp16", "bf16", "int8", "topk", "sign", "powersgd")},
+    "sign_recipe": {"sync": {"compression": "sign"} | RECIPE},
+    "gossip_recipe": {"sync": {"strategy": "gossip"} | RECIPE, "optim": ADAM},
     "privacy": {"privacy": {"noise": 1.0, "clip": 1.0, "seed": 1}},
     "augment": {"augment": {"flip": {}, "crop": {"padding": 1}, "mixup": {}}},
 }
