@@ -13,6 +13,8 @@ from mpidl.options import LARGEST, NotNegative, NotNegativeNumber, OneOf, Place
 from mpidl.registry import Choice, Registry
 from mpidl.sync import STRATEGIES, RunInfo
 
+WARMUP_LENGTHS = ("warmup_steps", "warmup_epochs")
+
 
 class SyncConfig(Choice, frozen=True):
     """Data parallelism: how ranks synchronize. The strategy's options go in the same section.
@@ -33,7 +35,7 @@ class SyncConfig(Choice, frozen=True):
 
     KEY: ClassVar[str] = "strategy"
     REGISTRY: ClassVar[Registry[Any]] = STRATEGIES
-    _OVERRIDABLE: ClassVar[tuple[str, ...]] = ("recipe", "warmup_steps", "warmup_epochs")
+    _OVERRIDABLE: ClassVar[tuple[str, ...]] = ("recipe", *WARMUP_LENGTHS)
 
     strategy: Annotated[str, OneOf(STRATEGIES)] = "allreduce"
     watchdog: NotNegativeNumber | Literal["auto"] = "auto"
@@ -43,9 +45,10 @@ class SyncConfig(Choice, frozen=True):
 
     def check(self, place: Place) -> None:
         """Reject two lengths of the warmup, and note the settings that the method does not use."""
-        lengths = [name for name in self._OVERRIDABLE[1:] if getattr(self, name) is not None]
+        lengths = [name for name in WARMUP_LENGTHS if getattr(self, name) is not None]
         if self._recipe_warmup is None:
-            for name in ["recipe"] * bool(self.recipe) + lengths:
+            unused = ["recipe", *lengths] if self.recipe else lengths
+            for name in unused:
                 place.note(
                     f"{place.name(name)} has no effect: it works with compression, local_sgd and "
                     "gossip only"
@@ -53,7 +56,8 @@ class SyncConfig(Choice, frozen=True):
             return
         if self.recipe and not self._recipe_warmup:
             place.note(f"{place.name('recipe')} has no effect: {self._method} needs no recipe")
-        lengths += ["start_epoch"] * bool(self._start_epoch)
+        if self._start_epoch:
+            lengths.append("start_epoch")
         if len(lengths) > 1:
             raise place.error(
                 f"{' and '.join(map(place.name, lengths))} each set the length of the warmup",
