@@ -400,6 +400,7 @@ mpidl.sharedfs.kinds mpidl.files.sharedfs.kinds
 mpidl.sharedfs.lookup mpidl.files.sharedfs.lookup
 mpidl.sharedfs.pages mpidl.files.sharedfs.pages
 mpidl.synonyms mpidl.options.synonyms
+mpidl.torch.backend.untraced mpidl.patches.untraced
 """
 
 MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())

@@ -13,6 +13,7 @@ from mpidl.launch.ending import JobEnding
 from mpidl.launch.observer import POLL, ScriptObserver
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
+from mpidl.patches.untraced import untraced
 
 PATIENT = 0.4  # fraction of the notice in which the script may write its next checkpoint
 LATEST = 0.8  # fraction after which a job without a supervisor ends wherever it is
@@ -76,7 +77,7 @@ class TimeLimit:
         import torch
 
         if torch.is_grad_enabled():
-            torch.compiler.disable(self._stop_when_written)()
+            untraced(self._stop_when_written)()
 
     def _stop_when_written(self) -> None:
         """Wait until other ranks and background threads no longer write checkpoints, and stop."""

@@ -10,6 +10,8 @@ from importlib.util import find_spec
 from types import FrameType, ModuleType
 from typing import Any
 
+from mpidl.patches.untraced import untraced
+
 
 class _ImportListener:
     """Import hook that calls a function after a module has been executed."""
@@ -77,8 +79,8 @@ class StepCounter:
 
     def _register(self, module: ModuleType) -> None:
         self._hooks = [
-            module.register_optimizer_step_pre_hook(_uncompiled(self._before)),
-            module.register_optimizer_step_post_hook(_uncompiled(self._after)),
+            module.register_optimizer_step_pre_hook(untraced(self._before)),
+            module.register_optimizer_step_post_hook(untraced(self._after)),
         ]
 
     def close(self) -> None:
@@ -86,12 +88,12 @@ class StepCounter:
         for hook in self._hooks:
             hook.remove()
 
-    def _before(self, optimizer: Any) -> None:
+    def _before(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if not is_mock_step(optimizer):
             self._running.add(id(optimizer))
             self._on_call(optimizer)
 
-    def _after(self, optimizer: Any) -> None:
+    def _after(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         self._on_return(optimizer)
         key = id(optimizer)
         if key not in self._running:  # `super().step()` has run the hooks already
@@ -125,19 +127,6 @@ def count_callers(package: str, function: str = "") -> int:
         count += is_inside and function in ("", frame.f_code.co_name)
         frame = frame.f_back
     return count
-
-
-def _uncompiled(function: Callable[[Any], None]) -> Callable[..., None]:
-    """Return a hook that calls `function(optimizer)`, and that `torch.compile` does not trace."""
-    import torch
-
-    def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
-        if torch.compiler.is_compiling():
-            torch.compiler.disable(function)(optimizer)
-        else:
-            function(optimizer)
-
-    return hook
 
 
 # Parts of file paths, and the phase that a call from such a file indicates; earlier rows win

@@ -3,6 +3,7 @@
 * `private`: PyTorch's private names. Importing this module imports PyTorch.
 * `replace`: the attributes of PyTorch and of `builtins` that mpidl replaces.
 * `batch_norm`: the patches of synchronized batch norm, for eager and compiled code.
+* `untraced`: keeps `torch.compile` out of mpidl's hooks and wrappers.
 * `loaders`: the patches of DataLoader in the trials of `mpidl check`.
 * `workers`: keeps stop signals from killing DataLoader workers.
 * `pretrained`: redirects `from_pretrained` of transformers to the files that a run has stored.

@@ -59,8 +59,6 @@ HOOK_KEYS = {
 }
 LAZY_AND_RNN_KEYS = ("_initialize_hook", "_load_hook", "_flat_weights", "_flat_weight_refs")
 COMPOSABLE_PREFIX = "__composable_api_state_key"  # of FSDP2's bookkeeping; a random id follows
-COMPILER_PACKAGE = "torch._dynamo"
-without_dynamo = _find("torch._disable_dynamo", "keep a hook from being compiled")
 
 
 def uncompiled(module: Any) -> Any:

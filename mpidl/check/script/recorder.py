@@ -50,6 +50,7 @@ from mpidl.patches import private
 from mpidl.patches.loaders import LoaderBatch, known_length, observe_fetches, observe_loaders
 from mpidl.patches.private import has_compiled
 from mpidl.patches.replace import LOAD_STATE, SAVE_OBJECT
+from mpidl.patches.untraced import untraced
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import loaded
 
@@ -79,10 +80,6 @@ def _find_libraries() -> set[str]:
     traits = {name for package, name in _TRAINERS.items() if count_callers(package)}
     verification = loaded("mpidl.torch.resume.verification", "LoopVerification")
     return traits | {SAVED_BY_MPIDL} if verification and verification.is_used else traits
-
-
-def _uncompiled(method: Callable[..., None]) -> Any:
-    return private.without_dynamo(lambda *args: method(*args))  # it sets an attribute
 
 
 def _tensors(value: Any) -> list[Any]:
@@ -138,8 +135,8 @@ class StepRecorder:
         self._selections: dict[str, int] = {}  # by loader
         self._evaluated: Any = None  # the outermost module that runs without gradients
         self._random = RandomTransfer(RandomPlan(), dict, int)
-        self._begin_forward = _uncompiled(self._record_forward)
-        self._end_evaluation = _uncompiled(lambda: self._random.between_steps())
+        self._begin_forward = untraced(self._record_forward)
+        self._end_evaluation = untraced(lambda: self._random.between_steps())
 
     def install(self) -> None:
         """Register the hooks for the rest of the process."""
@@ -150,8 +147,8 @@ class StepRecorder:
             generators.seed_owned(generators.global_generators(), seed)
         module_hooks.register_module_forward_pre_hook(self._before_forward)
         module_hooks.register_module_forward_hook(self._after_forward, always_call=True)
-        register_optimizer_step_pre_hook(_uncompiled(self._before_step))
-        register_optimizer_step_post_hook(_uncompiled(self._after_step))
+        register_optimizer_step_pre_hook(untraced(self._before_step))
+        register_optimizer_step_post_hook(untraced(self._after_step))
         self._random = RandomTransfer(self._plan.random, self._find_owned, lambda: _find_ranks()[0])
         observe_loaders(self._note_batch, self._random.choose_indices)
         observe_fetches(self._watch_fetch)

@@ -24,6 +24,7 @@ from mpidl.launch.observer import ScriptObserver
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.steps import after_import
 from mpidl.patches.replace import FILE_TESTS, READ_TENSORS, TORCH_SAVES, AttributePatch
+from mpidl.patches.untraced import untraced
 
 # Audit events, and the positions of their paths
 _EVENTS = {
@@ -118,6 +119,7 @@ class FileWatch:
     def _wrap_save(self, torch: ModuleType) -> None:
         original = torch.save
 
+        @untraced
         def protected(obj: object, f: Any, *args: Any, **options: Any) -> None:
             def write(file: object) -> None:
                 original(obj, file, *args, **options)
@@ -129,9 +131,7 @@ class FileWatch:
 
         @wraps(original)
         def save(obj: object, f: Any, *args: Any, **options: Any) -> None:
-            if torch.compiler.is_compiling():
-                torch.compiler.disable(protected)(obj, f, *args, **options)
-            elif isinstance(f, str | os.PathLike) or hasattr(f, "name"):
+            if isinstance(f, str | os.PathLike) or hasattr(f, "name"):
                 protected(obj, f, *args, **options)
             else:  # such as the buffer through which pickle sends a tensor
                 original(obj, f, *args, **options)

@@ -22,10 +22,10 @@ from mpidl.distributed import devices
 from mpidl.log import logger
 from mpidl.patches import private
 from mpidl.patches.lookup import torch_at_least
+from mpidl.patches.untraced import untraced
 from mpidl.torch.backend import arguments, operations
 from mpidl.torch.backend.mailbox import Port
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder, check_dense
-from mpidl.torch.backend.untraced import untraced
 from mpidl.torch.backend.work import GroupWork, StreamWork, WorkQueue, seconds
 
 Tensors = Sequence[Any]

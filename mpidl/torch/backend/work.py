@@ -19,8 +19,8 @@ import torch.distributed as c10d
 from mpidl.errors import CollectiveError
 from mpidl.log import logger
 from mpidl.patches import private
+from mpidl.patches.untraced import untraced
 from mpidl.torch.backend.tensors import ProcessGroupError, StreamOrder
-from mpidl.torch.backend.untraced import untraced
 
 _futures = threading.Lock()  # orders the creation of a future and the completion of its work
 

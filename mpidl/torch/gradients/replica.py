@@ -18,6 +18,7 @@ from mpidl import distributed as dist
 from mpidl.config import SyncConfig
 from mpidl.log import logger
 from mpidl.patches.private import tensor_hooks, tensor_version
+from mpidl.patches.untraced import untraced
 from mpidl.torch.batches.norm import synchronize_module
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
@@ -175,14 +176,8 @@ def replicate(module: Any, optimizer: Any, settings: SyncConfig) -> ReplicaExcha
 
 @cache
 def _install_step_hooks() -> None:
-    register_optimizer_step_pre_hook(_eager(_before_step))
-    register_optimizer_step_post_hook(_eager(_after_step))
-
-
-def _eager(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Exclude a hook from torch.compile, without adding overhead to uncompiled steps."""
-    disabled = torch.compiler.disable(hook)
-    return lambda *arguments: (disabled if torch.compiler.is_compiling() else hook)(*arguments)
+    register_optimizer_step_pre_hook(untraced(_before_step))
+    register_optimizer_step_post_hook(untraced(_after_step))
 
 
 def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

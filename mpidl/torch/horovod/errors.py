@@ -7,7 +7,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from mpidl.errors import CollectiveError, ConfigError, MpidlError
-from mpidl.torch.backend.untraced import untraced
+from mpidl.patches.untraced import untraced
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

@@ -150,7 +150,7 @@ os.write(1, f"result {os.environ['RANK']} {[p.tolist() for p in model.parameters
 """
 
 
-@pytest.mark.exhaustive("horovod")
+@pytest.mark.exhaustive("horovod", "compiled")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_steps_of_libraries_are_counted(library: str) -> None:
     is_trainer = library in ("pytorch_lightning", "transformers")

@@ -59,6 +59,23 @@ def test_all_optimizers_of_an_iteration_are_one_step(kinds) -> None:
     assert len(counted) == 5
 
 
+@pytest.mark.full
+def test_the_observers_of_a_compiled_step_are_not_compiled() -> None:
+    graphs, are_compiled, optimizer = [], [], sgd()
+
+    def observe(optimizer):
+        are_compiled.append(is_compiled(optimizer.param_groups[0]["params"][0]))
+
+    def is_compiled(tensor):
+        return tensor.sum() is not None and torch.compiler.is_compiling()
+
+    steps.StepCounter(observe, observe, observe)
+    step = torch.compile(lambda: optimizer.step(), backend=lambda g, _: graphs.append(g) or g)
+    for _ in range(3):
+        step()
+    assert are_compiled == [False] * 9 and len(graphs) <= 1
+
+
 def test_the_stack_gives_the_phase() -> None:
     seen = []
 

@@ -21,11 +21,12 @@ from mpidl.nn.torch.snapshot.codec import can_encode
 from mpidl.nn.torch.snapshot.inplace import restore_into, restore_item
 from mpidl.nn.torch.snapshot.walk import BOOKKEEPING, Entry, Path, Walk, is_buffer, is_iterator
 from mpidl.patches import private
+from mpidl.patches.untraced import COMPILER_PACKAGE
 from mpidl.usercode.inspection import ObjectView, is_a, is_function_or_class, items_of, plain_scalar
 
 Place = tuple[str, Any]  # the dotted name of an object or container, and a key in it
 BUFFERS = f".{private.BUFFERS_KEY}"
-_WRAPPERS = ("mpidl.", "torch.nn.parallel.", private.COMPILER_PACKAGE, "torch.jit.")
+_WRAPPERS = ("mpidl.", "torch.nn.parallel.", COMPILER_PACKAGE, "torch.jit.")
 _SAVED_ELSEWHERE = (torch.utils.data.Dataset, torch.utils.data.DataLoader, torch.optim.Optimizer)
 _SETTINGS = (int, float, str, bytes, type(None), PurePath, torch.device, torch.dtype)
 

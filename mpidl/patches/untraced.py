@@ -1,4 +1,4 @@
-"""Excludes functions from `torch.compile` without importing the compiler."""
+"""Excludes functions from `torch.compile` without importing PyTorch or the compiler."""
 
 from __future__ import annotations
 
@@ -7,10 +7,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, TypeVar, cast
 
-import torch
-
-from mpidl.patches import private
-
+COMPILER_PACKAGE = "torch._dynamo"
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -18,7 +15,8 @@ def untraced(function: Function) -> Function:
     """Decorate a function so that `torch.compile` runs it eagerly.
 
     `torch.compiler.disable` imports the compiler, which takes seconds. It is therefore applied only
-    after the program has imported the compiler itself.
+    after the program has imported the compiler itself. `torch.compiler.is_compiling` cannot decide
+    this: it is false in a frame that the compiler skips, whose callees are still compiled.
     """
     disabled: Any = None
 
@@ -26,9 +24,9 @@ def untraced(function: Function) -> Function:
     def call(*args: Any, **options: Any) -> Any:
         nonlocal disabled
         if disabled is None:
-            if not hasattr(sys.modules.get(private.COMPILER_PACKAGE), "disable"):
+            if not hasattr(sys.modules.get(COMPILER_PACKAGE), "disable"):
                 return function(*args, **options)
-            disabled = torch.compiler.disable(function)
+            disabled = sys.modules["torch"].compiler.disable(function)
         return disabled(*args, **options)
 
     return cast(Function, call)
