@@ -23,6 +23,7 @@ export PYTHONDONTWRITEBYTECODE= # else every process would compile the tests aga
 # A rank that waits with sched_yield takes CPU time from the other sections
 export MPI_ENV="${MPI_ENV:-$(make -s mpi-env)} OMPI_MCA_threads_pthreads_yield_strategy=nanosleep"
 for variable in $MPI_ENV; do export "${variable?}"; done
+[ "$tier" != exhaustive ] || LIMIT=${LIMIT:-5400} # seconds for a section under mpirun
 durations=--durations=${DURATIONS:-5}
 options=(-q "$durations" "--tier=$tier")
 [ -z "${SEED:-}" ] || options+=(--random-order-bucket=global "--random-order-seed=$SEED")

@@ -27,7 +27,7 @@ def _on_emulated_device(request: pytest.FixtureRequest) -> Iterator[None]:
     """Put the tensors of a test marked `default_device` on the emulated GPU, if it is installed."""
     if mock_torch.mode and request.node.get_closest_marker("host_only"):
         pytest.skip("does not apply to GPUs")
-    if mock_torch.mode and "sparse" in request.node.name:
+    if mock_torch.mode and "sparse" in request.node.nodeid:
         pytest.skip("the emulated GPU has no sparse tensors")
     if not (mock_torch.mode and request.node.get_closest_marker("default_device")):
         yield

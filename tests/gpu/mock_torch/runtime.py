@@ -145,6 +145,17 @@ def _properties(device=None):
     )
 
 
+def _accepting_integers(histc):
+    """Return `torch.histc` with the CUDA kernel's support for integers, which the CPU's lacks."""
+
+    def count(x, *args, **options):
+        if x.is_cuda and not x.is_floating_point():
+            return histc(x.double(), *args, **options).to(x.dtype)
+        return histc(x, *args, **options)
+
+    return count
+
+
 def _complete_storages():
     storage = torch.UntypedStorage
     host_resize, host_clone = storage.resize_, storage.clone
@@ -207,6 +218,7 @@ def install(*, is_rocm):
     order.install()
     nccl.install()
     batch_norm.install()
+    torch.histc = _accepting_integers(torch.histc)
     torch.distributed.Logger.set_runtime_stats_and_log = lambda self: None  # needs CUDA's timer
     if is_rocm:
         torch.version.hip = "6.4.0"

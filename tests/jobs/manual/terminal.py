@@ -45,10 +45,10 @@ class Process:
             wait_until(condition, lambda: self.popen.poll() is not None)
         assert condition(), self.output
 
-    def finish(self, status: int = 0) -> str:
+    def finish(self, status: int = 0, seconds: int = TIME_LIMIT) -> str:
         """Wait for the script, assert its exit status, and return its output."""
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self.popen.wait(TIME_LIMIT)
+            self.popen.wait(seconds)
         assert self.popen.returncode == status, self.output
         return self.output
 
@@ -105,10 +105,10 @@ class Terminal:
         self._processes.append(Process(command, log, cwd=self.folder, env=self.env))
         return self._processes[-1]
 
-    def run(self, source: Block | str, status: int = 0) -> str:
+    def run(self, source: Block | str, status: int = 0, seconds: int = TIME_LIMIT) -> str:
         """Run shell commands, assert their exit status, and return their output."""
         process = self.start(source)
-        output = process.finish(status)
+        output = process.finish(status, seconds)
         print(f"$ {self.text(source)}\n{output}")  # pytest shows it if the test fails
         if status == 0:
             variables = Path(f"{process.log}.env").read_text().split("\0")[:-1]

@@ -82,7 +82,8 @@ def test_hydra_and_accelerate_work_under_launch(terminal):
 def test_interrupted_runs_equal_uninterrupted_ones(terminal, ranks, cases):
     terminal.env |= {"ACCELERATE_USE_CPU": "1", "HF_HUB_OFFLINE": "1"}
     # The program catches each stop, but the launcher reports that there was one.
-    output = terminal.run(f"mpidl launch --nproc-per-node {ranks} {PROGRAM} {cases}", STOPPED)
+    command = f"mpidl launch --nproc-per-node {ranks} {PROGRAM} {cases}"
+    output = terminal.run(command, STOPPED, seconds=890)
     assert output.count("all-equal") == ranks
     assert "order match" in output and "NOT restored" not in output
     losses = [record for record in read_records(terminal) if "loss" in record]

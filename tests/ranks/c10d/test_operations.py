@@ -312,7 +312,9 @@ def mismatched_calls(is_odd, size):
 
 
 @pytest.mark.ranks(2, 3)
-def test_mismatches_raise_on_all_ranks(world):
+def test_mismatches_raise_on_all_ranks(world, monkeypatch):
+    if not torch.empty(0).is_cpu:  # by default, NCCL's calls are not compared
+        monkeypatch.setattr(world.connected(), "guard", "on")
     for call in mismatched_calls(world.rank() == 1, world.size()):
         with pytest.raises(RuntimeError) as raised:
             call()
