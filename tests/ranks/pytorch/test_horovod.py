@@ -333,7 +333,7 @@ def test_distributed_data_parallel_rejects_a_joined_rank():
     model = hvd.DistributedDataParallel(torch.nn.Linear(6, 1))
     if hvd.rank():
         with pytest.raises(RuntimeError, match="join"):
-            model(X).backward()
+            model(torch.ones(6)).backward()
     assert hvd.join() == hvd.size() - 1
 
 
