@@ -61,7 +61,8 @@ def describe_values(kind: ValueKind, names: Sequence[str], step: ScriptStep) -> 
     shown = 1 if kind in (*_TENSORS, "gradient") else 3
     words = [re.sub(r"(\._\w+){2,}\.", "...", name) for name in names[:shown]]  # a library's inside
     if kind in (*_OF_OPTIMIZER, "gradient"):
-        position, _, entry = names[0].partition(" ")
+        first = min(names, key=lambda name: name.endswith(" step"))  # a moment is more telling
+        position, _, entry = first.partition(" ")
         words = [f"{entry}{entry and ' of '}{step.names[int(position)]}"]
     more = f" (and {len(names) - shown} more)" if len(names) > shown else ""
     return f"{_LABELS.get(kind, kind)} {', '.join(words)}{more}"

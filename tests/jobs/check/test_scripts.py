@@ -75,7 +75,8 @@ def test_planted_fault_is_found_and_named(check, fault):
     command, name, term = FAULTS[fault]
     status, checks = check(*command.split())
     assert status == 1 and checks[name]["status"] == "failed", checks
-    assert term in " ".join(checks[name][key] for key in ("detail", "cause", "remedy")), checks
+    explanation = " ".join(checks[name][key] for key in ("detail", "cause", "remedy"))
+    assert term in explanation, explanation
 
 
 @pytest.mark.exhaustive("fixed_batch")

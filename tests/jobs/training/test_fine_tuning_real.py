@@ -91,7 +91,7 @@ def link_without_dropout(name):
     Path("base/config.json").write_text(json.dumps(config))
 
 
-@pytest.mark.usefixtures("online")
+@pytest.mark.usefixtures("online", "context", "one_thread")
 @pytest.mark.parametrize("lora", [0, 8])
 @pytest.mark.parametrize("case", CASES)
 def test_losses_on_1_and_2_ranks_and_after_a_resume(case, lora, tmp_path, monkeypatch, context):

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from threadpoolctl import threadpool_limits
 
 from mpidl.errors import BackendError
 from mpidl.generation import Request, Sampling
@@ -67,13 +66,6 @@ def test_a_weak_convolution_is_found_despite_rounding(tmp_path, context, monkeyp
     monkeypatch.setattr("mpidl.generation.paged_engine.find_other_layers", lambda model: [])
     save_decoder(tmp_path, "lfm2", "bfloat16", initializer_range=0.002)
     assert not isinstance(open_engine(tmp_path, context), BatchingEngine)
-
-
-@pytest.fixture
-def one_thread():
-    """With several threads, PyTorch's rounding can depend on the position of a row."""
-    with threadpool_limits(1):
-        yield
 
 
 @pytest.mark.usefixtures("one_thread")
