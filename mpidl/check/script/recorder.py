@@ -136,7 +136,7 @@ class StepRecorder:
         self._evaluated: Any = None  # the outermost module that runs without gradients
         self._random = RandomTransfer(RandomPlan(), dict, int)
         self._begin_forward = untraced(self._record_forward)
-        self._end_evaluation = untraced(lambda: self._random.between_steps())
+        self._end_evaluation: Callable[[], None] = untraced(lambda: self._random.between_steps())
 
     def install(self) -> None:
         """Register the hooks for the rest of the process."""
