@@ -271,7 +271,7 @@ from tests.ranks.c10d import test_operations as operations, test_ordering as ord
 mpidl.torch.init_process_group()
 world = c10d.group.WORLD
 assert world.connected().protected and world.connected().fast is None
-operations.test_mismatches_raise_on_all_ranks(world)
+operations.test_mismatches_raise_on_all_ranks(world, pytest.MonkeyPatch())
 operations.test_uneven_lists(world)
 operations.test_float16_overflows_to_infinity(world)
 ordering.test_callbacks_issue_collectives_in_program_order(world)
