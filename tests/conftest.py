@@ -71,6 +71,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> Iterator[None]:
+    """Keep what a file's tests have imported or cached out of later garbage collections."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _ignore_finalizers_at_the_recursion_limit() -> None:
     """Keep a garbage collection from failing a test that parses deeply nested input.

@@ -79,7 +79,7 @@ def test_planted_fault_is_found_and_named(check, fault):
     assert term in explanation, explanation
 
 
-@pytest.mark.exhaustive("fixed_batch")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("script", CORRECT)
 def test_correct_script_has_no_finding(check, script):
     if script.startswith("with_") and not find_spec(script[5:]):

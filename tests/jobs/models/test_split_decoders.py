@@ -40,6 +40,7 @@ def _model(tmp_path, monkeypatch):
     write_jsonl("texts.jsonl", [{"text": text} for text in texts])
 
 
+@pytest.mark.exhaustive
 def test_two_pipelines_generate_and_score_as_one_rank():
     for command in GENERATE, ("predict", "base", "texts.jsonl", "--batch-size=2"):
         results = []
