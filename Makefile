@@ -17,13 +17,14 @@ RANKS ?= 2
 LIMIT ?= 900
 MPIRUN := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun -n $(RANKS)
 SAMPLE := data/fashion-mnist
+ALL_VERSIONS := oldest 2.8@3.12 2.14@3.13
 
-.PHONY: help setup setup-run setup-torch setup-peers data train test test-rest \
+.PHONY: help setup setup-run setup-torch setup-peers data train test test-costs \
         test-full test-unit test-mpi test-fresh test-slurm test-time-limit test-links test-mpis \
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
         test-wheels test-versions test-all test-cluster test-pretrained shards setup-tests \
-        train-config
+        train-config test-cuda
 
 MAIN_TARGETS := train|test|setup-torch|docs|bench
 list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
@@ -81,55 +82,57 @@ train-config: $(call if_config_reads,fashion-mnist,shards) \
               $(call if_config_reads,data/digits/train,data/digits/train/manifest.json)
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 
-# The longest sections come first
-test: setup-tests ## the quick tier: mpidl with plain PyTorch (SEED=N: random order)
-	@scripts/test.sh --tier quick jobs unit mpi devices cuda slurm static style
+# tests/README.md describes the parts of the plan, and tests/costs.tsv has the tests of each.
+test: setup-tests ## the core of the tests, in five minutes (SEED=N: random order)
+	@scripts/test.sh core
 
-test-rest: setup-tests ## the rest of test-full: test matrices, other MPIs, CUDA, PyTorch, types
-	@scripts/test.sh --tier rest jobs slurm account unit cuda mpi devices types versions peer data docs
+test-full: setup setup-tests ## every test but the largest matrices; continues if interrupted
+	@scripts/test.sh --resume full
 
-test-full: test ## what CI runs: make test, then make test-rest
-	@$(MAKE) --no-print-directory test-rest
+test-all: setup setup-tests ## every test, also with other PyTorch versions; continues if interrupted
+	@VERSIONS="$(ALL_VERSIONS)" scripts/test.sh --resume all
+	@$(MAKE) --no-print-directory types TYPES_FOR=3.12
 
-test-all: setup ## make test-full, the matrices that CI omits, Chromium, KServe, other PyTorch versions
-	@scripts/setup.sh clients
-	@scripts/setup.sh embeddings
-	@$(MAKE) --no-print-directory test-full
-	@TYPES_FOR=3.12 scripts/test.sh --tier exhaustive jobs unit mpi devices types fresh arm
-	@$(MAKE) --no-print-directory test-versions
+test-costs: setup-peers ## record the costs of new tests, or of those that match TESTS=PATTERN
+	@scripts/test.sh --record $(if $(TESTS),all --only '$(TESTS)',new)
 
 # With these variables every Python process records its lines, also ranks under mpirun
 TRACED = COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" \
          COVERAGE_FILE="$(CURDIR)/build/coverage/data"
-coverage: setup-tests ## line coverage of mpidl/ by make test, then by both tiers (TIERS=test)
+coverage: setup setup-tests ## line coverage of mpidl/ after each of PARTS="core fixed"
 	rm -rf build/coverage && mkdir -p build/coverage
-	for tier in $(or $(TIERS),test test-rest); do \
-	  $(TRACED) $(MAKE) --no-print-directory $$tier && \
+	for part in $(or $(PARTS),core fixed); do \
+	  $(TRACED) scripts/test.sh $$part && \
 	  coverage combine -q --append --data-file=build/coverage/data && \
-	  echo "after make $$tier: $$(coverage report --data-file=build/coverage/data \
+	  echo "after the part $$part: $$(coverage report --data-file=build/coverage/data \
 	    --include='mpidl/*' --format=total --precision=1) % of lines" || exit 1; \
 	done
 
-test-unit: setup-tests ## unit tests of both tiers (no MPI launcher)
-	@scripts/test.sh unit static
+test-unit: setup-tests ## the unit tests of test-full (no MPI launcher)
+	@scripts/test.sh full --only '^(unit|static) '
 
-test-mpi: setup-tests ## tests on 1 to 4 ranks and end-to-end jobs, of both tiers
-	@scripts/test.sh jobs mpi
+test-mpi: setup-tests ## the tests on 1 to 4 ranks and the end-to-end jobs of test-full
+	@scripts/test.sh full --only '^(jobs|ranks.) '
+
+test-cuda: setup-tests ## the real CuPy without a GPU: its interface, and runs on the PTX interpreter
+	@scripts/test.sh full --only '^(ptx|contract) '
 
 test-fresh: setup-tests ## end-to-end jobs with a new mpirun for each command (JOBS="-k ..." selects)
 	$(MPI_ENV) MPIDL_TEST_POOL=0 $(PY) -m pytest -q --durations=8 --timeout=400 tests/jobs $(JOBS)
 
 test-interpreter: setup ## the real CuPy on the PTX interpreter: all kernel variants and models
-	@MPIDL_TEST_INTERPRETER=whole scripts/test.sh cuda
+	@MPIDL_TEST_INTERPRETER=whole scripts/test.sh all --only '^(ptx|contract) '
 
 test-slurm: setup ## train through a real SLURM on this machine
-	@scripts/test.sh slurm
+	@scripts/test.sh all --only '^slurm '
 
+MPIS ?= openmpi4 mpich@4.0.3 mpich@5.0.2 impi@2021.10.0 impi@2021.19.3
 test-mpis: setup ## run the same jobs under Open MPI 4 and 5, MPICH and Intel MPI
-	@scripts/test.sh mpis
+	@scripts/setup.sh mpi $(MPIS)
+	@MPIDL_TEST_MPIS="openmpi5 $(MPIS)" scripts/test.sh all --only jobs/exchange/test_mpis.py
 
 test-versions: setup ## test each route with the oldest, a middle and the newest PyTorch (VERSIONS=2.6@3.12)
-	@VERSIONS="$(or $(VERSIONS),oldest 2.8@3.12 2.14@3.13)" scripts/test.sh versions
+	@VERSIONS="$(or $(VERSIONS),$(ALL_VERSIONS))" scripts/test.sh all --only '^versions '
 
 test-time-limit: setup ## three array tasks of 3 minutes under a SLURM time limit of one minute
 	@scripts/setup.sh slurm
@@ -163,8 +166,8 @@ setup-torch: setup-run ## install mpidl with PyTorch, for the three routes of th
 	@scripts/setup.sh torch
 	@scripts/setup.sh h5py
 
-setup-tests: setup
-	@scripts/setup.sh torch-if-possible
+setup-tests:
+	@scripts/setup.sh tests
 
 setup-peers: setup ## install PyTorch, transformers, PEFT, Lightning, Paddle and the trackers for tests
 	@scripts/setup.sh peers
@@ -173,10 +176,10 @@ kernel-report: setup ## write the register and shared memory use of CUDA kernels
 	@$(PY) scripts/kernel_report.py
 
 test-arm: setup ## cross-compile the C kernels for aarch64, and compare them with NumPy under qemu
-	@scripts/test.sh arm
+	@scripts/test.sh all --only '^arm '
 
 test-peer: setup ## compare training steps with PyTorch
-	@scripts/test.sh peer
+	@scripts/test.sh full --only '^peer '
 
 test-pretrained: setup-peers ## predict, generate and fine-tune with real models (downloads 1.3 GB)
 	@scripts/setup.sh embeddings

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes .venv ready: system packages, locked Python packages, mpidl itself, parallel h5py.
-# `setup.sh run` installs only what a first training needs. System packages are optional: root
-# installs them, and other accounts only with USE_SUDO=1.
+# `setup.sh run` installs only what a first training needs, and `setup.sh tests` what `make test`
+# needs. System packages are optional: root installs them, and other accounts only with USE_SUDO=1.
 # Idempotent: each stage leaves a stamp of its inputs, and a second run compares them.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -11,6 +11,7 @@ CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/mpidl/wheels
 LOCK=requirements/dev.txt
 RUN_LOCK=requirements/run.txt
 TORCH=torch==2.13.0
+UV=uv==0.13.15
 EXPLAINED=3 # the exit status of a failure whose cause and remedy have been printed
 
 say() { printf '[setup] %s\n' "$*"; }
@@ -21,10 +22,12 @@ die() {  # die CAUSE REMEDY...
 }
 
 explain_exit() {  # explain_exit STATUS COMMAND
+    if [ -n "$compiler" ] && jobs -pr | grep -qx "$compiler"; then kill "$compiler"; fi
     [ "$1" = 0 ] || [ "$1" = $EXPLAINED ] || die "this command failed, as printed above: $2" \
         "check that $PWD and ${CACHE%/wheels} are writable and within your quota, and try again;" \
         "'make distclean' removes a damaged environment"
 }
+compiler='' # the process that compiles kernels in the background
 trap 'explain_exit $? "$BASH_COMMAND"' EXIT
 
 pip_install() {  # pip_install WHAT ARGUMENT...: exit with the cause and a remedy if pip fails
@@ -56,6 +59,32 @@ pip_install() {  # pip_install WHAT ARGUMENT...: exit with the cause and a remed
         ;;
     esac
     die "cannot install $1: $cause" "$remedy"
+}
+
+has_uv() {  # install uv if it can be used here
+    local settings
+    if [ ! -e "$VENV/.stamp-uv" ]; then
+        # uv does not read pip's settings, and must not bypass a site's mirror or proxy.
+        settings=$("$VENV/bin/python" -m pip config list 2>/dev/null) || return
+        ! grep -qE '\.(index-url|no-index|proxy)=' <<<"$settings" || return
+        "$VENV/bin/python" -m pip install -q --retries 1 --no-compile --only-binary=:all: "$UV" \
+            >/dev/null 2>&1 || return
+        set_stamp uv "$UV"
+    fi
+    [ -x "$VENV/bin/uv" ]
+}
+
+uv_install() {  # uv_install FOLDER ARGUMENT...: as pip, but several times faster; it may fail
+    has_uv || return
+    # Without a cache, the packages count only once against the account's quota.
+    "$VENV/bin/uv" pip install -q --no-config --no-cache --python "$1/bin/python" "${@:2}" \
+        >"$VENV/uv.log" 2>&1 && return
+    say "uv failed (log: $VENV/uv.log); using pip"
+    return 1
+}
+
+install_packages() {  # install_packages WHAT ARGUMENT...: with uv if possible, else with pip
+    uv_install "$VENV" "${@:2}" || pip_install "$1" --no-compile "${@:2}"
 }
 
 # --- 1. Python and system packages ---
@@ -180,14 +209,15 @@ locked_packages() {  # locked_packages LOCK NAME: install them; NAME is that of 
         awk "/^[^ ]/ { omit = /^(${omitted#|})==/ } !omit" "$1" >"$lock"
     fi
     # Wheels only: a source build of mpi4py can take all the memory of a login node.
-    pip_install "the packages of $1" --no-compile --require-hashes --only-binary=:all: -r "$lock"
+    install_packages "the packages of $1" --require-hashes --only-binary=:all: -r "$lock"
     compile_bytecode "$VENV"/lib/python3*/site-packages
     [ "$2" != run ] || rm -f "$VENV/.stamp-packages" # it may describe the other MPI
     set_stamp "$2" "$want"
 }
 
 compile_bytecode() {  # compile_bytecode FOLDER: on all cores; else each rank of a first job does it
-    "$VENV/bin/python" -m compileall -q -j 0 -x 'site-packages/.*/tests?/' "$1" >/dev/null || true
+    local unused='site-packages/(.*/tests?|Cython|setuptools|pygments/lexers)/'
+    "$VENV/bin/python" -m compileall -q -j 0 -x "$unused" "$1" >/dev/null || true
 }
 
 # --- 3. parallel h5py ---
@@ -247,12 +277,21 @@ parallel_h5py() {  # build it, and install it when the process $others has ended
 }
 
 # --- 4. mpidl with its C kernels ---
-is_cluster() { [ -n "$SITE_MPI" ] || [ -n "$(type -P sbatch qsub bsub flux)" ]; }
+has_unused_slurm() {  # the packages that the tests install, without a cluster's configuration
+    [ "$(type -P sbatch)" = /usr/bin/sbatch ] && [ -x /usr/sbin/slurmctld ] &&
+        [ -z "${SLURM_CONF:-}" ] && [ ! -e /run/slurm/conf ] &&
+        ! compgen -G '/etc/slurm*/slurm.conf' >/dev/null
+}
+
+is_cluster() {
+    [ -z "$SITE_MPI$(type -P qsub bsub flux)" ] || return 0
+    [ -n "$(type -P sbatch)" ] && ! has_unused_slurm
+}
 
 this_package() {  # this_package KERNELS: a value of MPIDL_KERNELS
     local want kernels=$1
     want=$( {
-        cat pyproject.toml setup.py kernels/cpu/* kernels/python/*
+        cat pyproject.toml setup.py kernels/build.py kernels/*.h kernels/{cpu,python}/*
         pwd
         command -v gcc cc || true
         printf %s "${CC:-}"
@@ -294,9 +333,10 @@ cached_environment() {  # cached_environment NAME PACKAGES: link .venv/NAME to i
         rm -rf "$folder"
         mkdir -p "${folder%/*}"
         printf '%s\n' "$packages" >"$folder.txt"
-        if ! { "$VENV/bin/python" -m venv "$folder" &&
-            timeout 600 "$folder/bin/python" -m pip install -qq --no-compile \
-                --only-binary=:all: -r "$folder.txt"; } >"$folder.log" 2>&1; then
+        "$VENV/bin/python" -m venv --without-pip "$folder"
+        if ! uv_install "$folder" --only-binary=:all: -r "$folder.txt" &&
+            ! timeout 600 "$VENV/bin/python" -m pip --python "$folder/bin/python" install -qq \
+                --no-compile --only-binary=:all: -r "$folder.txt" >"$folder.log" 2>&1; then
             rm -rf "$folder"
             say "cannot install it (log: $folder.log): the tests that need it will be skipped"
             return
@@ -313,8 +353,11 @@ required_packages() {  # required_packages NAME[==VERSION]...: any installed ver
     grep -oE '^[[:alnum:]_.-]+==[^ ]+( ;[^\\]*)?' "$LOCK" | grep -v ^cuda-bindings== \
         >"$VENV/constraints.txt"
     # Hydra needs a release of ANTLR's runtime, pure Python, that has no wheel
-    pip_install "$*" --retries 1 --no-compile --only-binary=:all: \
-        --no-binary=antlr4-python3-runtime -c "$VENV/constraints.txt" "$@"
+    local options=(--only-binary=:all: --no-binary=antlr4-python3-runtime -c "$VENV/constraints.txt")
+    # PyTorch always comes from pip, whose settings may choose a build for the site.
+    if ! is_installed torch || ! uv_install "$VENV" "${options[@]}" "$@"; then
+        pip_install "$*" --retries 1 --no-compile "${options[@]}" "$@"
+    fi
     compile_bytecode "$VENV"/lib/python3*/site-packages
 }
 
@@ -365,11 +408,11 @@ case ${1:-} in # optional parts, on request
 cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 torch) required_packages "$TORCH"; exit 0 ;;
-torch-if-possible) optional_packages "$TORCH"; exit 0 ;;
 digits) required_packages scikit-learn; exit 0 ;;
 embeddings) optional_packages sentence-transformers==6.3.0; exit 0 ;;
 peers)
-    optional_packages "$TORCH" transformers==5.23.0 peft==0.22.0 lightning==2.6.6 \
+    optional_packages "$TORCH"
+    optional_packages transformers==5.23.0 peft==0.22.0 lightning==2.6.6 \
         pytorch-lightning==2.6.6 torchmetrics==1.9.0 mlflow-skinny==3.19.0 sqlalchemy==2.1.10 \
         alembic==1.20.1 wandb==0.32.0 accelerate==1.16.0 hydra-core==1.3.8 openai==3.76.1 \
         paddlepaddle==3.3.1
@@ -398,25 +441,37 @@ exec 9<scripts/setup.sh
 flock 9 2>/dev/null || true # one at a time, as `make -j` starts them; not every file system can
 wanted=(gcc libc6-dev dataset-fashion-mnist)
 [ -n "${1:-}" ] || wanted+=(libhdf5-openmpi-dev hdf5-tools)
+[ "${1:-}" != tests ] || wanted+=(slurm-wlm munge)
 case $(find_python || true) in
 '') wanted+=(python3 python3-venv python3-dev) ;;
 /usr/bin/python3) wanted+=(python3-dev) ;;
 esac
 system_packages "${wanted[@]}" & system=$!
 find_python >/dev/null || wait "$system"
-make_venv
 SITE_MPI=$(site_mpi) || [[ ${MPIDL_MPI:-pypi} = pypi ]] || exit $EXPLAINED
 # An environment keeps its MPI in shells where the module is not loaded.
 if [[ -z $SITE_MPI${MPIDL_MPI:-} ]] && grep -qs ' site$' "$VENV"/.stamp-{run,packages}; then
     SITE_MPI="as in the first setup"
 fi
+# A first training needs only this machine's kernels; compute nodes may have other processors.
+[ -n "${1:-}" ] && { [ "${2:-}" = native ] || ! is_cluster; } && kernels=native || kernels=''
+kernels=${MPIDL_KERNELS:-$kernels}
+if [ ! -e "$VENV/.stamp-mpidl" ] && has_compiler && python=$(find_python); then
+    # Fill the cache while the packages install. If that fails, this_package reports the cause.
+    MPIDL_KERNELS=$kernels nice "$python" kernels/build.py >/dev/null 2>&1 9<&- &
+    compiler=$!
+fi
+make_venv
 stamp_is packages "$(packages_key "$LOCK")" || locked_packages "$RUN_LOCK" run
 [ -z "$SITE_MPI" ] || check_site_mpi
 wait "$system"
-# A first training needs only this machine's kernels; compute nodes may have other processors.
-[ -n "${1:-}" ] && { [ "${2:-}" = native ] || ! is_cluster; } && kernels=native || kernels=''
-this_package "${MPIDL_KERNELS:-$kernels}"
+this_package "$kernels"
 [ "${1:-}" = run ] && exit
+if [ "${1:-}" = tests ]; then # keeps the prebuilt h5py
+    locked_packages "$LOCK" packages
+    optional_packages "$TORCH"
+    exit
+fi
 { [ "${1:-}" = h5py ] || locked_packages "$LOCK" packages; } & others=$!
 parallel_h5py
 wait "$others"

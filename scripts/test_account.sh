@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Runs `make train` and a sample of the quick tier as a new user of a login node would: without
+# Runs `make train` and a sample of `make test` as a new user of a login node would: without
 # root, dpkg, sudo, a compiler or PyTorch, with an empty HOME, and in a path with a space. The
 # site's scheduler is a mock that must never be called. Root runs this as the account `nobody`.
+# ONLY=. runs all of `make test`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-SAMPLE=(tests/suite tests/test_{docs,extras,installed,public}.py tests/unit/{cluster,doctor,scripts}
-    tests/jobs/manual/test_{routes,clusters}.py tests/jobs/models/test_generate.py)
+SAMPLE='tests/(suite/|test_|unit/(cluster|doctor|scripts)/|jobs/|static/)'
 
 fail() { echo "FAILED $*"; exit 1; }
 
@@ -32,7 +32,8 @@ done
 [ "$(id -u)" != 0 ] || chown -hR nobody "$work"
 
 # The account keeps only what it needs to reach the package index, and the settings of BLAS.
-mapfile -t kept < <(env | grep -iE '^(PIP_|SSL_CERT_|OPENBLAS_|(https?|no)_proxy=)')
+mapfile -t kept < <(env | grep -iE '^(PIP_|SSL_CERT_|OPENBLAS_|(https?|no)_proxy=)' |
+    grep -v ^PIP_CACHE_DIR=)
 run() {
     "${as_user[@]}" env -i -C "$clone" "${kept[@]}" HOME="$work/home" PATH="$work/bin" \
         LANG=C.UTF-8 FASHION_MNIST_URL= "$@"
@@ -42,6 +43,6 @@ run make train 2>&1 | tee "$work/train.log"
 for expected in "scikit-learn's" "NumPy kernels" "2 rank" "done after.*accuracy (9[5-9]|100)"; do
     grep -qE "$expected" "$work/train.log" || fail "make train did not print: $expected"
 done
-run make setup
-run PATH="$clone/.venv/bin:$work/bin" ONLY="${SAMPLE[*]}" scripts/test.sh --tier quick sample
+run scripts/setup.sh tests
+run PATH="$clone/.venv/bin:$work/bin" scripts/test.sh core --only "${ONLY:-$SAMPLE}"
 [ ! -e "$work/submitted" ] || fail "a test called the site's scheduler: $(cat "$work/submitted")"

@@ -40,7 +40,7 @@ pytest.register_assert_rewrite(
         if module.name not in sys.modules
     )
 )
-pytest_plugins = ["tests.support.tiers"]
+pytest_plugins = ["tests.suite.plugin"]
 SEED = os.environ.get("SEED", "")
 # The GPU that PyTorch can use: a mode of `tests.gpu.mock_torch`, "cupy" for a real one, or None
 TORCH_GPU = "cupy" if os.environ.get("MPIDL_TEST_GPU") == "1" else os.getenv("MPIDL_TEST_DEVICE")
@@ -148,7 +148,7 @@ def _numpy_ops(use_c: bool) -> Any:
     return ops
 
 
-@pytest.fixture(params=["c", "numpy", pytest.param("cupy", marks=pytest.mark.full)])
+@pytest.fixture(params=["c", "numpy", "cupy"])
 def ops(request: pytest.FixtureRequest) -> Any:
     """Every backend: NumPy with C kernels, pure NumPy, and CuPy.
 
@@ -198,7 +198,7 @@ def many_strips(gpu_ops: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.fixture
 def online(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let this process download models, unless the user has set HF_HUB_OFFLINE."""
-    assert request.node.get_closest_marker("peer"), "the quick tier must not use the network"
+    assert request.node.get_closest_marker("peer"), "only tests marked peer may use the network"
     constants = pytest.importorskip("huggingface_hub.constants")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", os.environ["USER_HF_HUB_OFFLINE"] != "0")
 

@@ -23,7 +23,7 @@ PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]
 OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_LINES = 250  # of a start or how-to page
-MAX_WORDS = 64_000  # of all hand-written pages
+MAX_WORDS = 66_000  # of all hand-written pages
 GENERATED = ("docs/reference/api/", "docs/reference/commands.md", "docs/reference/settings.md")
 BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
 GENERATED_TABLE = re.compile(r"<!-- begin .*?<!-- end \w+ -->", re.DOTALL)

@@ -74,7 +74,6 @@ def test_every_page_that_the_source_names_opens_from_another_folder(tmp_path, mo
     assert installed.locate_pages("docs/mine/notes.md") == "docs/mine/notes.md"
 
 
-@pytest.mark.full
 def test_an_installed_package_has_its_manual(tmp_path):
     clone = tmp_path / "clone"
     copy_package(clone)

@@ -47,7 +47,6 @@ def describe_process(folder, autoload):
     return json.loads(subprocess.check_output(command, cwd=folder, env=variables))
 
 
-@pytest.mark.full
 def test_importing_torch_only_registers_the_backend(tmp_path):
     pytest.importorskip("torch")
     installed, absent = (describe_process(tmp_path, autoload) for autoload in "10")
@@ -85,7 +84,6 @@ print(json.dumps([pages, sum(type(each) is FlatParameters for each in gc.get_obj
 """
 
 
-@pytest.mark.exhaustive("module")
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("model", ["mlp", "module"])
 def test_repeated_fits_do_not_accumulate_memory(model, tmp_path):

@@ -15,7 +15,13 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        parts:
+          [core fixed changed, shard0, shard1, shard2, shard3, shard4, shard5, shard6, shard7,
+           shard8, shard9]
     # Debian has the sample data and a parallel HDF5; `make setup` installs both
     container:
       image: debian:12
@@ -36,12 +42,14 @@ jobs:
               python3 python3-dev python3-venv
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the part `changed` compares with an earlier commit
       # For the CPU build of the oldest PyTorch. Without it, pip installs the CUDA build.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
       - uses: actions/cache@v4
         with:
-          path: ~/.cache/mpidl # the wheel of parallel h5py, environments, builds of the tests
-          key: h5py-${{ hashFiles('requirements/dev.txt', 'scripts/setup*.sh') }}
-      - run: .ci/run
+          path: ~/.cache/mpidl # kernels, parallel h5py, environments, builds of the tests
+          key: setup-${{ hashFiles('requirements/dev.txt', 'scripts/setup*.sh', 'kernels/**') }}
+      - run: .ci/run ${{ matrix.parts }}

@@ -204,23 +204,35 @@ ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const int vectors, const NAME
 #undef USED
 }
 
+/* The tiles at the edges have any size. As one function, they would take much longer to compile. */
+#define CALL(R) NAME(gemm_tile)(R, vectors, p, a, a_row, p->a_k, p->b_k, c, 0)
+NEVER_INLINE void NAME(narrow_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+    const int vectors = 1;
+    const long a_row = p->a_row;
+    FOR_ROWS(TILE_ROWS, rows, CALL)
+}
+
+NEVER_INLINE void NAME(wide_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+    const int vectors = 2;
+    const long a_row = p->a_row;
+    FOR_ROWS(TILE_ROWS, rows, CALL)
+}
+
+NEVER_INLINE void NAME(wide_column_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
+    const int vectors = 2;
+    const long a_row = 1;
+    FOR_ROWS(TILE_ROWS, rows, CALL)
+}
+#undef CALL
+
 /* Compute a tile of any size, with any strides. */
 static void NAME(edge_tile)(const NAME(panel) * p, const REAL *a, REAL *c, long rows) {
-#define CALL(R) NAME(gemm_tile)(R, vectors, p, a, a_row, p->a_k, p->b_k, c, 0)
-    if (p->cols <= LANES) {
-        const int vectors = 1;
-        const long a_row = p->a_row;
-        FOR_ROWS(TILE_ROWS, rows, CALL)
-    } else if (p->a_row != 1) {
-        const int vectors = 2;
-        const long a_row = p->a_row;
-        FOR_ROWS(TILE_ROWS, rows, CALL)
-    } else {
-        const int vectors = 2;
-        const long a_row = 1;
-        FOR_ROWS(TILE_ROWS, rows, CALL)
-    }
-#undef CALL
+    if (p->cols <= LANES)
+        NAME(narrow_tile)(p, a, c, rows);
+    else if (p->a_row != 1)
+        NAME(wide_tile)(p, a, c, rows);
+    else
+        NAME(wide_column_tile)(p, a, c, rows);
 }
 
 /* The common tiles have a full, packed panel. A is contiguous along k, packed, or contiguous across

@@ -1,4 +1,4 @@
-/* Instantiates one kernel family, the header FAMILY, for float and double. setup.py compiles this
+/* Instantiates one kernel family, the header FAMILY, for float and double. build.py compiles this
  * file once per family: in a single translation unit GCC inlines less, which made matmuls 3 to 9 %
  * slower. */
 #include "mpidl.h"

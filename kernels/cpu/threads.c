@@ -20,7 +20,7 @@ int mpidl_set_threads(int count) {
 
 #if defined(_OPENMP) && !defined(__clang__)
 /* libgomp signals a team's other threads at each barrier even if there are none, which costs 3 % of
- * a single-threaded step. setup.py redirects calls of GOMP_parallel to this function. */
+ * a single-threaded step. build.py redirects calls of GOMP_parallel to this function. */
 void __real_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, unsigned flags);
 void __wrap_GOMP_parallel(void (*body)(void *), void *data, unsigned threads, unsigned flags);
 

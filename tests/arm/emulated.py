@@ -24,15 +24,15 @@ SHARED_BYTES, ALIGNMENT = 256 << 20, 64
 
 def cross_compile(folder: Path) -> tuple[Path, Path]:
     """Build the kernels as setup.py does, and the program that calls them."""
-    with mock.patch("setuptools.setup"), mock.patch.dict(os.environ, CC=""):
-        setup = runpy.run_path(str(ROOT / "setup.py"))
+    with mock.patch.dict(os.environ, CC=""):
+        build = runpy.run_path(str(ROOT / "kernels/build.py"))
     (folder / "cc").write_text(f'#!/bin/sh\nexec {shutil.which(COMPILER)} "$@"\n')
     (folder / "cc").chmod(0o755)
     library, program = folder / "kernels.so", folder / "call_kernel"
-    flags = [*setup["FLAGS"], "-Werror", "-fopenmp", "-Wl,--wrap=GOMP_parallel"]
+    flags = [*build["FLAGS"], "-Werror", "-fopenmp", "-Wl,--wrap=GOMP_parallel"]
     with mock.patch.dict(os.environ, PATH=f"{folder}{os.pathsep}{os.environ['PATH']}"):
         try:
-            setup["build_library"](library, flags)
+            build["build_library"](library, flags)
         except subprocess.CalledProcessError as error:
             raise AssertionError(error.stderr) from None
     source = Path(__file__).with_name("call_kernel.c")

@@ -85,14 +85,6 @@ def _environment() -> Iterator[None]:
     os.environ.update(before)
 
 
-@pytest.mark.quick(
-    "manifest.json of 0.1.0",
-    "report of compute nodes",
-    "request over gRPC",
-    "metadata of a checkpoint of 0.1.0",
-    "trusted keys",
-    "value of another rank",
-)
 @pytest.mark.parametrize("name", TARGETS)
 def test_changed_bytes_are_read_or_refused_as_ours(name: str, tmp_path: Path) -> None:
     made, source = TARGETS[name](tmp_path), random.Random(name)

@@ -44,7 +44,6 @@ def test_everything_that_is_declared_exists():
             assert [name for name in members if not has_member(cls, name)] == [], place
 
 
-@pytest.mark.full
 def test_the_names_for_paddle_exist():
     require("paddle")
     imports = [f"from {place.replace(':', ' import ')}" for place in declared.places("paddle")]

@@ -65,7 +65,6 @@ CHANGES = {  # what is edited in a copy -> the loss that must be noticed
 }
 
 
-@pytest.mark.full
 def test_changes_of_the_interface_are_noticed(tmp_path: Path) -> None:
     """Of arguments, flags, settings, defaults, routes, exit statuses and variables."""
     shutil.copytree(ROOT / "mpidl", tmp_path / "mpidl", ignore=shutil.ignore_patterns("_kernels"))

@@ -22,8 +22,6 @@ from tests.promise.checks import find_check
 from tests.promise.stored import RESULTS, unpack
 
 TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
-# These start several processes, and open no file that CI does not open otherwise.
-EXHAUSTIVE = re.compile(r"[34].0: program|[23].0: serve|loop (ddp|fsdp|gloo)|script (that|found)")
 READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
 PACKAGES = {
     "peft": "chat|reviews|replies|template|alpaca|plain|titles",
@@ -108,7 +106,6 @@ def open_stored_file(path, run):
         assert read_tensors(path)
 
 
-@pytest.mark.quick("0.1.0")
 @pytest.mark.parametrize("release", RESULTS)
 def test_every_file_opens(release, run, unpacked):
     """Journals, fingerprints and the states of callbacks are opened by the checks below."""
@@ -131,8 +128,6 @@ def choose_tolerance(title, key):
     return {"rel": relative, "abs": relative / 20}
 
 
-@pytest.mark.quick("0.5.0: resume blocks on 1 rank(s)", "0.5.0: run directory of launch")
-@pytest.mark.exhaustive(*[title for title in TITLES if not EXHAUSTIVE.search(title)])
 @pytest.mark.parametrize("title", TITLES)
 def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tmp_path):
     release, _, name = title.partition(": ")
@@ -156,7 +151,6 @@ def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tm
             assert actual[key] == expected, key
 
 
-@pytest.mark.full
 def test_a_chat_run_keeps_its_template_and_records_it_when_resumed(run, tmp_path):
     require("peft")
     unpack("0.5.0", tmp_path)

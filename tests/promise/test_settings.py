@@ -6,7 +6,6 @@ from tests.promise.settings import find_error, read_accepted
 from tests.promise.stored import RESULTS
 
 
-@pytest.mark.quick("0.1.0")
 @pytest.mark.parametrize("release", RESULTS)
 def test_the_settings_of_a_release_parse(release, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

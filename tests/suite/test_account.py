@@ -1,9 +1,11 @@
-"""Tests neither read nor write the configuration of the account that runs them."""
+"""Tests need no privileges, and neither read nor write the configuration of their account."""
 
 import os
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 from tests.jobs.helpers import environment
 from tests.paths import ROOT
@@ -49,3 +51,8 @@ def test_the_scheduler_and_gpus_of_the_site_are_out_of_reach(tmp_path):
     program = f"from tests.support.account import *; isolate_account(); os.system({commands!r})"
     output = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=env, text=True)
     assert output.split() == ["sbatch", "local"]
+
+
+@pytest.mark.timeout(2400)
+def test_an_ordinary_account_trains_and_tests():
+    subprocess.run([ROOT / "scripts/test_account.sh"], check=True)

@@ -1,5 +1,5 @@
 """Tests with the real CuPy, of what needs no device: its own environment is made by
-`scripts/setup.sh cuda`, and `scripts/test.sh cuda` runs them there.
+`scripts/setup.sh cuda`, and `make test-cuda` runs them there.
 """
 
 from __future__ import annotations
@@ -16,5 +16,5 @@ MISSING = find_spec("cupy") is None or find_spec("cupy_backends") is None
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if MISSING and HERE in item.path.parents:
-            reason = "needs the real CuPy: scripts/test.sh cuda"
+            reason = "needs the real CuPy: make test-cuda"
             item.add_marker(pytest.mark.skip(reason=reason))

@@ -150,7 +150,6 @@ def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
     expect(job, "error: rank ", "shard-00002.h5")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_disk_full_while_checkpointing(run_folder: Path, ranks: int) -> None:
     """A file-size limit stands for a full disk.
@@ -205,7 +204,6 @@ def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
     )
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
 def test_a_flipped_bit_in_a_large_shared_file_stops_all_ranks(run_folder, driver):
     arrays = blobs(500, 0)
@@ -264,7 +262,6 @@ STRATEGIES = [
         *(("ModelPasses.run_pass", "MemoryError()", strategy) for strategy in STRATEGIES),
     ],
 )
-@pytest.mark.quick("ModelPasses.run_pass-ValueError('a bug')-allreduce")
 def test_an_exception_on_one_rank_ends_the_job(
     run_folder: Path, method: str, error: str, strategy: str
 ) -> None:
@@ -316,7 +313,6 @@ def test_manifest_from_json_tools_still_loads(run_folder: Path) -> None:
 @pytest.mark.parametrize(
     "options", [[], ["--shared"], ["--compress", "gzip"]], ids=["shards", "shared", "gzip"]
 )
-@pytest.mark.full
 def test_disk_full_while_sharding(run_folder: Path, options: list[str]) -> None:
     """HDF5 used to end the ranks with a segmentation fault after its message."""
     np.savez(run_folder / "a.npz", **blobs(3000, 0))  # type: ignore[arg-type]
@@ -338,7 +334,6 @@ def test_disk_full_while_sharding(run_folder: Path, options: list[str]) -> None:
     assert job.status == 1 and "Segmentation" not in job.err and not list(run_folder.glob("new*"))
 
 
-@pytest.mark.full
 def test_full_disk_while_predicting_and_exporting(run_folder: Path) -> None:
     toml, out = str(run_folder / "run.toml"), run_folder / "out"
     wide = ("--set", "model.name=mlp", "--set", "model.hidden=[200]")
@@ -388,7 +383,6 @@ def test_settings_from_the_command_line_are_named(run_folder: Path) -> None:
     assert has_line(job.err, "optim.gamma", "no effect")
 
 
-@pytest.mark.full
 def test_a_rank_bound_to_a_part_of_its_cores_is_told_so(run_folder: Path) -> None:
     """As a plain `mpirun` binds: to one core."""
     bound = finish(

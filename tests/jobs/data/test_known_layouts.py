@@ -130,8 +130,6 @@ def read_first_value(predictions, number, inner):
     return value[0] if value.dtype.names else value.real
 
 
-@pytest.mark.quick("stead")
-@pytest.mark.exhaustive("stead", "burgers", "pcam", "radio", "atlas", "climate", "robo", "react")
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_layout_trains_in_place(name, tmp_path, monkeypatch):
     writer, pattern, options, task, inner = LAYOUTS[name]

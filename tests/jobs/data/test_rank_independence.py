@@ -53,7 +53,7 @@ def run():
 
 
 def rank_counts(case):
-    """Plain CSV is in the quick tier; the other CSV cases cover 2 and 5 ranks."""
+    """Plain CSV runs in every CI run; the other CSV cases cover 2 and 5 ranks."""
     return (1, 3) if case == "csv" else (1, 2, 3, 5)
 
 
@@ -131,8 +131,6 @@ def test_every_importer_is_covered():
 
 
 @pytest.mark.parametrize("case", WRITERS)
-@pytest.mark.quick("csv")
-@pytest.mark.exhaustive("csv:mixed", "netcdf", "images", "text")
 def test_shard(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
     has_classes = not case.startswith(("text", "csv:regression"))
@@ -156,7 +154,6 @@ def test_shard(case, run, tmp_path):
 
 @pytest.mark.parametrize("case", ["hdf5", "netcdf"])
 @pytest.mark.parametrize("options", [(), ("--sample", "0.4", "--checksum")])
-@pytest.mark.full
 def test_index(case, options, run, tmp_path):
     def index(arguments, ranks):
         out = "--out", tmp_path / f"data{ranks}", "--overwrite"
@@ -170,8 +167,6 @@ def test_index(case, options, run, tmp_path):
 
 
 @pytest.mark.parametrize("case", WRITERS)
-@pytest.mark.quick("csv")
-@pytest.mark.exhaustive("csv:mixed", "netcdf", "images", "text")
 def test_evaluate_and_predict(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
     run(1, "shard", *inputs["many"], *shard_options(case), "--out", tmp_path / "data")

@@ -5,14 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.data import Reader
 from tests.jobs.helpers import Job, finish, has_line, mpidl, start
 from tests.support.jobs.small_run import blobs
 
-pytestmark = pytest.mark.full
 SERIAL = """
 import sys, mpidl.cli.main
 from mpidl.data.storage import hdf5, reader

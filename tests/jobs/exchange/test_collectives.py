@@ -29,7 +29,6 @@ dist.all_reduce(x)
 
 
 @pytest.mark.parametrize("length", [10, 3_000_000])
-@pytest.mark.full
 def test_the_watchdog_names_a_stopped_rank(length: int) -> None:
     ended = job(
         2,
@@ -40,7 +39,6 @@ def test_the_watchdog_names_a_stopped_rank(length: int) -> None:
     assert ended.status != 0 and has_line(ended.err, "rank 1 ", "not answer"), ended.err
 
 
-@pytest.mark.full
 def test_no_room_for_shared_memory() -> None:
     """A file-size limit stands for a full /dev/shm."""
     code = """
@@ -55,7 +53,6 @@ print("sum", x.min(), x.max())
     assert ended.err.count("no room") == 1
 
 
-@pytest.mark.full
 def test_messages_of_different_calls_never_meet() -> None:
     code = """
 from mpidl.collectives import all_reduce
@@ -84,7 +81,6 @@ def test_an_exception_on_one_rank_ends_the_job() -> None:
     assert ended.status not in (0, LOST) and "no data" in ended.err
 
 
-@pytest.mark.full
 def test_a_dead_peer_ends_the_job() -> None:
     ended = job(
         3,
@@ -93,7 +89,6 @@ def test_a_dead_peer_ends_the_job() -> None:
     assert ended.status not in (0, LOST), "the watchdog must not be what ends it"
 
 
-@pytest.mark.full
 def test_training_with_a_stopped_rank_ends(run_folder: Path) -> None:
     code = f"""{SHORT_WATCHDOG}
 import os, signal, sys
@@ -116,7 +111,6 @@ sys.exit(main(["train", "{run_folder}/run.toml", "--set", "sync.watchdog=150"]))
     ), ended.err
 
 
-@pytest.mark.full
 def test_buckets_and_threads_change_no_bit(run_folder: Path) -> None:
     losses = set()
     for settings in (
@@ -133,7 +127,6 @@ def test_buckets_and_threads_change_no_bit(run_folder: Path) -> None:
     assert len(losses) == 1, losses
 
 
-@pytest.mark.full
 def test_an_error_on_one_rank_between_buckets(run_folder: Path) -> None:
     code = f"""
 import sys
@@ -153,7 +146,6 @@ sys.exit(main(["train", "{run_folder}/run.toml", *sets]))
 
 
 @pytest.mark.parametrize("name", COMPRESSORS)
-@pytest.mark.quick("topk")
 def test_compressed_training_learns(run_folder: Path, name: str) -> None:
     options = [
         "--set",
@@ -176,7 +168,6 @@ def test_compressed_training_learns(run_folder: Path, name: str) -> None:
     assert ended.result["accuracy"] > 0.9, ended.result
 
 
-@pytest.mark.full
 def test_tune_writes_the_table_that_auto_reads(tmp_path: Path) -> None:
     table = tmp_path / "tune.json"
     ended = mpidl(2, "tune", "--largest-mib", "0.1", "--json", MPIDL_TUNE=str(table))
@@ -194,7 +185,6 @@ assert algorithm_for("auto", x, get_group(dist.groups.world().group().comm)) is 
     assert job(2, code, MPIDL_TUNE=str(table)).status == 0
 
 
-@pytest.mark.full
 def test_bench_prints_the_documented_json(tmp_path: Path) -> None:
     options = ["--largest-mib", "0.01", "--seconds", "0.05", "--plot", str(tmp_path / "plot.png")]
     names = "--algorithms=auto,ring,native,gloo"

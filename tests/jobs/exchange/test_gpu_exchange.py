@@ -5,12 +5,9 @@ On the stand-in for CuPy and NCCL.
 
 from __future__ import annotations
 
-import pytest
-
 from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import Job, finish, has_line, start
 
-pytestmark = pytest.mark.full
 HEAD = f"""{SHORT_WATCHDOG}
 import time
 from tests.gpu.mock_cupy import fake_cupy

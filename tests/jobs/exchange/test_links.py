@@ -1,6 +1,6 @@
 """Trainings between hosts whose links are slow to answer, lossy or cut.
 
-`make test-rest` plays the first row, `make test-links` all of them.
+`make test-full` plays the first row, `make test-links` all of them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import pytest
 from tests.jobs.helpers import Job, wait_until
 from tests.support.hosts import Hosts
 
-pytestmark = pytest.mark.full
 KEEPALIVE = {  # as in mpidl/cluster/job.sh, but sooner
     "PRTE_MCA_oob_tcp_keepalive_time": "4",
     "PRTE_MCA_oob_tcp_keepalive_intvl": "2",

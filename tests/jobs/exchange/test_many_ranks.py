@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.jobs.helpers import finish, start
 
-pytestmark = pytest.mark.full
 SIZES = [5, 6, 7, 8, 9]
 CODE = """
 import sys

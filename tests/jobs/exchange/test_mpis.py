@@ -25,7 +25,6 @@ from tests.jobs.helpers import Job, environment, has_line, resumed_step, wait_un
 from tests.paths import ROOT
 from tests.support.jobs.small_run import CONFIG, blobs
 
-pytestmark = pytest.mark.full
 VENV = Path(os.environ.get("MPIDL_VENV") or sys.prefix).absolute()
 NAMES = {"openmpi": "Open MPI", "mpich": "MPICH", "impi": "Intel MPI"}
 WANTED = os.environ.get("MPIDL_TEST_MPIS", "mpich@5.0.2").split()

@@ -13,7 +13,6 @@ from tests.paths import ROOT
 from tests.support.hosts import Hosts
 from tests.support.jobs.network import two_hosts  # noqa: F401
 
-pytestmark = pytest.mark.full
 BENCH = str(ROOT / "scripts/bench/collectives/network_bound.py")
 STAGING = str(ROOT / "scripts/bench/data/staging.py")
 

@@ -24,7 +24,6 @@ def train(folder: Path, ranks: int, global_batch: int, *settings: str) -> Path:
     return output
 
 
-@pytest.mark.quick("allreduce")
 @pytest.mark.parametrize(
     "sync",
     [
@@ -48,7 +47,6 @@ def test_a_plan_reproduces_the_step_time_and_the_traffic_of_its_runs(run_folder,
     assert result["steps"][0]["sent_bytes"] == pytest.approx(sent, rel=0.1)
 
 
-@pytest.mark.full
 def test_runs_that_do_not_match_are_rejected(run_folder, capsys):
     single, pair = (train(run_folder, ranks, 24) for ranks in (1, 2))
     gossip = train(run_folder, 2, 48, "sync={strategy='gossip'}")

@@ -19,7 +19,6 @@ def losses(folder: Path, ranks: int, *options: str) -> list[float]:
 
 
 @pytest.mark.parametrize("shares", ["[3,1,2]", "measured", "[3,1,2] of PyTorch"])
-@pytest.mark.quick("[3,1,2]")
 def test_the_loss_curve_is_that_of_equal_shares(run_folder: Path, shares: str) -> None:
     shares, _, module = shares.partition(" of ")
     options = ("optim.lr=0.005", "sync.strategy=allreduce")
@@ -54,7 +53,6 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-@pytest.mark.full
 def test_a_slow_rank_is_named(run_folder: Path) -> None:
     sets = ("--set", "train.epochs=4", "--set", "train.global_batch=15")
     command = "train", str(run_folder / "run.toml"), "--simulate", "slow:1x30", *sets

@@ -40,7 +40,6 @@ def train(folder: Path, ranks: int, name: str, *more: str, flags: tuple[str, ...
 
 
 @pytest.mark.parametrize("name", VARIANTS)
-@pytest.mark.quick("zero3", "local", "gossip", "hogwild", "parameter_server")
 def test_each_strategy_learns_stops_half_way_and_goes_on(run_folder: Path, name: str) -> None:
     """On 3 ranks, then resumed on 4: checkpoints know nothing of the ranks."""
     half = train(run_folder, 3, name, "train.max_steps=31")
@@ -56,14 +55,12 @@ def test_each_strategy_learns_stops_half_way_and_goes_on(run_folder: Path, name:
 @pytest.mark.parametrize(
     "name", [name for name in STRATEGIES if issubclass(STRATEGIES[name], AsynchronousStrategy)]
 )
-@pytest.mark.full
 def test_modules_of_pytorch_learn_without_waiting(run_folder: Path, name: str) -> None:
     require("torch")
     job = train(run_folder, 3, name, MODULE, "model.synchronized=false", "train.epochs=2")
     assert job.status == 0 and job.result["accuracy"] > 0.6, job.err
 
 
-@pytest.mark.full
 def test_a_run_with_one_strategy_is_resumed_with_another(run_folder: Path) -> None:
     assert train(run_folder, 2, "zero", "train.max_steps=21").status == 0
     for name in ("gossip", "hogwild", "zero3"):
@@ -71,7 +68,6 @@ def test_a_run_with_one_strategy_is_resumed_with_another(run_folder: Path) -> No
         assert resumed.status == 0, resumed.err
 
 
-@pytest.mark.full
 def test_zero_is_resumed_where_it_was(run_folder: Path) -> None:
     """Parameters and momentum as in a straight run: on as many ranks to the last bit."""
     for stage in ("zero", "zero3"):
@@ -95,7 +91,6 @@ def test_zero_is_resumed_where_it_was(run_folder: Path) -> None:
     "name",
     [*STRATEGIES, "zero3", "stale-synchronous"],
 )
-@pytest.mark.quick("allreduce")
 def test_a_signal_stops_all_ranks_together(run_folder: Path, name: str) -> None:
     folder = run_folder / "run" / "checkpoints"
     command = ["train", str(run_folder / "run.toml"), "--json"]
@@ -105,7 +100,6 @@ def test_a_signal_stops_all_ranks_together(run_folder: Path, name: str) -> None:
     assert job.result["stopped"] and job.result["steps"] > 0
 
 
-@pytest.mark.full
 def test_compare(run_folder: Path) -> None:
     job = mpidl(
         3,

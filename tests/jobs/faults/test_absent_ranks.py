@@ -13,7 +13,6 @@ from tests.jobs.helpers import FRESH, finish, has_line, start
 from tests.support.jobs.programs import HEAD, job
 from tests.support.raising import raises
 
-pytestmark = pytest.mark.full
 # The name of the operation in the watchdog's report -> the statement that waits in it
 WAITS = {
     "broadcast_object": "dist.broadcast_object({'a': 1})",
@@ -93,14 +92,12 @@ dist.all_reduce(x)
 
 
 @pytest.mark.parametrize("limit", ["soon", "-1", "nan"])
-@pytest.mark.quick
 def test_a_time_limit_that_is_none_is_refused(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPIDL_WATCHDOG", limit)
     with raises(ConfigError, match=f"MPIDL_WATCHDOG.*'{limit}'"):
         set_limit(None)
 
 
-@pytest.mark.quick
 def test_an_error_that_nobody_waited_for_ends_the_job_at_exit() -> None:
     code = """
 dist.all_reduce(x, op='nonsense', async_op=True)

@@ -10,7 +10,6 @@ from tests.jobs.helpers import MODULE, finish, has_line, mpidl, start
 from tests.support.jobs.fault_tolerance import SHRINK, train
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.full
 EMULATED = sys.executable, "-m", "tests.gpu.mock_torch", "rocm"
 LOOP = """
 import os, torch
@@ -44,14 +43,12 @@ def run_loop(folder, select, gpus):
     return finish(start(2, *EMULATED, str(folder / "loop.py"), EMULATED_DEVICES=str(gpus)))
 
 
-@pytest.mark.exhaustive
 def test_the_emulator_waits_for_autograd_at_exit(tmp_path):
     (tmp_path / "exit.py").write_text(STARVED_EXIT)
     ended = subprocess.run([*EMULATED, tmp_path / "exit.py"], capture_output=True, check=False)
     assert ended.returncode == 0, ended.stderr
 
 
-@pytest.mark.exhaustive("default")
 @pytest.mark.parametrize(
     ("select", "devices"),
     [("", (0, 1)), ("torch.cuda.set_device(2 - 2 * rank)", (2, 0))],
@@ -70,13 +67,11 @@ def test_more_ranks_than_gpus_share_them_with_a_warning(tmp_path):
     assert has_line(ended.err, "warning", "host memory")
 
 
-@pytest.mark.exhaustive
 def test_selecting_a_missing_gpu_ends_all_ranks(tmp_path):
     ended = run_loop(tmp_path, "hvd.init(); torch.cuda.set_device(rank)", gpus=1)
     assert ended.status != 0 and has_line(ended.err, "BackendError", "1 GPU"), ended.err
 
 
-@pytest.mark.exhaustive("emulated")
 @pytest.mark.parametrize("device", ["emulated", "gloo"])
 def test_the_group_is_rebuilt_without_a_lost_rank(run_folder, device):
     program, backend, library = (*EMULATED, "-m", "mpidl"), "torch", "RCCL"

@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from tests.jobs.helpers import resumed_step
 from tests.support.jobs.fault_tolerance import (
@@ -17,7 +16,6 @@ from tests.support.jobs.fault_tolerance import (
     train_undisturbed,
 )
 
-pytestmark = pytest.mark.full
 COPIES = "fault.copy_steps=4"
 
 

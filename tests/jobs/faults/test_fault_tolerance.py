@@ -14,15 +14,12 @@ from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import MODULE, has_line, require
 from tests.support.jobs.fault_tolerance import SHRINK, SPARE, parameters, train, train_undisturbed
 
-pytestmark = pytest.mark.full
-
 
 def kinds(folder: Path) -> list[str]:
     return [one["kind"] for one in read_metrics(folder / "run" / "metrics.jsonl")]
 
 
 @pytest.mark.parametrize("settings", [(), (MODULE,)], ids=["cnn", "PyTorch"])
-@pytest.mark.quick("cnn")
 def test_a_spare_takes_the_place_of_rank_0_and_changes_no_bit(
     run_folder: Path, settings: tuple[str, ...]
 ) -> None:

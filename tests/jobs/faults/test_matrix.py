@@ -9,7 +9,6 @@ import pytest
 from tests.jobs.faults.matrix import play
 from tests.jobs.faults.rows import ROWS
 
-pytestmark = pytest.mark.full
 SAMPLE = ("kill -9, all-reduce, rank 1", "disk full at a checkpoint")
 
 

@@ -12,7 +12,6 @@ from tests.paths import ROOT
 from tests.support.hosts import Hosts
 from tests.support.security.job_site import CHANNEL, job_site, keys  # noqa: F401
 
-pytestmark = pytest.mark.full
 SERVER = "sync.strategy=parameter_server"
 STEPS = 10  # per epoch
 # From its 25th lookup on, the module sees an id outside its table.
@@ -57,7 +56,6 @@ def saved_step(folder):
     return read_checkpoint(list_checkpoints(folder / "checkpoints")[0]).meta.step
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("strategy", ["hogwild", "parameter_server"])
 def test_id_outside_the_table(example, command, tmp_path, strategy):
     arguments = command(f"sync.strategy={strategy}", f"model.name={example}/late.py:Late")
@@ -67,7 +65,6 @@ def test_id_outside_the_table(example, command, tmp_path, strategy):
         assert job.err.count("id 4000 ") == 1 and saved_step(tmp_path) >= STEPS
 
 
-@pytest.mark.exhaustive
 def test_dead_server(command, tmp_path):
     job = finish(start(3, "mpidl", *command(SERVER), "--simulate", "kill:2@reduce=21"))
     assert job.status != 0 and saved_step(tmp_path) >= STEPS, job.err
@@ -75,7 +72,6 @@ def test_dead_server(command, tmp_path):
     assert mpidl(2, *command(SERVER), "--resume").result["steps"] == 4 * STEPS
 
 
-@pytest.mark.exhaustive("parameter_server")
 @pytest.mark.parametrize("strategy", ["allreduce", "hogwild", "parameter_server"])
 def test_stop_signal(command, tmp_path, strategy):
     arguments = command(f"sync.strategy={strategy}", "train.epochs=10000")
@@ -86,7 +82,6 @@ def test_stop_signal(command, tmp_path, strategy):
     assert resumed.status == 0 and resumed_step(resumed.err) == step, resumed.err
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("strategy", "fault"),
     [
@@ -101,14 +96,12 @@ def test_survivors_continue(command, strategy, fault):
     assert job.status == 0 and job.result["ranks"] == 2 and job.result["r2"] > 0.5, job.err
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("settings", [(), (SERVER, "sync.servers=2", "sync.overlap=true")])
 def test_encrypted_traffic(command, keys, settings):
     job = finish(start(3, "mpidl", *command(*CHANNEL, *settings), **keys))
     assert job.status == 0 and job.result["r2"] > 0.5, job.err
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("settings", [("sync.strategy=hogwild", "sync.average_every=2"), (SERVER,)])
 def test_between_hosts(command, tmp_path_factory, settings):
     with Hosts(tmp_path_factory.getbasetemp(), 2) as hosts:

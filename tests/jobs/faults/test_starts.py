@@ -10,8 +10,6 @@ import pytest
 
 from tests.jobs.helpers import environment
 
-pytestmark = pytest.mark.full
-
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give jobs a /dev/shm of their own")
 def test_jobs_that_are_killed_leave_nothing_behind() -> None:

@@ -6,7 +6,6 @@ import pytest
 
 from tests.support.jobs.programs import job
 
-pytestmark = pytest.mark.full
 RAISE = """
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError
@@ -18,7 +17,6 @@ def fail():
 """
 
 
-@pytest.mark.quick
 def test_an_error_of_all_ranks_ends_them_in_order() -> None:
     """The launcher then says a third of what it says after MPI_Abort."""
     ended = job(3, f"{RAISE}\nprint('begun')\nfail()")

@@ -24,7 +24,6 @@ from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "0"))
 pytestmark = [
-    pytest.mark.exhaustive,
     pytest.mark.skipif(not TRIALS, reason="make test-cluster runs the trials with power losses"),
     pytest.mark.timeout(1200),
 ]

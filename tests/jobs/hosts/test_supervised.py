@@ -26,7 +26,6 @@ from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "0"))
 pytestmark = [
-    pytest.mark.exhaustive,
     pytest.mark.skipif(not TRIALS, reason="make test-cluster runs the jobs with faults"),
     pytest.mark.timeout(1500),
 ]

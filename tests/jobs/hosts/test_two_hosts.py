@@ -22,7 +22,6 @@ from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 from tests.unit.security.site import make_site
 
-pytestmark = pytest.mark.full
 IS_WHOLE = bool(os.environ.get("MPIDL_TEST_CLUSTER"))
 # A file system and the scope of its locks
 MOUNTS = ["nfs-global", *["nfs-local", "nfs-none", "coherent-global"] * IS_WHOLE]

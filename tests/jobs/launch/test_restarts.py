@@ -9,10 +9,7 @@ import pytest
 
 from mpidl.cli.main import main
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
-]
+pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 PROGRAMS = Path(__file__).parents[1] / "check" / "programs"
 CRASH = """
 import itertools, os, runpy, sys
@@ -51,7 +48,6 @@ def run_python(folder, *words):
     return done.stderr
 
 
-@pytest.mark.exhaustive("optimizer")
 @pytest.mark.parametrize(
     ("ranks", "program", "fault", "term"),
     [
@@ -74,6 +70,5 @@ def test_result_is_in_the_log_in_why_and_in_the_report(
     assert main(["report", str(run)]) == 0 and term in (run / "report.html").read_text()
 
 
-@pytest.mark.exhaustive
 def test_kill_at_any_moment_leaves_a_checkpoint_that_opens(tmp_path):
     assert "passing over" not in run_python(tmp_path, "-c", KILLS)

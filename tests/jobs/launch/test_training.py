@@ -17,7 +17,6 @@ from tests.jobs.helpers import LIMIT, Job, environment, has_line, require
 SCRIPT = str(Path(__file__).with_name("plain_script.py"))
 LAUNCH = ("mpidl", "launch", "--run-dir", "run")
 TWO = ("--nproc-per-node", "2")
-pytestmark = pytest.mark.full
 
 
 @pytest.fixture(autouse=True)
@@ -68,7 +67,6 @@ def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     assert "Interruptions" in Path("run/report.html").read_text()
 
 
-@pytest.mark.exhaustive("raise")
 @pytest.mark.parametrize(
     ("fault", "status", "what", "terms"),
     [
@@ -150,7 +148,6 @@ os.write(1, f"result {os.environ['RANK']} {[p.tolist() for p in model.parameters
 """
 
 
-@pytest.mark.exhaustive("horovod", "compiled")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_steps_of_libraries_are_counted(library: str) -> None:
     is_trainer = library in ("pytorch_lightning", "transformers")
@@ -164,7 +161,6 @@ def test_the_steps_of_libraries_are_counted(library: str) -> None:
     assert not is_trainer or weights == results(run("torchrun", *TWO, "train.py"))
 
 
-@pytest.mark.exhaustive
 def test_spawned_workers_import_the_script_again() -> None:
     arguments = SCRIPT, "--epochs=1", "--workers=1"
     assert results(run(*LAUNCH, *TWO, *arguments)) == results(run("torchrun", *TWO, *arguments))

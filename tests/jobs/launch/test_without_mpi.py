@@ -8,10 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
-]
+pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 HERE = Path(__file__).parent
 
 
@@ -30,7 +27,6 @@ def test_state_resumes_under_torchrun(tmp_path):
     assert (tmp_path / "left/step-00000002.h5").is_file()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.peer
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not find_spec("lightning"), reason="run make setup-peers")

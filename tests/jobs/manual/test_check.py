@@ -21,7 +21,6 @@ def example(terminal):
     terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("example")
 @checks(EXAMPLE, command="check run.toml\n", table="4 step(s)")
 def test_exact_job(terminal, command, table):
@@ -30,7 +29,6 @@ def test_exact_job(terminal, command, table):
     assert not (terminal.folder / "runs").exists()
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("example")
 @checks(PAGE, command="--set train.micro_batches=2", failure="FAILED")
 def test_job_that_depends_on_the_ranks(terminal, monkeypatch, command, failure):

@@ -8,8 +8,6 @@ import tomllib
 import venv
 from pathlib import Path
 
-import pytest
-
 from mpidl.cluster.sizing import read_sweep
 from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
@@ -37,7 +35,6 @@ def test_examine_submit_and_list(terminal, slurm, commands, script, listed):
     terminal.assert_shown(listed, terminal.run("mpidl jobs"))
 
 
-@pytest.mark.full
 @checks(PAGE, commands="--dry-run", grid="lr = [", tasks="[[task]]")
 def test_submit_options(terminal, slurm, commands, grid, tasks):
     inputs.prepare_run(terminal)
@@ -78,7 +75,6 @@ def submit_batch_scripts(terminal, slurm, commands):
     return slurm.jobs
 
 
-@pytest.mark.full
 @checks(PAGE, commands="train.sbatch")
 def test_batch_script(terminal, slurm, commands):
     _, _, gpus, array = submit_batch_scripts(terminal, slurm, commands)
@@ -87,7 +83,6 @@ def test_batch_script(terminal, slurm, commands):
     assert terminal.read_json("runs/mine/task-3/config.json")["train"]["seed"] == 3
 
 
-@pytest.mark.full
 @checks(PAGE, commands="train.sbatch")
 def test_batch_script_defaults_and_nodes(terminal, slurm, commands):
     sample, custom, _, _ = submit_batch_scripts(terminal, slurm, commands)
@@ -97,7 +92,6 @@ def test_batch_script_defaults_and_nodes(terminal, slurm, commands):
     assert "4 rank" in slurm.release(custom)
 
 
-@pytest.mark.full
 @checks(PAGE, commands="stage-env")
 def test_staged_environment(terminal, commands):
     """The environment that is packed is a small one that refers to this one's packages."""

@@ -31,7 +31,6 @@ def example(terminal, monkeypatch):
     monkeypatch.chdir(terminal.folder)
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("example")
 @checks(PAGE, data="class Tracks", job="class Job", commands="mpidl check", python="mpidl.load")
 def test_first_job(terminal, data, job, commands, python):
@@ -44,7 +43,6 @@ def test_first_job(terminal, data, job, commands, python):
     assert 'aria-label="mae"' in report and "data.py:Tracks" in report
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("example")
 @checks(PAGE, failure="FAILED")
 def test_mean_over_hits_fails_the_check(terminal, failure):
@@ -55,7 +53,6 @@ def test_mean_over_hits_fails_the_check(terminal, failure):
     terminal.assert_shown(failure, job.out)
 
 
-@pytest.mark.full
 @checks(PAGE, commands="examples/pinn")
 def test_examples(terminal, commands):
     for name in ("potential", "diffusion", "pinn"):

@@ -2,8 +2,6 @@
 
 import shutil
 
-import pytest
-
 from tests.jobs.helpers import require
 from tests.jobs.manual.clone import shrink
 from tests.jobs.manual.pages import checks
@@ -12,7 +10,6 @@ from tests.paths import ROOT
 PAGE = "docs/how-to/embeddings.md"
 
 
-@pytest.mark.full
 @checks(PAGE, commands="examples/ratings")
 def test_ratings_with_each_strategy(terminal, commands):
     require("torch")

@@ -12,7 +12,6 @@ from tests.support.manual.routes import copy_files
 from tests.support.tiny_models import save_tiny
 
 pytestmark = [
-    pytest.mark.full,
     pytest.mark.peer,
     pytest.mark.skipif(not find_spec("peft"), reason="run make setup-peers"),
 ]

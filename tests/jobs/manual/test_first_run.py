@@ -36,7 +36,6 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
     assert "fashion-cnn" in report and "fashion-slow" in report
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("excerpt", SMALLEST)
 def test_example_runs(terminal, excerpt):
     """The tests below train for longer, and check what each example learns."""
@@ -46,7 +45,6 @@ def test_example_runs(terminal, excerpt):
     assert epochs_done(terminal.run_pooled(find_block(PAGE, excerpt))) == 1
 
 
-@pytest.mark.full
 @checks(PAGE, commands="augmented.toml")
 def test_augmented_images(terminal, commands):
     shrink(terminal, "fashion-mnist/augmented.toml", epochs=2)
@@ -54,7 +52,6 @@ def test_augmented_images(terminal, commands):
     assert "resnet" in output and final(output, "loss") < 3
 
 
-@pytest.mark.full
 @checks(PAGE, commands="king-james")
 def test_language_model(terminal, commands):
     shrink(terminal, "king-james/run.toml", epoch_samples=960)
@@ -62,13 +59,11 @@ def test_language_model(terminal, commands):
     assert final(terminal.run_pooled(commands), "bits per byte") < 4  # an untrained model needs 8
 
 
-@pytest.mark.full
 @checks(PAGE, commands="diabetes")
 def test_table_regression(terminal, commands):
     assert final(terminal.run_pooled(commands), "r2") == pytest.approx(0.36, abs=0.05)
 
 
-@pytest.mark.full
 @checks(PAGE, commands="shapes")
 def test_segmentation(terminal, commands):
     shrink(terminal, "shapes/make_data.py", count=400)
@@ -76,13 +71,11 @@ def test_segmentation(terminal, commands):
     assert final(terminal.run_pooled(commands), "mean iou") > 30
 
 
-@pytest.mark.full
 @checks(PAGE, commands="sunspots")
 def test_time_series(terminal, commands):
     assert final(terminal.run_pooled(commands), "r2") == pytest.approx(0.869, abs=0.05)
 
 
-@pytest.mark.full
 @checks(PAGE, commands="burgers")
 def test_neural_operator(terminal, commands):
     shrink(terminal, "burgers/make_data.py", samples=192, test_samples=32)
@@ -90,7 +83,6 @@ def test_neural_operator(terminal, commands):
     assert final(terminal.run_pooled(commands), "relative l2") < 0.25
 
 
-@pytest.mark.full
 @checks(PAGE, commands="vorticity")
 def test_rollout(terminal, commands):
     shrink(terminal, "vorticity/make_data.py", samples=48, test_samples=8, frames=5, size=16)

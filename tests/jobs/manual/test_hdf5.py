@@ -1,12 +1,9 @@
 """docs/how-to/hdf5.md."""
 
 import numpy as np
-import pytest
 
 from mpidl.data.storage.hdf5 import h5py
 from tests.jobs.manual.pages import checks
-
-pytestmark = pytest.mark.full
 
 
 @checks("docs/how-to/hdf5.md", commands="mpidl look")

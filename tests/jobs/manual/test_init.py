@@ -56,7 +56,6 @@ CASES: dict[str, tuple[Callable[..., Any], tuple[str, ...], str, str]] = {
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.quick("quarters")
 def test_a_suggested_run_beats_chance_after_one_epoch(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

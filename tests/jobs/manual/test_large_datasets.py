@@ -8,7 +8,6 @@ from tests.jobs.manual.pages import checks
 from tests.support.jobs.small_run import write
 
 PAGE = "docs/how-to/large-datasets.md"
-pytestmark = pytest.mark.full
 
 
 @checks(PAGE, index="--frames", script="import ShardDataset")

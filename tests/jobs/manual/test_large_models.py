@@ -15,7 +15,6 @@ from tests.jobs.manual.pages import checks
 PAGE = "docs/how-to/large-models.md"
 
 
-@pytest.mark.full
 @checks(PAGE, plan="mpidl plan", commands="mpidl serve")
 def test_plan_predict_and_serve(terminal, plan, commands):
     folder = terminal.folder
@@ -47,7 +46,6 @@ class Net(torch.nn.Linear):
 """
 
 
-@pytest.mark.full
 @checks(PAGE, command="shard=2")
 def test_sharded_prediction(terminal, command):
     pytest.importorskip("torch")

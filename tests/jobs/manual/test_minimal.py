@@ -34,7 +34,6 @@ def test_the_program_and_the_configuration_train_the_same_model(terminal, comman
     assert accuracy(output) == final(output, "accuracy")
 
 
-@pytest.mark.exhaustive
 def test_it_reaches_85_percent_on_1_2_and_3_ranks(terminal):
     prepare(terminal, real=True)
     outputs = [terminal.run(f"mpirun -n {ranks} python {PROGRAM}") for ranks in (1, 2, 3)]
@@ -43,7 +42,6 @@ def test_it_reaches_85_percent_on_1_2_and_3_ranks(terminal):
         assert losses(output) == pytest.approx(losses(outputs[0]), abs=0.05)
 
 
-@pytest.mark.full
 def test_a_serial_h5py_and_the_mock_gpu_give_the_same_result(terminal):
     prepare(terminal, real=False)
     (terminal.folder / "mpidl").unlink()  # script.py would import this link

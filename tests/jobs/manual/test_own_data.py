@@ -7,7 +7,6 @@ import zipfile
 
 import numpy as np
 import pandas as pd
-import pytest
 
 from tests.jobs.helpers import epochs_done, has_line
 from tests.jobs.manual import inputs
@@ -18,7 +17,6 @@ from tests.support.manual.own_data import SHARD_PHOTOS
 PAGE = "docs/start/own-data.md"
 
 
-@pytest.mark.full
 @checks(PAGE, data="np.savetxt", commands="look plants.csv", shown="with best.h5", more="--like")
 def test_table_to_predictions(terminal, data, commands, shown, more):
     folder = terminal.folder

@@ -6,15 +6,12 @@ import signal
 import sys
 from pathlib import Path
 
-import pytest
-
 from mpidl import checkpoint as ckpt
 from mpidl.errors import LOST, STOPPED
 from tests.jobs.faults.scripts import LATE_RANK
 from tests.jobs.helpers import finish, has_line, signal_mpirun, start, wait_until
 from tests.paths import ROOT
 
-pytestmark = pytest.mark.full
 EXAMPLE = ROOT / "examples" / "heat" / "in_situ.py"
 
 

@@ -8,7 +8,6 @@ import shutil
 import h5py
 import numpy as np
 import pandas as pd
-import pytest
 from PIL import Image
 
 from tests.jobs.manual import inputs
@@ -20,7 +19,6 @@ REFERENCE = "docs/reference/inference.md"
 PROMPT = "In the beginning"  # exact: the prompt of the examples
 
 
-@pytest.mark.full
 @checks(PAGE, book="book.txt", overview="mpidl quantize", shown="before: accuracy")
 def test_overview_and_text_generation(terminal, book, overview, shown):
     folder, new = terminal.folder, inputs.plants(9, seed=1)
@@ -39,7 +37,6 @@ def test_overview_and_text_generation(terminal, book, overview, shown):
     assert terminal.prepare("evaluate small.h5")["accuracy"] > 0.9
 
 
-@pytest.mark.full
 @checks(PAGE, outputs="top_k:5", metrics="--label truth", watch="--watch")
 def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     folder, scans = terminal.folder, inputs.vectors(12, classes=6, seed=1)
@@ -71,7 +68,6 @@ def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     assert json.loads((folder / "results/predictions.jsonl").read_text())["samples"] == 12
 
 
-@pytest.mark.full
 @checks(PAGE, commands="all-MiniLM")
 def test_hugging_face_models(terminal, commands):
     """Folders of tiny models stand in for the hub names."""
@@ -94,7 +90,6 @@ def test_hugging_face_models(terminal, commands):
     assert all((folder / "photos" / key).is_file() for key in classes["key"])
 
 
-@pytest.mark.full
 @checks(PAGE, command="mpidl submit")
 def test_submitted_prediction_skips_a_bad_sample(terminal, slurm, command):
     inputs.prepare_run(terminal)

@@ -39,7 +39,6 @@ def is_encrypted(path):
     return path.read_bytes()[1:6] == b"MPIDL"
 
 
-@pytest.mark.full
 @checks(PAGE, site="cat > security.toml", job="train.sh", server="serve.sh", audit="--unfinished")
 def test_walkthrough(terminal, slurm, site, job, server, audit):
     arrays = inputs.vectors(300)
@@ -55,7 +54,6 @@ def test_walkthrough(terminal, slurm, site, job, server, audit):
     assert all(text in output for text in ("intact: ", "train.started", "equal: "))
 
 
-@pytest.mark.full
 @checks(TRAFFIC, commands="--job j17")
 def test_encrypted_ranks(terminal, commands):
     make_site(terminal, "person ada --submit")
@@ -64,7 +62,6 @@ def test_encrypted_ranks(terminal, commands):
     assert "encrypted" in output and epochs_done(output) == 2
 
 
-@pytest.mark.full
 @checks(FILES, commands="mpidl rewrap", program="storage.Operation")
 def test_sealed_files(terminal, commands, program):
     folder = terminal.folder
@@ -84,7 +81,6 @@ def test_sealed_files(terminal, commands, program):
         terminal.run(f"MPIDL_KEYS={terminal.base / name} mpidl unseal scans-sealed --check", status)
 
 
-@pytest.mark.exhaustive
 @checks(SIGNATURES, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
 @checks(AUDIT, audit="mpidl audit show", trace="checkpoint.loaded")
 @checks(SIGNATURES, certificate="verify certificate")
@@ -123,7 +119,6 @@ def test_differential_privacy(terminal, shown):
     terminal.assert_shown(shown, terminal.run_pooled("mpidl train run.toml"))
 
 
-@pytest.mark.full
 @checks(KEYS, setup="ada.request", root="renew-root")
 @checks(POLICY, policy="roles.annotator", queries="policy check", token="--audience serve ")
 def test_site_administration(terminal, setup, policy, queries, token, root):

@@ -6,7 +6,6 @@ import re
 
 import numpy as np
 import pandas as pd
-import pytest
 
 from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import epochs_done, require
@@ -25,7 +24,6 @@ assert len(replicas) == 2 and len(set(replicas)) == 1
 """
 
 
-@pytest.mark.full
 @checks(PAGE, fit='model="mlp", epochs=5', launch="trees.py")
 def test_fit_on_two_ranks(terminal, fit, launch):
     terminal.save("trees.py", fit, "assert list(run.predict(x[:3])) == list(y[:3])")
@@ -40,7 +38,6 @@ assert run.evaluate(x, y)["accuracy"] > 0.9
 """
 
 
-@pytest.mark.full
 @checks(PAGE, fit='model="mlp", epochs=5', results="run.plot()", table="pd.DataFrame({")
 @checks(PAGE, settings="batch_size=128", resume="mpidl.load(")
 @checks(PAGE, commands="mpidl evaluate runs/mine")
@@ -64,7 +61,6 @@ def test_session(terminal, fit, results, table, settings, resume, commands):
     assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
 
 
-@pytest.mark.full
 @checks(FLEET, loop='"local_sgd", steps=8', resume="optimizer.resume(")
 def test_fleet_loop(terminal, loop, resume):
     terminal.python(loop, SAME_ON_ALL_RANKS, resume, ranks=2)
@@ -77,7 +73,6 @@ def test_fleet_loop(terminal, loop, resume):
     np.testing.assert_equal(dict(ckpt.read_checkpoint(saved[0]).buffers), dict(straight))
 
 
-@pytest.mark.full
 @checks(IN_SITU, command="in_situ.py")
 def test_in_situ_example(terminal, command):
     make_clone(terminal)
@@ -94,7 +89,6 @@ def test_in_situ_lines(terminal, simulation, part):
     )
 
 
-@pytest.mark.exhaustive
 @checks(PADDLE, program="import paddle")
 def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
     require("paddle")

@@ -24,7 +24,6 @@ pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not ins
 LOOPS = "docs/how-to/loops/pytorch.md"
 
 
-@pytest.mark.full
 @checks(PAGE, **FILES, commands="python data.py")
 def test_module(terminal, data, net, loss, config, commands):
     folder = terminal.folder
@@ -73,7 +72,6 @@ assert model.module.weight.grad.item() == 0.5
 """
 
 
-@pytest.mark.full
 @checks("docs/how-to/loops/horovod.md", loop="hvd.State(")
 @checks(LOOPS, loader="use_all_ranks", save="save_model", commands="loop.onnx")
 @checks("docs/how-to/loops/resume.md", limit="state.loop(")
@@ -117,7 +115,6 @@ def train(*words: str, ranks: int = 2) -> Job:
     return mpidl(ranks, "train", "run.toml", *words)
 
 
-@pytest.mark.full
 def test_an_interrupted_run_ends_with_the_same_bits(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,7 +154,6 @@ class Other(Net):
         ("loss.py", (".mean()", ""), ("--overwrite",), r"shape \(32, 1\)"),
     ],
 )
-@pytest.mark.full
 def test_mistakes_have_one_message(
     folder: Path, monkeypatch: pytest.MonkeyPatch, file: str, change: Any, words: Any, message: str
 ) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
 from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import epochs_done, has_line, resumed_step
 from tests.jobs.manual import inputs
@@ -33,7 +31,6 @@ def test_resume(terminal, commands):
     assert last_step(terminal.folder / "runs/mine") == 40
 
 
-@pytest.mark.full
 def test_second_job_is_rejected(terminal):
     inputs.prepare_run(terminal, epochs=100_000)
     first = terminal.start("SLURM_JOB_ID=4711 mpidl train run.toml")
@@ -54,7 +51,6 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
     assert last_step(terminal.folder / "runs/mine") == 60
 
 
-@pytest.mark.exhaustive
 @checks(PAGE, plain="ulfm -n 4 mpidl train run.toml\n", faults="kill:0@", shown="lost rank 2")
 def test_fault_tolerance(terminal, plain, faults, shown):
     inputs.prepare_run(terminal, epochs=3, more='fault.mode = "shrink"')
@@ -64,7 +60,6 @@ def test_fault_tolerance(terminal, plain, faults, shown):
     assert last_step(terminal.folder / "runs/shrink") == 60
 
 
-@pytest.mark.full
 def test_fault_tolerant_batch_job(terminal, slurm):
     make_clone(terminal)
     inputs.prepare_run(terminal)

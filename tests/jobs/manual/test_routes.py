@@ -14,7 +14,6 @@ def accuracy(terminal, name):
     return (predicted == pd.read_csv(terminal.folder / "plants.csv")["species"]).mean()
 
 
-@pytest.mark.full
 @pytest.mark.timeout(600)
 @needs_torch
 @checks("README.md", commands="mpidl launch")
@@ -26,7 +25,6 @@ def test_script(terminal, slurm, commands):
     assert "epoch 0:" not in slurm.wait(slurm.jobs[0])  # it finds the run finished
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @needs_torch
 @checks("README.md", shown="FAILED")

@@ -9,7 +9,6 @@ from tests.jobs.manual.pages import checks
 
 START = "docs/start/script.md"
 PAGE = "docs/how-to/scripts.md"
-pytestmark = pytest.mark.full
 # Is killed after its first checkpoint
 CRASHES = """
 import os, sys
@@ -21,7 +20,6 @@ elif os.environ["RANK"] == "0":
 """
 
 
-@pytest.mark.exhaustive
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 @checks(START, script="def train_epoch", launch="mpidl launch", state="State(")
 @checks(START, check="mpidl check", submit="mpidl submit")

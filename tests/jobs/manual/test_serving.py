@@ -30,7 +30,6 @@ def expected_labels(terminal):
     return np.load(terminal.folder / "expected.npz")["label"]
 
 
-@pytest.mark.full
 @checks(PAGE, serve="mpidl serve runs/cnn ", rest="health/ready", grpc="import tritonclient")
 @checks(PAGE, load="bench serve", query="histogram_quantile", client="with mpidl.InferenceClient")
 def test_clients(terminal, serve, rest, grpc, load, query, client):
@@ -49,9 +48,7 @@ def test_clients(terminal, serve, rest, grpc, load, query, client):
     assert (terminal.folder / "load.png").is_file()
 
 
-@pytest.mark.full
 @pytest.mark.peer
-@pytest.mark.exhaustive
 @pytest.mark.timeout(300)
 @checks(PAGE, commands="chat.jsonl", client="import OpenAI")
 def test_from_a_chat_file_to_a_reply(terminal, commands, client):
@@ -81,7 +78,6 @@ def test_from_a_chat_file_to_a_reply(terminal, commands, client):
         assert "OPENAI_BASE_URL=http://127.0.0.1:8000/v1" in server.output
 
 
-@pytest.mark.full
 @checks(PAGE, requests="models/trees")
 def test_table_columns(terminal, requests):
     table = inputs.plants(90)[["height", "species"]].assign(soil=["clay", "sand"] * 45)
@@ -95,7 +91,6 @@ def test_table_columns(terminal, requests):
     assert [tensor["shape"] for tensor in json.loads(output[end:])["outputs"]][:2] == [[2], [2, 3]]
 
 
-@pytest.mark.full
 @checks(PAGE, requests="generate_stream")
 def test_text_generation(terminal, requests):
     inputs.train_gpt(terminal, "gpt")
@@ -106,7 +101,6 @@ def test_text_generation(terminal, requests):
     assert re.search(r'data: .*"done": ?true', output)
 
 
-@pytest.mark.full
 @checks(PAGE, setup="--identity server", triton="ssl_target_name_override")
 def test_access_control(terminal, slurm, setup, triton):
     train_cnn(terminal)
@@ -117,7 +111,6 @@ def test_access_control(terminal, slurm, setup, triton):
     assert terminal.python(triton).strip().endswith("image")
 
 
-@pytest.mark.full
 @checks(PAGE, models="[server]")
 def test_several_models(terminal, models):
     folder = terminal.folder
@@ -164,7 +157,6 @@ def test_batch_job(terminal, slurm, job, tunnel, on_node):
     assert "label,probability_0" in terminal.run(on_node)
 
 
-@pytest.mark.full
 @checks(PAGE, job="--channel")
 def test_requests_as_files(terminal, slurm, job):
     make_clone(terminal)

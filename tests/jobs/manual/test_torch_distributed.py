@@ -10,10 +10,7 @@ import pytest
 from tests.jobs.helpers import has_line
 from tests.jobs.manual.pages import checks
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
-]
+pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 PAGE = "docs/how-to/loops/torch-distributed.md"
 PROJECT = Path(__file__).parents[3] / "pyproject.toml"
 # The script's top level also runs in the spawned worker. Rank 1 misses the last barrier.
@@ -131,7 +128,6 @@ def test_spawned_workers_and_the_timeout_of_a_group(terminal, installed):
     assert "workers-finished" in output and has_line(output, "barrier", "0.5 s"), output
 
 
-@pytest.mark.exhaustive
 @pytest.mark.peer
 @pytest.mark.timeout(900)
 def test_libraries_equal_gloo(terminal):

@@ -11,7 +11,6 @@ from tests.jobs.manual.pages import checks
 
 PEERS = ("accelerate", "hydra", "lightning", "pytorch_lightning", "transformers")
 pytestmark = [
-    pytest.mark.full,
     pytest.mark.peer,
     pytest.mark.skipif(not all(map(find_spec, PEERS)), reason="run make setup-peers"),
 ]
@@ -53,7 +52,6 @@ def read_records(terminal):
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
 
-@pytest.mark.exhaustive
 @checks(PAGE, script="class Regression", command="mpidl launch")
 def test_lightning_stops_and_resumes(terminal, script, command):
     terminal.env["CUDA_VISIBLE_DEVICES"] = ""
@@ -63,14 +61,12 @@ def test_lightning_stops_and_resumes(terminal, script, command):
     terminal.run(command)  # it would stop again if it began at step 0
 
 
-@pytest.mark.exhaustive
 def test_hydra_and_accelerate_work_under_launch(terminal):
     terminal.save("train.py", HYDRA_AND_ACCELERATE)
     terminal.run("mpidl launch --nproc-per-node 2 train.py +lr=0.5")
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.exhaustive("both")
 @pytest.mark.parametrize(
     ("ranks", "cases"),
     [

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 
@@ -14,7 +12,6 @@ def is_png(path):
     return path.read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.full
 @checks(NOT_LEARNING, diagnose="mpidl report", rates="rates.png")
 @checks(SLOW, profile="mpidl doctor")
 def test_diagnosis(terminal, diagnose, rates, profile):
@@ -37,7 +34,6 @@ def test_diagnosis(terminal, diagnose, rates, profile):
     assert "0.002" in comparison and "0.0002" in comparison and is_png(folder / "rates.png")
 
 
-@pytest.mark.full
 @checks(SLOW, commands="mpidl tune")
 def test_all_reduce_benchmark_and_tuning(terminal, commands):
     assert "native" in terminal.run(commands)
@@ -45,7 +41,6 @@ def test_all_reduce_benchmark_and_tuning(terminal, commands):
     assert (terminal.home / ".config/mpidl/tune.json").is_file()
 
 
-@pytest.mark.full
 @checks(SLOW, heterogeneous="--heterogeneous", scaling="bench network", figures="8=278")
 def test_planning(terminal, heterogeneous, scaling, figures):
     assert "341.0" in terminal.run_pooled(figures)

@@ -13,7 +13,6 @@ from tests.jobs.manual.slurm import IDENTICAL_NODES
 from tests.paths import ROOT
 from tests.support.cluster.slurm import local_slurm, until, wait_until_dequeued
 
-pytestmark = pytest.mark.full
 PAGE = "docs/start/tutorial.md"
 PORT = 16917  # the section of the other SLURM tests may run at the same time
 # The submitted run waits for its signal, so that it cannot end before it

@@ -11,7 +11,6 @@ from tests.paths import ROOT
 from tests.support.peak_memory import peak_bytes
 
 MODULES = ROOT / "tests/unit/inference/jobs/modules.py"
-pytestmark = pytest.mark.full
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +44,6 @@ def test_output_is_complete_and_ordered_after_three_kills():
     assert Path("computed").read_text().split().count("21") == 1
 
 
-@pytest.mark.exhaustive
 def test_memory_does_not_grow_with_ten_times_the_input():
     peaks = []
     for count in (1_000, 10_000):

@@ -102,7 +102,6 @@ def ranks_at_work(job: int, out: Path) -> list[int]:
     return [pid for pid in children_of(job) if b"predict" in _command(pid)]
 
 
-@pytest.mark.full
 def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path: Path) -> None:
     out = tmp_path / "p.h5"
     command = "predict", str(trained / "run"), str(trained / "many"), "--json", "--out", str(out)
@@ -114,7 +113,6 @@ def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path:
 
 
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1 to all"])
-@pytest.mark.full
 def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: str) -> None:
     run, data, out = str(trained / "run"), str(trained / "many"), tmp_path / "p.h5"
     command = ("predict", run, data, "--json", "--metrics", "--out")
@@ -139,7 +137,6 @@ def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: s
     assert not list(tmp_path.glob("*.partial"))
 
 
-@pytest.mark.full
 def test_files_are_scored_as_they_arrive(trained: Path, tmp_path: Path) -> None:
     """Each once, bad ones are reported; an interrupted one is gone on with by the next job."""
     run, inbox, out = str(trained / "run"), tmp_path / "in", tmp_path / "out"

@@ -40,7 +40,6 @@ def _model(tmp_path, monkeypatch):
     write_jsonl("texts.jsonl", [{"text": text} for text in texts])
 
 
-@pytest.mark.exhaustive
 def test_two_pipelines_generate_and_score_as_one_rank():
     for command in GENERATE, ("predict", "base", "texts.jsonl", "--batch-size=2"):
         results = []
@@ -55,7 +54,6 @@ def test_two_pipelines_generate_and_score_as_one_rank():
     assert job.status == 1 and job.err.count("context length") == 1, job.err
 
 
-@pytest.mark.exhaustive("pipeline=2")
 @pytest.mark.parametrize("sizes", ["pipeline=2", "tensor=2"])
 def test_a_server_generates_with_a_group(sizes):
     server = Serving(Path("base"), ranks=3, options=("--parallel", sizes, "--dtype=float32"))
@@ -70,7 +68,6 @@ def test_a_server_generates_with_a_group(sizes):
     assert answer["choices"][0]["text"] == expected["text"]
 
 
-@pytest.mark.exhaustive()
 @pytest.mark.parametrize("sizes", ["pipeline=2", "tensor=2"])
 @pytest.mark.parametrize("fault", ["SIGKILL", "SIGSTOP"])
 def test_a_dead_rank_ends_the_job(fault, sizes, monkeypatch):
@@ -80,7 +77,6 @@ def test_a_dead_rank_ends_the_job(fault, sizes, monkeypatch):
     assert job.status and "rank 1" in job.err, job.err
 
 
-@pytest.mark.exhaustive()
 @pytest.mark.parametrize("sizes", ["pipeline=2", "tensor=2"])
 @pytest.mark.parametrize(("name", "dtype"), [("llama", "float32"), ("mixtral", "bfloat16")])
 def test_a_rank_loads_only_its_part(name, dtype, sizes):

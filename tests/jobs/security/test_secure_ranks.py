@@ -49,7 +49,6 @@ def parameters(folder: Path) -> str:
     return digest.hexdigest()
 
 
-@pytest.mark.full
 def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str]) -> None:
     found = {}
     for name, sets in {"plain": [], "secure": [*CHANNEL, "train.trace=steps 1-2"]}.items():
@@ -65,7 +64,6 @@ def test_a_run_has_the_bits_of_a_plain_one(run_folder: Path, keys: dict[str, str
     assert any((run_folder / "secure").glob("*trace*"))
 
 
-@pytest.mark.full
 def test_shrinking_is_rejected_under_the_variable(run_folder: Path, keys: dict[str, str]) -> None:
     command = ("mpidl", "train", str(run_folder / "run.toml"), "--set", "fault.mode=shrink")
     ended = finish(start(2, *command, MPIDL_CHANNEL="all", **keys))
@@ -136,7 +134,6 @@ print("sent")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="raw sockets need root")
-@pytest.mark.full
 def test_nothing_readable_is_on_the_wire(keys: dict[str, str], job_site: Site) -> None:
     secret = job_site.identity("j1").key.private_bytes_raw()
     needles = {what: (MARK + what).encode() for what in ("grad", "label", "config", "param")}
@@ -191,14 +188,12 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-@pytest.mark.quick("a flipped bit")
 def test_a_message_that_is_not_genuine_ends_the_job(change: str, keys: dict[str, str]) -> None:
     ended = script(2, ATTACK % CHANGES[change], MPIDL_CHANNEL="all", **keys)
     assert ended.status != 0 and "went on" not in ended.out
     assert has_line(ended.err, "rank 1", "not genuine"), ended.err
 
 
-@pytest.mark.full
 def test_a_rank_without_the_channel_ends_the_job(keys: dict[str, str]) -> None:
     code = """
 import os
@@ -213,7 +208,6 @@ print("went on")
 
 
 @pytest.mark.parametrize("which", ["of a person", "of another job"])
-@pytest.mark.full
 def test_a_certificate_that_does_not_fit_ends_the_job(
     which: str, keys: dict[str, str], job_site: Site
 ) -> None:
@@ -234,7 +228,6 @@ print("went on")
     assert "SecurityError" in ended.err and "rank" in ended.err, ended.err
 
 
-@pytest.mark.full
 def test_between_hosts_memory_is_shared_within_nodes(
     hosts: Hosts,
     keys: dict[str, str],
@@ -286,7 +279,6 @@ with pytest.raises(ConfigError, match="encrypted"):
 """
 
 
-@pytest.mark.full
 def test_torch_distributed_over_encrypted_messages(keys: dict[str, str]) -> None:
     """Without shared memory, the backend also takes the paths that it takes between nodes."""
     require("torch")
@@ -294,8 +286,6 @@ def test_torch_distributed_over_encrypted_messages(keys: dict[str, str]) -> None
     assert ended.status == 0, ended.err
 
 
-@pytest.mark.full
-@pytest.mark.exhaustive("hogwild")
 @pytest.mark.parametrize("strategy", ["hogwild", "parameter_server"])
 def test_asynchronous_strategies_between_hosts(
     tmp_path_factory: pytest.TempPathFactory, run_folder: Path, keys: dict[str, str], strategy: str

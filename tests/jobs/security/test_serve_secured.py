@@ -114,7 +114,6 @@ def test_rest(server: Serving, site: Site) -> None:
     assert get("/v2/models/run", {"Authorization": f"Bearer {forged}"}) == 401
 
 
-@pytest.mark.full
 @pytest.mark.peer
 def test_the_openai_client(server: Serving, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     openai = pytest.importorskip("openai")
@@ -128,7 +127,6 @@ def test_the_openai_client(server: Serving, site: Site, monkeypatch: pytest.Monk
         assert caught.value.code == "invalid_api_key"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("port", ["http", "grpc"])
 def test_nothing_but_tls_1_3(server: Serving, site: Site, port: str) -> None:
     address = getattr(server, port).split(":")
@@ -187,7 +185,6 @@ def own_browser(own_site: Site, tmp_path_factory: pytest.TempPathFactory) -> Ite
     yield from open_browser(own_site, tmp_path_factory.mktemp("home"))
 
 
-@pytest.mark.exhaustive
 def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -> None:
     browser.open(f"https://{server.http}/ui/")
     browser.wait("document.getElementById('login')?.checkVisibility()")
@@ -197,7 +194,6 @@ def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -
     browser.wait("document.querySelectorAll('#models tr').length === 1")
 
 
-@pytest.mark.exhaustive
 def test_who_may_only_use_a_model_gets_its_form(
     server: Serving, site: Site, browser: Browser
 ) -> None:
@@ -256,7 +252,6 @@ def renew_keys(endpoint: Path) -> None:
     wait_until(lambda: json.loads(endpoint.read_bytes())["fingerprint"] != before)
 
 
-@pytest.mark.full
 def test_renewals_need_no_restart(own_server: Serving, own_site: Site, tmp_path: Path) -> None:
     """New roots, new keys of a client and of the server itself, while it runs."""
     server, site = own_server, own_site
@@ -286,7 +281,6 @@ def test_renewals_need_no_restart(own_server: Serving, own_site: Site, tmp_path:
         wait_until(is_refused)
 
 
-@pytest.mark.exhaustive
 def test_browser_goes_on_after_the_renewal(
     own_browser: Browser, own_server: Serving, tmp_path: Path
 ) -> None:

@@ -61,7 +61,6 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("ranks", "parallel"), [(2, ""), (3, "tensor=2"), (4, "pipeline=3"), (5, "tensor=2,pipeline=2")]
 )
-@pytest.mark.quick("2-")
 def test_only_the_bad_requests_of_a_batch_fail(folder: Path, ranks: int, parallel: str) -> None:
     def infer(sample: np.ndarray) -> list[float] | str:
         tensor = {"name": "x", "datatype": "FP32", "shape": [1, 3], "data": sample.tolist()}

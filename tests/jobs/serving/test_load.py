@@ -18,7 +18,6 @@ from tests.jobs.browser import CHROMIUM, Browser
 from tests.jobs.helpers import environment
 from tests.support.serving.job import IMAGES, Serving, expected, folder, server  # noqa: F401
 
-pytestmark = pytest.mark.full
 needs_chromium = pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")
 
 
@@ -78,7 +77,6 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     made.close()
 
 
-@pytest.mark.exhaustive
 @needs_chromium
 def test_page_shows_models_and_answers_a_sample(
     server: Serving,
@@ -118,7 +116,6 @@ def test_page_shows_models_and_answers_a_sample(
     _shoot(browser, "light")
 
 
-@pytest.mark.exhaustive
 @needs_chromium
 def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -131,7 +128,6 @@ def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser)
         _shoot(browser, scheme)
 
 
-@pytest.mark.exhaustive
 @needs_chromium
 def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -144,7 +140,6 @@ def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     assert "16" in browser.run("document.getElementById('took').innerText")
 
 
-@pytest.mark.exhaustive
 @needs_chromium
 def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -165,7 +160,6 @@ def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     assert call("bytes", 1536) == "1.5 KiB" and call("bytes", 0) == "0 bytes"
 
 
-@pytest.mark.exhaustive
 @needs_chromium
 def test_a_site_with_the_address_of_this_machine_learns_nothing(
     server: Serving, browser: Browser

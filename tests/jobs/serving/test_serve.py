@@ -142,7 +142,6 @@ class Ask {
 
 
 @pytest.mark.skipif(not shutil.which("javac"), reason="there is no JDK")
-@pytest.mark.full
 def test_java(server: Serving, expected: np.ndarray, tmp_path: Path) -> None:
     (tmp_path / "Ask.java").write_text(JAVA)
     command = ["java", str(tmp_path / "Ask.java"), f"http://{server.http}/v2/models/cnn/infer"]
@@ -177,7 +176,6 @@ def test_what_the_client_of_kserve_reads(server: Serving, expected: np.ndarray) 
     check_answer(ask("/models/cnn/infer", infer_json(8)), expected)
 
 
-@pytest.mark.exhaustive
 def test_the_client_of_kserve(server: Serving, expected: np.ndarray) -> None:
     python = Path(sys.prefix, "kserve", "bin", "python")
     if not python.exists():
@@ -207,7 +205,6 @@ def test_broken_connections_touch_nobody(server: Serving, expected: np.ndarray) 
     assert host == "127.0.0.1"
 
 
-@pytest.mark.full
 def test_one_rank_serves_and_drains_under_load(folder: Path, expected: np.ndarray) -> None:
     made = Serving(folder / "run", ranks=1)
     done: queue.Queue[Any] = queue.Queue()
@@ -236,7 +233,6 @@ def test_it_does_not_listen_for_everybody(folder: Path) -> None:
     assert job.status == 1 and "no checkpoint" in job.err
 
 
-@pytest.mark.full
 def test_a_rank_that_dies_is_replaced_by_the_others(folder: Path, expected: np.ndarray) -> None:
     made = Serving(folder / "models.toml", "--with-ft", "ulfm", ranks=3)
     done: queue.Queue[Any] = queue.Queue()

@@ -6,13 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.jobs.helpers import environment
 from tests.paths import ROOT
 from tests.support.serving.job import folder  # noqa: F401
 
-pytestmark = pytest.mark.full
 SCRIPT = ROOT / "scripts" / "soak_serve.py"
 
 

@@ -15,8 +15,6 @@ from tests.jobs.sweep.runs import close_pools, job_of, must
 pytest.importorskip("torch")
 pytest.importorskip("cryptography")
 SEEDS = range(*map(int, os.environ.get("TEST_SWEEP", "0:500").split(":")))
-# Fault tolerance and encrypted messages need further pools, whose start costs more than their runs.
-IN_CI = [str(seed) for seed in SEEDS if not any(job_of(draw(seed))[1:])][:25]
 
 
 @pytest.fixture(scope="module")
@@ -40,9 +38,7 @@ def workspace(tmp_path_factory):
         close_pools()
 
 
-@pytest.mark.full
 @pytest.mark.timeout(400)  # a case with spares starts up to four new jobs
-@pytest.mark.exhaustive(*IN_CI)
 @pytest.mark.parametrize("seed", sorted(SEEDS, key=lambda seed: job_of(draw(seed))))
 def test_generated_run(workspace, monkeypatch, seed):
     from tests.jobs.sweep.judge import judge

@@ -12,7 +12,6 @@ from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import has_line, mpidl
 from tests.jobs.resuming import check_resumed
 
-pytestmark = pytest.mark.full
 CONFIG = """
 [data]
 train = "{folder}/{data}"

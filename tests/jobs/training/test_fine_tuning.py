@@ -10,7 +10,6 @@ from tests.jobs.helpers import has_line, mpidl
 from tests.unit.finetune import bases
 
 pytestmark = [
-    pytest.mark.full,
     pytest.mark.peer,
     pytest.mark.skipif(not find_spec("peft"), reason="run make setup-peers"),
 ]
@@ -34,7 +33,6 @@ def expected(tmp_path):
     return bases.train_plainly(reference, bases.encode_chats(chats), 3, 0.1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_a_lora_run_passes_mpidl_check(tmp_path, expected):
     checked = mpidl(2, "check", f"{tmp_path}/run.toml", "--set", "model.lora_rank=2")

@@ -22,7 +22,7 @@ from tests.support.training.fine_tuning import (
 )
 from tests.unit.finetune import bases
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.peer, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.peer, pytest.mark.timeout(900)]
 EXAMPLES, LR = ROOT / "examples" / "routes", 2e-5
 SETTINGS = "optim.name=adamw", f"optim.lr={LR}", "train.micro_batches=2", "train.log_every=1"
 

@@ -22,7 +22,6 @@ from tests.jobs.pool import Pools
 from tests.support.commands import series
 from tests.support.jobs.small_run import blobs, write
 
-pytestmark = pytest.mark.full
 CONFIG = """
 [data]
 train = "{folder}/{data}"
@@ -168,9 +167,7 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
     made.pools.close()
 
 
-@pytest.mark.exhaustive("cnn-1", "resnet18-2", "gpt-2", "unet-1", "fno-1", "lstm-2")
 @pytest.mark.parametrize(("model", "ranks"), CASES)
-@pytest.mark.quick("cnn-2")
 def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:
     gpus.check(model, ranks)
 

@@ -39,7 +39,6 @@ UNCAUGHT = "import mpidl; mpidl.fit([[1.0]], [1], model='no such model')"
 FRAMED = re.compile(r"^={70,}\n(?:[^=\n].*\n)+={70,}$", re.MULTILINE)
 
 
-@pytest.mark.full
 def test_a_prediction_does_not_split_the_job(run_folder):
     assert mpidl(2, "train", str(run_folder / "run.toml"), "--set", "train.epochs=1").status == 0
     job = finish(start(2, "python", "-c", PREDICT_FIRST, str(run_folder / "run")))
@@ -47,7 +46,6 @@ def test_a_prediction_does_not_split_the_job(run_folder):
     assert [path.name for path in run_folder.glob("*copy*")] == ["run-copy"]
 
 
-@pytest.mark.full
 def test_only_parallel_commands_warn_without_a_launcher(run_folder):
     def run(*arguments):
         variables = environment(SLURM_JOB_ID="7", SLURM_NTASKS="16", SLURM_PROCID="0")
@@ -72,7 +70,6 @@ def test_only_parallel_commands_warn_without_a_launcher(run_folder):
     ],
     ids=["agreed", "without MPI", "command line", "same on all", "on one rank", "script"],
 )
-@pytest.mark.quick("on one rank")
 def test_an_error_is_framed_and_printed_once(program, status, term, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     job = finish(start(2, *program))

@@ -5,11 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from tests.jobs.helpers import finish, start
 
-pytestmark = pytest.mark.full
 SCRIPT = """
 import json, sys
 import numpy as np

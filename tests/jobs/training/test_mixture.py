@@ -55,7 +55,6 @@ def train(folder: Path, ranks: int, *settings: str, resume: bool = False) -> Job
 
 
 @pytest.mark.parametrize("window_bytes", [1 << 30, 6000])
-@pytest.mark.quick("6000")
 def test_a_mixture_is_resumed_on_other_ranks_bit_for_bit(folder: Path, window_bytes: int) -> None:
     window = f"data.window_bytes={window_bytes}"
     whole = train(folder, 2, window)

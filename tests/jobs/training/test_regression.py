@@ -22,7 +22,6 @@ def train(folder: Path, ranks: int, *args: str) -> Job:
     return mpidl(ranks, "train", str(folder / "run.toml"), "--json", *args)
 
 
-@pytest.mark.full
 def test_a_field_is_learned_evaluated_and_predicted(folder: Path) -> None:
     job = mpidl(2, "train", str(folder / "run.toml"), "--json", curves=True)
     assert job.status == 0, job.err
@@ -47,7 +46,6 @@ def test_a_field_is_learned_evaluated_and_predicted(folder: Path) -> None:
     assert float(((values - target) ** 2).mean()) == pytest.approx(found["rmse"] ** 2, rel=1e-4)
 
 
-@pytest.mark.full
 def test_a_regression_is_resumed_bit_for_bit(folder: Path) -> None:
     """On another number of ranks, in the middle of an epoch."""
     check_resumed(str(folder / "run.toml"), folder, 30, 40)

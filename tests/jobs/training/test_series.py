@@ -10,8 +10,6 @@ import pytest
 from tests.jobs.helpers import mpidl
 from tests.support.commands import configure, series
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture
 def run(tmp_path: Path) -> str:

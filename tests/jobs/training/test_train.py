@@ -112,7 +112,6 @@ def straight(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1", "SIGTERM to mpirun"])
-@pytest.mark.quick("kill -9 of one rank", "SIGUSR1")
 def test_killed_and_resumed_equals_uninterrupted(straight: Path, how: str) -> None:
     run = how.partition(" ")[0]
     output = f"train.output={straight}/{run}"
@@ -172,7 +171,6 @@ def test_a_damaged_checkpoint_is_passed_over(run_folder: Path) -> None:
     assert not list(older.parent.glob("*.superseded*"))
 
 
-@pytest.mark.full
 def test_a_shared_file_through_mpio(run_folder: Path) -> None:
     from mpidl.data.storage.hdf5 import is_parallel
     from tests.support.jobs.small_run import blobs, write

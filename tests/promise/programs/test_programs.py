@@ -8,7 +8,6 @@ from tests.promise.rounding import approximately
 
 RESULTS = read_results()
 apply_corrections(RESULTS, (HERE / "corrections.toml").read_text())
-QUICK = "commands", "fleet", "model", "subclass", "data_index", "train_max_steps"
 PACKAGES = {"torch": "torch", "state": "torch", "transformers": "transformers"}  # by name prefix
 
 
@@ -20,7 +19,6 @@ def test_the_programs_are_those_that_were_recorded():
     assert {name for results in RESULTS.values() for name in results} == set(PROGRAMS)
 
 
-@pytest.mark.quick(*[name for name in PROGRAMS if name.startswith(QUICK)])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_gives_the_results_of_its_releases(name, run_on_ranks, tmp_path, monkeypatch):
     if package := needed_package(name):

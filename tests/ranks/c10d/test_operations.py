@@ -156,7 +156,6 @@ def test_dtypes_and_shapes(gloo, operation):
         compare(operation, shape, dtype, gloo, async_op=bool(index % 2))
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("operation", REDUCING + COPYING)
 def test_large_tensors(gloo, operation):
@@ -164,7 +163,6 @@ def test_large_tensors(gloo, operation):
 
 
 @pytest.mark.ranks(2, 4)
-@pytest.mark.quick("all_reduce")
 @pytest.mark.parametrize("operation", REDUCING)
 def test_reductions(gloo, operation):
     for op, dtype in [
@@ -255,7 +253,6 @@ def test_short_forms_of_the_methods(world):
     assert x == (world.size() - 1) * world.size()
 
 
-@pytest.mark.full
 @pytest.mark.host_only
 def test_functional_and_coalesced_collectives(world, gloo):
     from torch.distributed import _functional_collectives as functional

@@ -8,7 +8,7 @@ from torch import nn  # noqa: E402
 
 from tests.support.pytorch.ddp import STEPS, batch, network, train, weights  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.full]
+pytestmark = pytest.mark.mpi
 
 
 def mesh_of(backend, *shape):

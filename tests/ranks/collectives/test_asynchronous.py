@@ -63,9 +63,7 @@ class Blocked:
         self._handle.wait()
 
 
-@pytest.mark.quick("float32-mean")
 @pytest.mark.ranks(3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("op", ["sum", "mean", "max", "product"])
 @pytest.mark.parametrize(
     "dtype", [np.float32, np.float64, np.int16, np.float16, ml_dtypes.bfloat16]

@@ -29,7 +29,6 @@ def wanted(size: int, length: int, dtype: Any) -> np.ndarray:
 
 
 @pytest.mark.ranks(1, 2, 3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_all_reduce(context: Any, algorithm: str, dtype: Any) -> None:
@@ -42,7 +41,6 @@ def test_all_reduce(context: Any, algorithm: str, dtype: Any) -> None:
             )
 
 
-@pytest.mark.quick("auto")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "rabenseifner"])
 def test_large_messages(context: Any, algorithm: str) -> None:

@@ -261,7 +261,6 @@ def test_a_tag_of_the_user_meets_no_collective(context: Any) -> None:
 
 
 @pytest.mark.ranks(1, 3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])
 def test_a_mean_of_16_bit_floats_is_divided_before_its_one_rounding(
@@ -309,7 +308,6 @@ def test_reduce_scatter_rounds_a_16_bit_sum_once(context: Any, group: Group, dty
     np.testing.assert_array_equal(block.astype(np.float64), expected.astype(np.float64))
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2, 3)
 def test_a_mean_has_the_bits_of_sum_and_division(context: Any, group: Group) -> None:
     for dtype in (np.float32, np.float64, np.complex64):

@@ -36,9 +36,7 @@ def test_the_limit_is_one_that_fits_32_bits() -> None:
     assert transport.MOST < 2**31
 
 
-@pytest.mark.quick("uint8-rabenseifner")
 @pytest.mark.ranks(3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ALL_REDUCE)
 @pytest.mark.parametrize("dtype", [np.uint8, np.float64, np.float16, ml_dtypes.bfloat16])
 def test_all_reduce(context: Any, group: Group, algorithm: str, dtype: Any) -> None:

@@ -56,9 +56,7 @@ def parts_of(group: Group, length: int, dtype: Any) -> list[Any]:
     return [draw(rank, length, dtype) for rank in range(group.size)]
 
 
-@pytest.mark.quick("aware-u1")
 @pytest.mark.ranks(3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
     for length in LENGTHS:
@@ -72,7 +70,6 @@ def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
 
 
 @pytest.mark.ranks(3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("algorithm", ["ring", "rabenseifner", "doubling", "direct", "native"])
 def test_algorithms_by_name(group: Group, cupy: Any, algorithm: str) -> None:
     """Messages between devices, also where there is NCCL: no sum leaves before it is there."""
@@ -129,7 +126,6 @@ def test_float16_overflow_is_told_on_all_ranks(group: Group, cupy: Any) -> None:
         all_reduce(cupy.full(10, 60_000, np.float16), comm=group)
 
 
-@pytest.mark.quick("nccl-f4")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["f4", "f2", "i2", "c8"])
 def test_blocks(group: Group, cupy: Any, dtype: Any) -> None:
@@ -156,7 +152,6 @@ def test_blocks(group: Group, cupy: Any, dtype: Any) -> None:
         np.testing.assert_array_equal(own.get(), parts[root][low:high])
 
 
-@pytest.mark.quick("host-f4")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["f4", "f2"])
 def test_rooted(group: Group, cupy: Any, dtype: Any) -> None:

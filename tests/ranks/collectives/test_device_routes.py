@@ -203,7 +203,6 @@ def test_asynchronous_operations(context: Any, cupy: Any, world: None) -> None:
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.quick("0")
 @pytest.mark.parametrize("first_seed", range(0, 200, 10))
 def test_synchronous_and_asynchronous_operations_interleave(context, cupy, world, first_seed):
     """All ranks make the same calls, but they are delayed, and wait, at different moments."""

@@ -127,9 +127,7 @@ def test_communicators_of_some_ranks(secure: Context) -> None:
         comm.Free()
 
 
-@pytest.mark.quick("native-float32")
 @pytest.mark.ranks(3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("dtype", [np.float32, np.int8, np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("algorithm", [*algorithms.ALL_REDUCE, "auto"])
 def test_all_reduce_has_the_bits_of_plain_messages(
@@ -292,7 +290,6 @@ AVERAGING: dict[str, Any] = {
 }
 
 
-@pytest.mark.quick("powersgd")
 @pytest.mark.parametrize("strategy", SYNCHRONOUS)
 def test_strategies_have_the_bits_of_plain_ranks(
     plain: Context, secure: Context, strategy: str

@@ -9,7 +9,6 @@ from mpidl.errors import ConfigError, MpidlError, NumericsError
 from tests.ranks.custom_step import runs
 
 pytestmark = pytest.mark.mpi
-full = pytest.mark.full
 
 
 def fails(train, kind, module="Broken", /, **sections):
@@ -24,14 +23,14 @@ def fails(train, kind, module="Broken", /, **sections):
     [
         ("nan", NumericsError, "'ratio'"),
         ("raises", MpidlError, 'raise KeyError("unknown species")'),
-        pytest.param("exits", MpidlError, "SystemExit", marks=full),
-        pytest.param("none", ConfigError, "training_step, step ", marks=full),
-        pytest.param("lengths", ConfigError, "terms", marks=full),
-        pytest.param("gathers", ConfigError, "step.gather", marks=full),
-        pytest.param("shape", ConfigError, "shape", marks=full),
-        pytest.param("type", ConfigError, "str", marks=full),
-        pytest.param("detached", ConfigError, "gradient", marks=full),
-        pytest.param("name", ConfigError, "'step'", marks=full),
+        ("exits", MpidlError, "SystemExit"),
+        ("none", ConfigError, "training_step, step "),
+        ("lengths", ConfigError, "terms"),
+        ("gathers", ConfigError, "step.gather"),
+        ("shape", ConfigError, "shape"),
+        ("type", ConfigError, "str"),
+        ("detached", ConfigError, "gradient"),
+        ("name", ConfigError, "'step'"),
     ],
 )
 def test_a_fault_in_one_micro_batch(train, folder, fault, kind, term):
@@ -40,13 +39,11 @@ def test_a_fault_in_one_micro_batch(train, folder, fault, kind, term):
     assert ckpt.read_checkpoint(newest).meta.step == runs.STEPS
 
 
-@full
 @pytest.mark.parametrize("fault", ["raises", "none", "lengths", "gathers"])
 def test_a_fault_while_other_ranks_run_their_only_backward_pass(train, fault):
     fails(train, MpidlError, model={"fault": fault}, train={"micro_batches": 2})
 
 
-@full
 @pytest.mark.parametrize(("fault", "kind"), [("raises", MpidlError), ("nan", NumericsError)])
 @pytest.mark.parametrize("strategy", ["allreduce", "zero"])
 def test_other_ranks_do_not_wait_in_a_batch_norm(train, fault, kind, strategy):
@@ -55,7 +52,6 @@ def test_other_ranks_do_not_wait_in_a_batch_norm(train, fault, kind, strategy):
     assert "step 2" in error.where
 
 
-@full
 def test_a_step_without_a_loss(train):
     assert "loss" in fails(train, ConfigError, "Forgetful", data={"validation": None}).what
 
@@ -65,7 +61,6 @@ def test_evaluation_is_tried_before_training(train, folder):
     assert not ckpt.list_checkpoints(folder / "run" / "checkpoints")
 
 
-@full
 @pytest.mark.parametrize(
     ("setting", "sections"),
     [

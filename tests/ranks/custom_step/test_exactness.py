@@ -12,12 +12,7 @@ from tests.gpu import mock_torch  # noqa: E402
 from tests.ranks.custom_step import runs  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
-full = pytest.mark.full
-EXACT = [
-    "Forces",
-    "Chained",
-    *(pytest.param(n, marks=full) for n in ("make_job", "Contrastive", "Ignoring")),
-]
+EXACT = ["Forces", "Chained", "make_job", "Contrastive", "Ignoring"]
 
 
 def check_against_one_rank(run, context, folder, module):
@@ -35,7 +30,6 @@ def test_equals_the_whole_batch_and_one_rank(train, context, folder, module):
     check_against_one_rank(run, context, folder, module)
 
 
-@full
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
 @pytest.mark.parametrize(
     "sync", [{"strategy": "zero", "stage": 2}, {"overlap": "layers", "bucket_mib": 1e-5}]
@@ -44,7 +38,6 @@ def test_strategies_that_send_during_backward(train, module, sync):
     train(module, sync=sync).check_against_pytorch()
 
 
-@full
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
 @pytest.mark.parametrize("bucket_mib", [0, 1e-5])
 def test_zero_stage_3(train, module, bucket_mib):
@@ -59,19 +52,16 @@ def test_batch_norm_spans_ranks_without_samples(train):
     torch.testing.assert_close(run.layer.module.net[2].running_var.cpu(), expected.running_var)
 
 
-@full
 @pytest.mark.ranks(2)
 def test_a_compiled_step_gathers(train, monkeypatch):
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     train("Contrastive", model={"compile": True}, data={"validation": None}).check_against_pytorch()
 
 
-@full
 def test_functional_batch_norm(train):
     train("Functional", train={"micro_batches": 1}).check_against_pytorch()
 
 
-@full
 @pytest.mark.parametrize("module", ["Unweighted", "Weighted", "Forces", "Contrastive", "Random"])
 def test_only_a_loss_that_depends_on_the_split_gets_a_warning(train, context, capfd, module):
     train(module, train={"global_batch": 16, "max_steps": 1}, data={"validation": None})
@@ -79,7 +69,6 @@ def test_only_a_loss_that_depends_on_the_split_gets_a_warning(train, context, ca
     assert ("(sum, count)" in capfd.readouterr().err) == is_expected
 
 
-@full
 @pytest.mark.parametrize("strategy", ["local_sgd", "hogwild"])
 def test_strategies_without_a_global_batch(train, strategy):
     run = train("Forces", sync={"strategy": strategy}, optim={"lr": 0.02, "momentum": 0})
@@ -89,7 +78,6 @@ def test_strategies_without_a_global_batch(train, strategy):
     assert caught.value.setting == "sync.strategy"
 
 
-@full
 def test_random_numbers_depend_on_neither_ranks_nor_resuming(train, context, folder):
     run = train("Random")
     check_against_one_rank(run, context, folder, "Random")
@@ -97,7 +85,6 @@ def test_random_numbers_depend_on_neither_ranks_nor_resuming(train, context, fol
     run.check_same_bits(train("Random", "cut", resume=True))
 
 
-@full
 def test_repeated_passes_and_the_trial_leave_no_trace(train, context):
     sections = {"train": {"global_batch": 18, "epochs": 3, "micro_batches": 4}}
     run = train("Stateful", data={"validation": None}, **sections)
@@ -125,7 +112,6 @@ def test_terms_are_logged_and_evaluated(train, context, folder):
     assert again.result.quality.metrics == run.result.quality.metrics
 
 
-@full
 def test_epoch_means_of_terms_survive_a_resume(train):
     data = {"validation": None}
     train("Metrics", data=data, train={"max_steps": 4})

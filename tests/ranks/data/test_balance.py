@@ -30,7 +30,6 @@ def batches(sampler: Any) -> list[list[int]]:
     ]
 
 
-@pytest.mark.quick("shuffled")
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("order", ["shuffled", "sorted", "tiny"])
 def test_batches_are_those_of_one_rank(context: Any, tmp_path: Path, order: str) -> None:

@@ -17,7 +17,7 @@ from tests.support.raising import raises
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
 
 
-@pytest.fixture(params=["numpy", pytest.param("device", marks=pytest.mark.full)])
+@pytest.fixture(params=["numpy", "device"])
 def backend(request, torch_backend):
     return {"name": torch_backend if request.param == "device" else "numpy"}
 

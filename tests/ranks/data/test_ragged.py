@@ -27,7 +27,6 @@ def folder(context, tmp_path):
     context.barrier()
 
 
-@pytest.mark.quick("False-1")
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("shared", [False, True])
 def test_the_output_is_that_of_one_rank(context, folder, count, shared):
@@ -39,7 +38,6 @@ def test_the_output_is_that_of_one_rank(context, folder, count, shared):
     assert manifest == with_origins(expected, manifest.origins)  # only the command plans origins
 
 
-@pytest.mark.quick("mpio-collective")
 @pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
 def test_drivers(context, folder, driver, monkeypatch):
     monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", 0)  # verify on first read
@@ -56,7 +54,6 @@ def test_drivers(context, folder, driver, monkeypatch):
         loader.close()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("command", ["shard", "index"])
 def test_groups_are_staged(context, folder, command):
     context.on_root(lambda: len(write_groups(folder / "raw", molecule, 4)), "writing", int)

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.quick("plain.csv")
 @pytest.mark.parametrize("name", ["plain.csv", "windows.jsonl", "array.json", "groups.parquet"])
 def test_parallel_scan_equals_a_serial_one(context, tmp_path, monkeypatch, name):
     monkeypatch.setattr(index, "SEGMENT_BYTES", 1000)
@@ -35,7 +34,6 @@ def test_parallel_scan_equals_a_serial_one(context, tmp_path, monkeypatch, name)
 
 
 @pytest.mark.ranks(1, 3)
-@pytest.mark.quick("plain.csv")
 @pytest.mark.parametrize("name", ["plain.csv", "array.json", "packed.jsonl.gz"])
 def test_ranks_share_the_reading_for_shard(context, tmp_path, monkeypatch, name):
     monkeypatch.setattr(index, "SEGMENT_BYTES", 50_000)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.roundtrip.check import PASSED, round_trip
 
-pytestmark = [pytest.mark.mpi, pytest.mark.full]
+pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.ranks(2, 3)

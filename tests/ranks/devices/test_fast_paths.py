@@ -53,7 +53,6 @@ def measure(context, folder, sections, steps=5):
     return start, meter.costs[-2]
 
 
-@pytest.mark.full
 @with_stage_3
 def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     sections = model("Demanding") | {"sync": sync, "train": BFLOAT16 | {"global_batch": 2}}
@@ -61,7 +60,6 @@ def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     assert len(history.steps) == 2
 
 
-@pytest.mark.full
 def test_a_module_that_needs_bfloat16_predicts(context, shared_path):
     path, _ = train(context, shared_path, TORCH, model("HalfOnly") | {"train": BFLOAT16}, steps=2)
     predictor = mpidl.Predictor(path, context, backend=TORCH)
@@ -128,7 +126,6 @@ def test_unequal_blocks_need_one_call(context, xp, name):
 
 
 @on_gpus
-@pytest.mark.exhaustive("0")
 @pytest.mark.parametrize("frozen", [0, 24])
 def test_stage_3_keeps_no_16_bit_copy_of_the_model(context, shared_path, frozen):
     sections = model("Deep", depth=24, width=192, frozen_layers=frozen)
@@ -140,7 +137,6 @@ def test_stage_3_keeps_no_16_bit_copy_of_the_model(context, shared_path, frozen)
 
 
 @on_gpus
-@pytest.mark.full
 def test_stage_3_repeats_only_unchanged_casts(context, shared_path):
     sections = model("ChangingCasts") | {"train": BFLOAT16}
     expected, _ = train(context, shared_path / "whole", TORCH, sections, steps=3)
@@ -149,7 +145,6 @@ def test_stage_3_repeats_only_unchanged_casts(context, shared_path):
 
 
 @on_gpus
-@pytest.mark.exhaustive("Deep")
 @pytest.mark.parametrize("name", ["Deep", "Stepping"])
 def test_a_compiled_module_sends_during_backward(context, shared_path, monkeypatch, name):
     from functorch.compile import make_boxed_func
@@ -187,7 +182,6 @@ def move_into_one_block(rnn):
 
 
 @on_gpus
-@pytest.mark.full
 @with_stage_3
 def test_flatten_parameters_costs_nothing(context, shared_path, monkeypatch, sync):
     sections = model("Recurrent") | {"sync": sync}
@@ -199,7 +193,6 @@ def test_flatten_parameters_costs_nothing(context, shared_path, monkeypatch, syn
 
 
 @on_gpus
-@pytest.mark.quick("0")
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])
 def test_batch_norm_and_gradients_have_one_order(context, shared_path, monkeypatch, stage):
     sync = STAGE_3 | {"stage": stage} if stage else {"bucket_mib": 0.0005}

@@ -20,7 +20,6 @@ from tests.support.raising import raises  # noqa: E402
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.full,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
 ]
 SMALL_GPU = 1 << 18  # holds less than a rank's half of the module `Wide`

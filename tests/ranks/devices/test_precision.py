@@ -58,7 +58,6 @@ def test_parameters_that_are_created_on_the_gpu_follow_the_seed(context, shared_
     assert first[1].weight.tolist() == second[1].weight.tolist()
 
 
-@pytest.mark.quick("float16")
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
 def test_16_bits_with_every_zero_stage(context, shared_path, precision):
     def run(stage, precision):
@@ -74,7 +73,6 @@ def test_16_bits_with_every_zero_stage(context, shared_path, precision):
         assert_same(expected, run(0, "float32"), 1e-5)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("model", "optimizer"), [("Wide", "sgd"), ("Wide", "adam"), ("Tall", "sgd")]
 )
@@ -92,8 +90,6 @@ def test_check_needs_little_more_memory_than_the_job(context, shared_path, model
     assert ratio <= 1.5
 
 
-@pytest.mark.full
-@pytest.mark.exhaustive("counts")
 @pytest.mark.parametrize(
     ("model", "precision", "optim"),
     [
@@ -110,7 +106,6 @@ def test_check_scales_gradients_like_the_optimizer(context, shared_path, model, 
     assert report.has_passed, format_table(report.rows)
 
 
-@pytest.mark.full
 def test_doctor_checks_a_module(context, shared_path, monkeypatch):
     monkeypatch.chdir(shared_path)
     monkeypatch.setattr(device, "VARIANTS", {"ZeRO 3": device.VARIANTS["ZeRO 3"]})

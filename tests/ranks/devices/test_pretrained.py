@@ -27,7 +27,6 @@ from tests.unit.finetune import bases  # noqa: E402
 
 pytestmark = [
     pytest.mark.mpi,
-    pytest.mark.full,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
 ]
 

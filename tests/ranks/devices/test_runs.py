@@ -61,7 +61,6 @@ CASES = {
     "privacy": {"privacy": {"noise": 1.0, "clip": 1.0, "seed": 1}},
     "augment": {"augment": {"flip": {}, "crop": {"padding": 1}, "mixup": {}}},
 }
-RARE = "lars", "groups", "class_weights", "noise_scale", "local_sgd", "gossip", "sign", "powersgd"
 
 
 @pytest.fixture
@@ -69,8 +68,6 @@ def folder(context, tmp_path):
     return context.bcast_object(tmp_path, Path)
 
 
-@pytest.mark.quick("sgd", "step_configured")
-@pytest.mark.exhaustive(*(case for case in CASES if case not in RARE))
 @pytest.mark.parametrize("case", CASES)
 def test_equals_numpy(context, folder, case):
     expected, wanted = train(context, folder / "numpy", "numpy", CASES[case])
@@ -83,7 +80,6 @@ def test_equals_numpy(context, folder, case):
     assert got.evaluations[-1].loss == pytest.approx(wanted.evaluations[-1].loss, rel=1e-3)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("case", ["unused", "step_configured"])
 def test_resumes_on_the_other_backend(context, folder, case):
     expected, _ = train(context, folder / "whole", "numpy", CASES[case])
@@ -94,7 +90,6 @@ def test_resumes_on_the_other_backend(context, folder, case):
     assert ["PyTorch" in device for device in devices] == [True, False, True]
 
 
-@pytest.mark.full
 def test_predicts(context, folder):
     path, _ = train(context, folder, TORCH, {})
     outputs = []
@@ -106,7 +101,6 @@ def test_predicts(context, folder):
     np.testing.assert_allclose(*outputs, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_parameter_server_learns(context, folder, overlap):
     sync = {"strategy": "parameter_server", "overlap": overlap}
@@ -115,7 +109,6 @@ def test_a_parameter_server_learns(context, folder, overlap):
     assert evaluations[-1].loss < 0.8 * evaluations[0].loss
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("strategy", ["hogwild", "async_gossip", "one_sided_server"])
 def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
     sections = {"sync": {"strategy": strategy}, "train": {"epochs": 3}}
@@ -125,7 +118,6 @@ def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
     assert last[0].loss < first[0].loss and last[-1].loss < 0.8 * first[0].loss
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("teacher", ["mlp", "cnn", f"{FILE}:Plain"], ids=["mlp", "cnn", "module"])
 def test_distillation(context, folder, teacher):
     train(context, folder / "teacher", "numpy", {"model": {"name": teacher}})
@@ -143,7 +135,6 @@ STEPS = {
 }
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("case", STEPS)
 def test_custom_step_resumes(context, folder, case):
     module, sections = STEPS[case]
@@ -159,7 +150,6 @@ def test_custom_step_resumes(context, folder, case):
         assert actual.evaluations[-1][name] == pytest.approx(value, rel=1e-4), name
 
 
-@pytest.mark.exhaustive("Idioms", "Normalized")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
     train = {"epochs": 1, "seed": 3, "micro_batches": 1 if name == "Normalized" else 4}
@@ -173,7 +163,6 @@ def test_zero_stage_3(context, folder, name):
     assert gpu.trainer.parts.model.parameters.on_demand
 
 
-@pytest.mark.quick("nan")
 @pytest.mark.parametrize(
     ("fault", "kind", "word"),
     [
@@ -234,7 +223,6 @@ def test_a_built_in_model_with_a_pytorch_loss_keeps_cupy(context, folder):
     assert_same(*paths, 2e-5)
 
 
-@pytest.mark.full
 def test_a_late_optimizer_error_reaches_all_ranks(context, folder):
     with raises(MpidlError, match="such group"):
         train(context, folder, TORCH, model("Failing"))

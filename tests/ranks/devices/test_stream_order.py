@@ -95,7 +95,6 @@ REMOVED = {
 }
 
 
-@pytest.mark.exhaustive("run")
 @pytest.mark.parametrize("name", REMOVED)
 def test_a_wait_that_is_removed_from_mpidl_is_missed(context, shared_path, monkeypatch, name):
     stage, owner = REMOVED[name]

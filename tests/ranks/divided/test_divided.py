@@ -62,7 +62,6 @@ def meshes(size: int, name: str) -> list[dict[str, int]]:
 RANKS = {"mlp": (1, 2, 4), "gpt": (1, 2, 3), "gpt, tied": (2, 4), "gpt_moe": (2, 4), "fno": (2, 4)}
 
 
-@pytest.mark.quick("mlp", "gpt", "cnn")
 @pytest.mark.parametrize("key", [on_ranks(key, *RANKS.get(key, (2, 3))) for key in CASES])
 def test_every_mesh_equals_one_rank(context: Any, key: str) -> None:
     case = CASES[key]
@@ -86,7 +85,6 @@ def test_every_mesh_equals_one_rank(context: Any, key: str) -> None:
         check_outputs(model, whole, division, case)
 
 
-@pytest.mark.full
 def test_gpus_divide_products_with_their_activations(context: Any, gpu_ops: Any) -> None:
     """A gradient goes through the activation before it is summed over the ranks."""
     case, found = CASES["gpt"], []
@@ -114,7 +112,6 @@ def check_outputs(model: Model, whole: Model, division: Division, case: Case) ->
     np.testing.assert_allclose(found, wanted, atol=1e-4)
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(
     ("schedule", "chunks"), [(name, 1) for name in SCHEDULES] + [("interleaved", 2), ("gpipe", 2)]
@@ -141,7 +138,6 @@ def test_recomputed_blocks_need_another_schedule(context: Any) -> None:
         train(make_model(case, division), case, division, feed, 1)
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("synchronized", [True, False])
 def test_batch_norm_takes_all_positions(context: Any, synchronized: bool) -> None:
@@ -190,7 +186,6 @@ def test_stages_may_send_less(context: Any, activations: Any) -> None:
     np.testing.assert_allclose(losses[1], losses[0], rtol=0.05)
 
 
-@pytest.mark.quick("options0")
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("options", [{"clip_norm": 0.05}, {"optimizer": LAMB}, {"strategy": Zero}])
 def test_norms_are_those_of_the_whole_model(context: Any, options: dict[str, Any]) -> None:

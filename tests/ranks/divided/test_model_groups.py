@@ -87,7 +87,6 @@ def check_alike(found: Evaluation, wanted: Evaluation) -> None:
     assert found.metrics == pytest.approx(wanted.metrics, abs=1e-3)  # classes that are ties
 
 
-@pytest.mark.quick("values")
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("name", RUNS)
 def test_each_rank_reads_and_compares_its_own_rows(context: Any, folder: Path, name: str) -> None:

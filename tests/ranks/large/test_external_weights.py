@@ -39,8 +39,6 @@ def state_dict(path, context):
     return {name: tensor.cpu() for name, tensor in model.layers[0].module.state_dict().items()}
 
 
-@pytest.mark.quick("LoraStep-zero3")
-@pytest.mark.exhaustive("Lora-allreduce")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("sync", SYNC)
 @pytest.mark.parametrize("name", ["Lora", "LoraStep"])
@@ -61,8 +59,6 @@ def test_base_keeps_its_dtype_and_trains_as_in_pytorch(context, shared_path, nam
     assert ckpt.read_checkpoint(last).buffers["state"].size < models.WIDTH**2
 
 
-@pytest.mark.quick("bfloat16-zero3")
-@pytest.mark.exhaustive("bfloat16-allreduce")
 @pytest.mark.parametrize(
     ("dtype", "sync"), [("bfloat16", "allreduce"), ("bfloat16", "zero3"), ("float32", "zero3")]
 )
@@ -81,7 +77,6 @@ def test_resume_takes_the_base_from_the_run(context, shared_path, monkeypatch, d
     assert [file.stat().st_ino for file in cut.parent.glob("frozen-*.h5")] == [written]
 
 
-@pytest.mark.exhaustive("float32")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["bfloat16", "float32"])
 def test_resume_on_another_rank_count(context, shared_path, dtype):
@@ -93,7 +88,6 @@ def test_resume_on_another_rank_count(context, shared_path, dtype):
     torch.testing.assert_close(actual, expected, atol=1e-3, rtol=0)
 
 
-@pytest.mark.exhaustive("LoraStep-float32-bfloat16-allreduce", "LoraStep-write-float32-zero3")
 @pytest.mark.parametrize(
     ("name", "use", "dtype", "sync"),
     [
@@ -111,7 +105,6 @@ def test_module_that_needs_a_float32_base_gets_it(context, shared_path, name, us
     torch.testing.assert_close(state_dict(job.train(), context), expected, atol=1e-6, rtol=0)
 
 
-@pytest.mark.exhaustive("unfreeze-zero3", "write-allreduce")
 @pytest.mark.parametrize("sync", SYNC)
 @pytest.mark.parametrize("use", ["write", "unfreeze"])
 def test_late_change_of_a_16_bit_base_is_kept(context, shared_path, use, sync):
@@ -125,7 +118,6 @@ def test_late_change_of_a_16_bit_base_is_kept(context, shared_path, use, sync):
     assert job.result.steps == 8 and external_of(job) is None
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("sync", SYNC)
 def test_checkpoint_with_a_float32_base_resumes_exactly(context, shared_path, sync):
     job = make_job(context, shared_path, "LoraStep", sync, {"epochs": 1}, buffers=sync == "zero3")
@@ -134,7 +126,6 @@ def test_checkpoint_with_a_float32_base_resumes_exactly(context, shared_path, sy
     assert_same(expected, job.train("cut", resume=True))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("sync", SYNC)
 def test_model_weights_replace_the_base(context, shared_path, sync):
     start = make_job(context, shared_path, "Lora", train={"seed": 5}).train("start", steps=1)
@@ -144,7 +135,6 @@ def test_model_weights_replace_the_base(context, shared_path, sync):
     np.testing.assert_equal(actual, expected)
 
 
-@pytest.mark.full
 def test_missing_base_is_named(context, shared_path):
     job = make_job(context, shared_path, "LoraStep")
     (path,) = job.train(steps=1).parent.glob("frozen-*.h5")
@@ -167,8 +157,6 @@ def constructions(monkeypatch):
     return take
 
 
-@pytest.mark.quick("lora_step-allreduce")
-@pytest.mark.exhaustive("Lora-zero3")
 @pytest.mark.parametrize("sync", SYNC)
 @pytest.mark.parametrize("name", ["Lora", "LoraStep", "lora", "lora_step"])
 def test_large_module_is_constructed_once(context, shared_path, constructions, name, sync):
@@ -184,7 +172,6 @@ def test_large_module_is_constructed_once(context, shared_path, constructions, n
     assert constructions() == 1
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("use", ["hook", "iterator"])
 def test_module_that_cannot_be_restored_is_constructed_again(
     context, shared_path, constructions, use
@@ -193,7 +180,6 @@ def test_module_that_cannot_be_restored_is_constructed_again(
     assert_same(train_conservatively(job, "former"), job.train())
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_unseeded_constant_of_a_large_module_is_kept(context, shared_path, constructions, is_alone):
     job = make_job(context, shared_path, "Lora", use="unseeded")
@@ -219,7 +205,6 @@ def test_transformers_model_is_constructed_once(context, shared_path, constructi
     assert constructions() == 1
 
 
-@pytest.mark.exhaustive("LoraStep-bfloat16-allreduce")
 @pytest.mark.parametrize(
     ("name", "dtype", "sync"),
     [

@@ -29,7 +29,6 @@ def frozen_file(checkpoint):
     return path
 
 
-@pytest.mark.quick("none")
 @pytest.mark.parametrize("change", ["none", "data", "version", "unfreeze"])
 def test_checkpoints_share_a_file_and_hold_what_changes(context, shared_path, monkeypatch, change):
     job = make_job(context, shared_path, "Adapted", {"change": change}, train={"epochs": 2})
@@ -42,7 +41,6 @@ def test_checkpoints_share_a_file_and_hold_what_changes(context, shared_path, mo
     assert_same(job.train("inline"), last)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("sync", [{}, STAGE_3], ids=["allreduce", "zero3"])
 def test_layers_of_model_frozen_are_stored_once(context, shared_path, monkeypatch, sync):
     start = make_job(context, shared_path, "Idioms").train("start", steps=1)
@@ -54,7 +52,6 @@ def test_layers_of_model_frozen_are_stored_once(context, shared_path, monkeypatc
     assert_same(expected, job.train(resume=True))
 
 
-@pytest.mark.full
 def test_frozen_weights_are_not_read_at_each_checkpoint(context, shared_path, monkeypatch):
     sizes, checksum = [], constants.tensor_checksum
     monkeypatch.setattr(constants, "tensor_checksum", lambda a: sizes.append(a.size) or checksum(a))
@@ -63,7 +60,6 @@ def test_frozen_weights_are_not_read_at_each_checkpoint(context, shared_path, mo
     assert 0 < sizes.count(3 * 256) < 10  # of 32 checkpoints
 
 
-@pytest.mark.full
 def test_copies_of_a_run_carry_the_file(context, shared_path):
     job = make_job(context, shared_path, "Adapted")
     expected, part = job.train(), job.train("cut", steps=4)
@@ -81,7 +77,6 @@ def test_copies_of_a_run_carry_the_file(context, shared_path):
     assert_same(expected, job.train("other", resume=True))
 
 
-@pytest.mark.full
 def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):
     security = {"seal_for": ["alice"], "key_folder": str(folder / "keys")}
     security |= {"sign_checkpoints": True, "identity": str(folder / "signing.pem")}
@@ -102,7 +97,6 @@ def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):
     assert ckpt.read_checkpoint(last).buffers["external"].nbytes > FROZEN_BYTES
 
 
-@pytest.mark.quick("missing")
 @pytest.mark.parametrize("fault", ["missing", "damaged"])
 def test_missing_or_damaged_file_is_named(context, shared_path, fault):
     job = make_job(context, shared_path, "Adapted")

@@ -17,8 +17,6 @@ def hybrid(context):
     return STAGE_3 | {"shard_ranks": context.size // 2}
 
 
-@pytest.mark.quick("Idioms")
-@pytest.mark.exhaustive("Idioms", "Routed")
 @pytest.mark.parametrize("name", ["Idioms", "Routed", "Normalized", "Clamped"])
 def test_run_equals_the_unsharded_run_and_resumes(context, shared_path, hybrid, name):
     sections = {
@@ -37,7 +35,6 @@ def test_run_equals_the_unsharded_run_and_resumes(context, shared_path, hybrid, 
     assert_same(expected, job.train("cut", resume=True))
 
 
-@pytest.mark.full
 def test_frozen_weights_are_saved_once_and_resume_without_groups(context, shared_path, hybrid):
     job = external_weights.make_job(context, shared_path, "LoraStep", "zero3", {"epochs": 1})
     plain = job.tree["sync"]
@@ -49,7 +46,6 @@ def test_frozen_weights_are_saved_once_and_resume_without_groups(context, shared
     assert_same(expected, job.train("cut", resume=True), 1e-3)
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 def test_groups_must_divide_the_ranks(context, shared_path):
     with raises(ConfigError, setting="sync.shard_ranks", match="divide"):

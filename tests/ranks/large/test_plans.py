@@ -86,7 +86,6 @@ def test_ranks_that_deviate_from_plans_get_all_requests_served(context):
     assert all(performed == gathered[0] for performed in gathered)
 
 
-@pytest.mark.exhaustive("Idioms", "Routed")
 @pytest.mark.parametrize("name", ["Idioms", "Routed", "Normalized", "Contrastive"])
 def test_planned_run_equals_the_unsharded_run(context, shared_path, name):
     train = {"epochs": 2, "seed": 3, "micro_batches": 1}

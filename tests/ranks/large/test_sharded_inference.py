@@ -52,7 +52,6 @@ def check_uneven_batches(predictor, expected):
     np.testing.assert_allclose(predict(predictor, X), expected, atol=1e-6)
 
 
-@pytest.mark.exhaustive("LoraStep-bfloat16-zero3", "Lora-bfloat16-allreduce")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     ("name", "dtype", "sync"),

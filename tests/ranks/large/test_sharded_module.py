@@ -12,7 +12,6 @@ from tests.support.raising import raises  # noqa: E402
 pytestmark = pytest.mark.mpi
 
 
-@pytest.mark.quick("Idioms")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive", "Clamped"])
 def test_run_equals_the_unsharded_run(context, shared_path, name):
@@ -28,7 +27,6 @@ def test_run_equals_the_unsharded_run(context, shared_path, name):
     assert sharded.trainer.parts.model.parameters.on_demand == (name != "Clamped")
 
 
-@pytest.mark.full
 def test_initial_values_are_those_of_an_ordinary_construction(context, shared_path):
     jobs = [
         make_job(context, shared_path, "Idioms", optim={"name": "sgd", "lr": 1e-30}, sync=sync)
@@ -38,7 +36,6 @@ def test_initial_values_are_those_of_an_ordinary_construction(context, shared_pa
     torch.testing.assert_close(*weights, rtol=0, atol=1e-25)
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2, 4)
 def test_resumed_run_has_the_same_bits(context, shared_path):
     job = make_job(context, shared_path, "Routed", sync=STAGE_3, train={"epochs": 2})
@@ -47,7 +44,6 @@ def test_resumed_run_has_the_same_bits(context, shared_path):
     assert_same(expected, job.train("cut", resume=True))
 
 
-@pytest.mark.full
 def test_run_starts_from_model_weights(context, shared_path):
     start = make_job(context, shared_path, "Stack").train("start", steps=3)
     jobs = [
@@ -57,7 +53,6 @@ def test_run_starts_from_model_weights(context, shared_path):
     assert_same(*(job.train(f"run{n}", steps=2) for n, job in enumerate(jobs)), 1e-6)
 
 
-@pytest.mark.quick("forward-model.name-bad sample")
 @pytest.mark.parametrize(
     ("fault", "setting", "term"),
     [
@@ -75,7 +70,6 @@ def test_fault_of_one_rank_is_raised_on_all(context, shared_path, fault, setting
         job.train()
 
 
-@pytest.mark.full
 def test_parameters_have_no_memory_and_cannot_be_read_between_passes(context, shared_path):
     job = make_job(context, shared_path, "Stack", sync=STAGE_3)
     job.train(steps=1)

@@ -71,7 +71,6 @@ def count_bytes(predictor):
     )
 
 
-@pytest.mark.exhaustive("qwen2-bfloat16-False", "llama-float32-True")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("name", "dtype", "lora"),
@@ -93,7 +92,6 @@ def test_a_pipeline_equals_one_rank(context, shared_path, name, dtype, lora):
             assert count_bytes(split) < 1.2 * count_bytes(whole) / context.size
 
 
-@pytest.mark.exhaustive("llama-True", "mixtral-False")
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(
     ("name", "lora"), [("qwen2", False), ("llama", True), ("phi3", True), ("mixtral", False)]

@@ -59,7 +59,6 @@ def train_reference(net):
 
 
 @pytest.mark.ranks(1, 3)
-@pytest.mark.quick("zero2-True")
 @pytest.mark.parametrize(
     ("strategy", "late"),
     [("allreduce", False), ("zero1", False), ("zero2", True), ("zero3", False)],
@@ -80,7 +79,6 @@ def test_equals_pytorch(context, shared_path, strategy, late):
     assert [evaluated[0], *evaluated[2:]] == pytest.approx(losses, rel=1e-4)
 
 
-@pytest.mark.full
 def test_resumes_to_the_bit_on_other_ranks(context, shared_path):
     job = Job(context, shared_path, optim=OPTIM | {"groups": GROUPS})
     job.check_resume(job.train())
@@ -89,7 +87,6 @@ def test_resumes_to_the_bit_on_other_ranks(context, shared_path):
         job.train(resume=True)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("sections", [{"sync": STRATEGIES["zero3"]}, {"parallel": {"pipeline": 2}}])
 @pytest.mark.parametrize("name", ["sgd", "lamb"])
 def test_built_in_model_is_independent_of_sharding(context, shared_path, name, sections):
@@ -105,7 +102,6 @@ def test_built_in_model_is_independent_of_sharding(context, shared_path, name, s
     assert not whole.buffers["parameters"][start : start + size].any()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("patterns", [["haed"], ["body", "body.2"]])
 def test_group_without_parameters_is_rejected(context, shared_path, patterns):
     groups = [{"params": pattern, "lr": 0.1} for pattern in patterns]

@@ -48,7 +48,6 @@ def train_reference(net, clip):
     return rates
 
 
-@pytest.mark.quick("radam-Configured")
 @pytest.mark.parametrize(
     ("recipe", "module"),
     [(recipe, "Configured") for recipe in ("radam", "plateau", "lbfgs")]
@@ -64,7 +63,6 @@ def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
     job.check_resume(last, starts_alone=not options["late"])
 
 
-@pytest.mark.quick("cycle-Custom-3-0.0001")
 @pytest.mark.parametrize(
     ("recipe", "module", "stage", "mib"),
     [
@@ -108,7 +106,6 @@ def test_alternating_phases_equal_pytorch(context, shared_path):
     job.check_resume(last)
 
 
-@pytest.mark.full
 def test_adam_and_then_lbfgs_equal_pytorch(context, shared_path):
     job, net = Job(context, shared_path, "Switching"), models.Switching()
     last, optimizers = job.train(), net.configure_optimizers()
@@ -123,7 +120,6 @@ def test_adam_and_then_lbfgs_equal_pytorch(context, shared_path):
     job.check_resume(last)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("fault", "faulty"), [("skips", 0), ("skips", 3), ("raises", 3)])
 def test_fault_in_a_later_phase_leaves_the_last_checkpoint(context, shared_path, fault, faulty):
     job = Job(context, shared_path, "Adversarial", model={"fault": fault, "faulty": faulty})
@@ -136,7 +132,6 @@ def test_fault_in_a_later_phase_leaves_the_last_checkpoint(context, shared_path,
     ).all()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("module", "sections", "setting"),
     [
@@ -164,14 +159,12 @@ def test_rejected_before_a_step_is_finished(context, shared_path, module, sectio
     assert not job.history.steps
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("recipe", ["raises", "fails"])
 def test_error_of_user_code_reaches_all_ranks(context, shared_path, recipe):
     with raises(MpidlError, match="ZeroDivisionError"):
         Job(context, shared_path, "Configured", model={"recipe": recipe}).train()
 
 
-@pytest.mark.quick("pytorch")
 @pytest.mark.parametrize("before", ["pytorch", "mpidl"])
 def test_auto_kernels_resume_with_the_choice_of_the_checkpoint(
     context, shared_path, before, monkeypatch

@@ -26,7 +26,6 @@ def test_the_final_model_is_the_best_until_the_run_resumes(context, shared_path)
     assert best_step(job.train(resume=True)) == STEPS
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("first", "second", "passes"), [(0, 0, 1), (4, 0, 2), (0, 4, 1), (0, 7, 3)]
@@ -41,7 +40,6 @@ def test_a_resumed_run_keeps_its_split_unless_the_count_changes(
     assert job.trainer.parts.step.micro_batches == passes
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("module", "servers"), [("Net", 1), ("Normalized", 2)])
 def test_a_synchronous_server_equals_allreduce(context, shared_path, module, servers):
@@ -55,7 +53,6 @@ def test_a_synchronous_server_equals_allreduce(context, shared_path, module, ser
     torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("interval", "steps"), [({"every_steps": 5}, {5, 10}), ({"every_minutes": 1e-9}, {8, 9, 12})]
 )

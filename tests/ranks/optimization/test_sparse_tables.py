@@ -68,7 +68,6 @@ def sparse_names(job):
 
 
 @pytest.mark.ranks(1, 3)
-@pytest.mark.quick("sparse_adam")
 @pytest.mark.parametrize("rule", OPTIONS)
 def test_all_reduce_equals_pytorch(context, shared_path, rule):
     job = make_job(context, shared_path, rule, optim={"clip_norm": 1.0})
@@ -77,7 +76,6 @@ def test_all_reduce_equals_pytorch(context, shared_path, rule):
 
 
 @pytest.mark.ranks(2, 4)
-@pytest.mark.exhaustive("sparse_adam-thread")
 @pytest.mark.parametrize("overlap", ["off", "thread"])
 @pytest.mark.parametrize("rule", OPTIONS)
 def test_bits_depend_on_neither_ranks_nor_resumes(context, shared_path, rule, overlap):
@@ -86,7 +84,6 @@ def test_bits_depend_on_neither_ranks_nor_resumes(context, shared_path, rule, ov
     job.check_resume(job.train())
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("rule", "use"),
     [
@@ -104,13 +101,11 @@ def test_other_uses_of_a_table(context, shared_path, strategy, rule, use):
     assert ("words" in sparse_names(job)) == (use != "tied")
 
 
-@pytest.mark.full
 def test_max_norm(context, shared_path):
     job = make_job(context, shared_path, "sgd", "max_norm")
     assert_close(job.weights(job.train()), train_reference("sgd", "max_norm"), 1e-6)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("use", ["SparseAdam", "Adagrad", "AdamW"])
 def test_optimizers_of_the_module(context, shared_path, use):
     net = tables.Configured(use)
@@ -127,7 +122,6 @@ def test_optimizers_of_the_module(context, shared_path, use):
     assert sparse_names(job) == {"words", "bags"}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("rule", "optim", "sync", "cause"),
     [
@@ -143,7 +137,6 @@ def test_dense_settings_are_reported(context, shared_path, rule, optim, sync, ca
     assert sum(cause in note for note in job.notes) == 1
 
 
-@pytest.mark.full
 def test_a_group_keeps_its_tables_sparse(context, shared_path):
     optim = {"momentum": 0.5, "groups": [{"params": "bags", "momentum": 0, "lr": 0.2}]}
     dense = make_job(context, shared_path, "sgd", optim=optim, sync={"strategy": "zero"})
@@ -178,7 +171,6 @@ def test_hogwild_on_one_rank_equals_pytorch(context, shared_path, rule, sparse):
 
 
 @pytest.mark.ranks(3)
-@pytest.mark.quick("sparse_adam-Tables")
 @pytest.mark.parametrize(
     ("rule", "kind"), [("sparse_adam", tables.Tables), ("adagrad", tables.Stepping)]
 )
@@ -193,7 +185,6 @@ def test_servers_equal_pytorch_and_resume_in_other_layouts(context, shared_path,
     assert has_state == (context.rank == 2)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "sync",
     [{}, {"strategy": "parameter_server"}, {"strategy": "parameter_server", "overlap": True}],

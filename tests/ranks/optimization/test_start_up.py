@@ -44,8 +44,6 @@ def test_unset_value_reads_as_four_and_stays_unset():
     assert build_config(explicit.to_tree(), "test").train.sets_micro_batches
 
 
-@pytest.mark.quick("counter-1-Step")
-@pytest.mark.exhaustive("record-4-Step", "norm-1-Net", "spectral-1-Net")
 @pytest.mark.parametrize("module", ["Net", "Step"])
 @pytest.mark.parametrize(
     ("kind", "count"), [("plain", 4), ("record", 4), ("norm", 1), ("spectral", 1), ("counter", 1)]
@@ -61,7 +59,6 @@ def test_default_equals_the_explicit_value(context, shared_path, module, kind, c
     assert_same_bits(last, explicit.train("explicit", steps=3))
 
 
-@pytest.mark.full
 def test_pipeline_keeps_four(context, shared_path):
     job = make_job(context, shared_path, "Net")
     x = np.zeros((8, 8, 8, 1), np.float32)
@@ -74,7 +71,6 @@ def test_pipeline_keeps_four(context, shared_path):
         assert job.trainer.config.train.micro_batches == count
 
 
-@pytest.mark.full
 def test_resumed_run_keeps_its_value(context, shared_path):
     job = make_job(context, shared_path, "Net", 4, kind="counter")
     expected = job.train("whole")
@@ -84,7 +80,6 @@ def test_resumed_run_keeps_its_value(context, shared_path):
     assert unset.trainer.config.train.micro_batches == 4
 
 
-@pytest.mark.quick("Step")
 @pytest.mark.parametrize("module", ["Net", "Step"])
 def test_falls_back_to_four_without_memory(context, shared_path, module):
     job = make_job(context, shared_path, module, kind="large")
@@ -95,7 +90,6 @@ def test_falls_back_to_four_without_memory(context, shared_path, module):
     )
 
 
-@pytest.mark.quick("norm-5-Step")
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("module", ["Net", "Step"])
 @pytest.mark.parametrize(("kind", "batch"), [("norm", 5), ("squeeze", 5)])
@@ -111,7 +105,6 @@ def test_last_batch_of_one_sample_fails_before_training(
     assert ("data.drop_last" in failure.value.remedy) == (kind == "norm")
 
 
-@pytest.mark.full
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("sync", [{}, {"strategy": "zero"}], ids=["allreduce", "zero"])
 @pytest.mark.parametrize("module", ["Net", "Step"])
@@ -123,7 +116,6 @@ def test_trials_leave_no_trace(context, shared_path, monkeypatch, module, sync):
     assert_same_bits(tried, job.train("untried"))
 
 
-@pytest.mark.quick("zero")
 @pytest.mark.parametrize("sync", [{}, {"strategy": "zero"}], ids=["allreduce", "zero"])
 def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
     jobs = [make_job(context, shared_path, "Validated", 4, fails=f) for f in (True, False, False)]

@@ -105,7 +105,6 @@ def recording(monkeypatch):
 
 @pytest.mark.parametrize("train", [run, loop])
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.quick("0-run", "1-loop")
 def test_buckets_leave_during_the_backward_pass(train, seed, context, monkeypatch):
     actual = train(seed, context)
     third_step = " ".join(events).split("step")[3]
@@ -116,7 +115,6 @@ def test_buckets_leave_during_the_backward_pass(train, seed, context, monkeypatc
     assert train(seed, context).tobytes() == actual.tobytes()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("train", [run, loop])
 @pytest.mark.parametrize("name", ["int8", "sign", "fp16", "topk", "powersgd"])
 def test_compressed_sums_do_not_depend_on_the_order(train, name, context, monkeypatch):

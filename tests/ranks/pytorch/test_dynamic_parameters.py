@@ -35,7 +35,6 @@ def make_step(context):
     return partial(modules.make_step, ops=NumpyOps(), context=context)
 
 
-@pytest.mark.quick("thread", "zero2", "zero3")
 @pytest.mark.parametrize("strategy", ["allreduce", "thread", "zero1", "zero2", "zero3"])
 def test_steps_equal_pytorch(make_step, strategy, capsys):
     for name in ("Branches", "Staged", "Constrained", "Tables", "Reentrant"):
@@ -58,7 +57,6 @@ def test_zero_2_holds_few_gradients_and_equals_zero_1(make_step):
     assert 0 < report["window_bytes"] < report["whole_bytes"] / 4
 
 
-@pytest.mark.full
 def test_masked_sums_wait_for_all_parts_of_a_gradient(make_step):
     step = make_step(modules.Reentrant, strategy=STRATEGIES["masked"], optimizer="sgd")
     modules.assert_close(modules.train(step), modules.train_with_pytorch(modules.Reentrant, "sgd"))
@@ -71,7 +69,6 @@ def test_changes_that_differ_between_ranks_are_named_and_merged(make_step, conte
 
 
 @pytest.mark.parametrize("name", ["sign", "local_sgd", "gossip", "robust"])
-@pytest.mark.quick("sign")
 def test_unused_parameters_keep_their_values(make_step, name):
     strategy = {"name": name}
     if name == "sign":

@@ -245,7 +245,7 @@ IN_BOTH = [gan, reentrant_checkpoints, staged_freezing, sparse_gradients, horovo
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.parametrize("options", [{}, pytest.param(OVERLAP, marks=pytest.mark.full)], ids=len)
+@pytest.mark.parametrize("options", [{}, OVERLAP], ids=len)
 @pytest.mark.parametrize(
     "loop",
     [
@@ -259,7 +259,7 @@ def test_use_all_ranks_equals_one_process(loop, options, capsys):
     assert "warning" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("options", [pytest.param({}, marks=pytest.mark.full), OVERLAP], ids=len)
+@pytest.mark.parametrize("options", [{}, OVERLAP], ids=len)
 @pytest.mark.parametrize("loop", [*IN_BOTH, scaling_before_the_step, unversioned_edits])
 def test_distributed_optimizer_equals_one_process(loop, options):
     assert_like_one_process(loop, like_horovod(**options))

@@ -22,7 +22,6 @@ def shared_path(tmp_path, context):
 
 
 @pytest.mark.ranks(2, 3)
-@pytest.mark.quick("Balanced-zero3")
 @pytest.mark.parametrize(
     ("name", "sync"),
     [*(("Balanced", sync) for sync in SYNC), ("ignoring", "zero3"), ("summed", "allreduce")],
@@ -31,7 +30,6 @@ def test_ranks_equal_pytorch_on_whole_batches(shared_path, context, name, sync):
     plain.assert_equals_pytorch(shared_path, context, name, sync=SYNC[sync])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("sync", ["allreduce", "zero3"])
 def test_a_resumed_built_in_model_has_the_bits_of_one_rank(shared_path, context, sync):
     sections = plain.settings(shared_path, context, "Balanced") | {"model": {"name": "mlp"}}

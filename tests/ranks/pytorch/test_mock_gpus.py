@@ -29,7 +29,6 @@ def train(context, tmp_path):
     return run
 
 
-@pytest.mark.full
 def test_custom_dataset(train):
     expected, expected_loss = train("cpu", train={"micro_batches": 4})
     with fresh_gpus("devices=8,seed=7"):

@@ -139,7 +139,6 @@ EXCHANGES = {
 }
 
 
-@pytest.mark.quick("topk", "local_sgd")
 @pytest.mark.parametrize("name", EXCHANGES)
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler")
 def test_compressors_strategies_and_schedulers_resume_exactly(name, shared_folder):

@@ -91,7 +91,6 @@ def at(step, event):
     return lambda: next(ticks) == step and event()
 
 
-@pytest.mark.quick("epochs")
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_loop_resumes_exactly_after_signals_and_kills(name, shared_folder, restart, capfd):
     script, folder = SCRIPTS[name], shared_folder / "parts"

@@ -304,7 +304,6 @@ def test_what_cannot_be_done_is_refused(act: Callable[[Any], Any], said: str) ->
         act(sgd(make()))
 
 
-@pytest.mark.quick("True")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("measures", [False, True])
 def test_ranks_that_run_out_of_batches_join(measures: bool) -> None:

@@ -247,7 +247,6 @@ def test_functional_calls_are_recorded():
     assert [*map(id, calls.buffers)] == [id(norm.running_mean), id(norm.running_var)]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["subclass", "functional"])
 def test_compiled_modules_are_synchronized(name, reduction):
     module = MODULES[name]().double()
@@ -262,7 +261,6 @@ def test_compiled_modules_are_synchronized(name, reduction):
     assert_same_training(module, reference)
 
 
-@pytest.mark.full
 def test_evaluation_compiles_to_one_graph(reduction):
     module, x = Net(nn.BatchNorm1d(3)).eval(), torch.randn(4, 3)
     synchronize_batch_norm(module, reduction)
@@ -294,7 +292,6 @@ COMPILED = {
 }
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", COMPILED)
 def test_other_modules_compile_to_one_graph_that_registered_modules_do_not_reuse(name, reduction):
     if name == "closure" and torch.__version__ < "2.6":

@@ -78,7 +78,6 @@ class Everywhere(Steps):
     all_ranks = True
 
 
-@pytest.mark.quick("on_step_end-allreduce")
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd"])
 @pytest.mark.parametrize("hook", ["on_step_end", "on_epoch_end", "on_checkpoint"])
 def test_a_failure_on_one_rank_is_raised_on_all_and_resumes(
@@ -96,14 +95,12 @@ def test_a_failure_on_one_rank_is_raised_on_all_and_resumes(
     assert result.quality.metrics["Steps"] == result.quality.metrics["Everywhere"] == 2
 
 
-@pytest.mark.quick("allreduce")
 @pytest.mark.parametrize("strategy", ["allreduce", "gossip"])
 def test_one_rank_stops_all_at_its_step(context: Any, folder: Path, strategy: str) -> None:
     result = train(context, folder, Everywhere(stops=5), sync=strategy)
     assert (result.steps, result.stopped) == (5, False)
 
 
-@pytest.mark.full
 def test_asynchronous_ranks_agree_at_the_end_of_the_epoch(context: Any, folder: Path) -> None:
     class Failing:
         all_ranks = True
@@ -116,7 +113,6 @@ def test_asynchronous_ranks_agree_at_the_end_of_the_epoch(context: Any, folder: 
     assert read_checkpoint(list_checkpoints(folder / "run" / "checkpoints")[0]).meta.step == 4
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2)
 def test_a_lightning_module_gives_the_bits_of_one_rank(context: Any, folder: Path) -> None:
     pytest.importorskip("lightning")

@@ -31,7 +31,6 @@ RANKS = {
 }
 
 
-@pytest.mark.quick("bfloat16")
 @pytest.mark.parametrize("name", [on_ranks(name, *RANKS.get(name, (2,))) for name in SETTINGS])
 def test_the_final_test_equals_an_evaluation_of_the_best_checkpoint(context, folder, name):
     settings = SETTINGS[name]

@@ -77,7 +77,6 @@ def assert_equal(context: Any, folder: Path, first: str, second: str) -> None:
 UNEVEN = ("allreduce", "robust", "zero", "zero 3", "random gossip", "push-sum", "int8", "topk")
 
 
-@pytest.mark.quick("topk", "zero 3", "push-sum", "plateau", "local_sgd")
 @pytest.mark.parametrize(
     "name", [on_ranks(name, 2, 3) if name in UNEVEN else name for name in TREES]
 )
@@ -92,7 +91,6 @@ def test_resumed_equals_straight(context: Any, folder: Path, name: str) -> None:
     assert_equal(context, folder, "straight", "halves")
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 def test_ranks_without_samples_take_part_in_the_passes_of_stage_3(
     context: Any, folder: Path
@@ -110,7 +108,6 @@ def test_ranks_without_samples_take_part_in_the_passes_of_stage_3(
         np.testing.assert_allclose(*ends, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 def test_a_synchronous_server_is_resumed_at_the_end_of_an_epoch(
     context: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -129,7 +126,6 @@ def test_a_synchronous_server_is_resumed_at_the_end_of_an_epoch(
             np.testing.assert_array_equal(ends[0].buffers[key], ends[1].buffers[key], err_msg=key)
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", REPLICAS)
 def test_when_checkpoints_are_written_changes_no_result(
@@ -141,7 +137,6 @@ def test_when_checkpoints_are_written_changes_no_result(
     assert_equal(context, folder, "rare", "frequent")
 
 
-@pytest.mark.full
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("name", "words"),
@@ -174,7 +169,6 @@ def test_other_ranks_keep_what_has_meaning(
         )
 
 
-@pytest.mark.full
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("name", ["allreduce", "local"])
 def test_an_evaluation_that_a_signal_left_out_is_made_up(
@@ -207,7 +201,6 @@ def test_an_evaluation_that_a_signal_left_out_is_made_up(
         )
 
 
-@pytest.mark.full
 @pytest.mark.ranks(1, 2)
 def test_a_checkpoint_just_before_the_last_evaluation_gets_it(context: Any, folder: Path) -> None:
     """`every_steps` saves at the step at which the run ends, and is then evaluated."""
@@ -221,7 +214,6 @@ def test_a_checkpoint_just_before_the_last_evaluation_gets_it(context: Any, fold
         assert once.meta.metrics == twice.meta.metrics and once.meta.metrics["step"] == STOP
 
 
-@pytest.mark.full
 def test_local_steps_of_a_run_that_averaged_gradients_so_far(context: Any, folder: Path) -> None:
     """They begin at a step of the run, which is over, not so many steps after it was resumed."""
     train(context, folder, "allreduce", "other", train_max_steps=STOP)
@@ -252,7 +244,6 @@ OTHER = {
 }
 
 
-@pytest.mark.quick("noise")
 @pytest.mark.parametrize("name", OTHER)
 def test_what_other_settings_cannot_use_is_said(
     context: Any, folder: Path, name: str, monkeypatch: pytest.MonkeyPatch
@@ -302,7 +293,6 @@ def test_residuals_of_bucket_sizes_that_were_tried_are_forgotten(
     assert {name.partition(":")[2] for name in strategy.state().own if "residual" in name} == names
 
 
-@pytest.mark.full
 def test_another_order_of_the_data_within_an_epoch_is_said(context: Any, folder: Path) -> None:
     for stop, wanted in ((STOP, True), (EPOCH, False)):
         train(context, folder, "allreduce", "order", train_max_steps=stop)

@@ -66,7 +66,6 @@ def test_a_second_job_changes_nothing(run, folder, context, capsys):
     assert snapshot(folder) == before
 
 
-@pytest.mark.quick("model.weights-run")
 @pytest.mark.parametrize("output", ["run", "new/run"])
 @pytest.mark.parametrize("setting", ["data.validation", "model.weights"])
 def test_rejected_input_changes_nothing(run, folder, context, capsys, output, setting):
@@ -99,7 +98,6 @@ class Takeover(Observer):
             self.metrics = (self.directory / "metrics.jsonl").read_bytes()
 
 
-@pytest.mark.full
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode, monkeypatch):

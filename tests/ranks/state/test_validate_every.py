@@ -34,7 +34,6 @@ class Evaluations(Observer):
         self.scores[record.step] = record.result.loss
 
 
-@pytest.mark.quick("allreduce")
 @pytest.mark.parametrize("name", [on_ranks(name, 2) for name in ENGINES])
 def test_validation_within_epochs(context, folder, name):
     def train(output, *, stop_at=0, resume=False, **settings):

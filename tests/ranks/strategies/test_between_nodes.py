@@ -73,7 +73,6 @@ def test_each_gradient_is_applied_once(context, case):
     check_sum_of_gradients(context, make(context, case))
 
 
-@pytest.mark.full
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("case", BOUNDED)
 def test_two_servers(context, case):

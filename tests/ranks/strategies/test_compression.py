@@ -22,7 +22,6 @@ def group(context: Any) -> Any:
     made.free()
 
 
-@pytest.mark.quick("topk")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", sorted(COMPRESSORS))
 def test_with_error_feedback_nothing_is_lost(context: Any, group: Any, name: str) -> None:

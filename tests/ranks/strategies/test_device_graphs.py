@@ -39,7 +39,6 @@ class Steps:
         self.history.append((self.cache.run(key, self.work), self.calls))
 
 
-@pytest.mark.quick("0")
 @pytest.mark.parametrize("seed", range(4))
 def test_ranks_take_the_same_path(context, monkeypatch, seed):
     steps, rng = Steps(context, monkeypatch), np.random.default_rng([seed, context.rank])

@@ -102,9 +102,7 @@ def train(
     return np.array(ops.to_host(strategy.values())), strategy
 
 
-@pytest.mark.quick("allreduce-settings1-nccl", "zero-settings7-nccl")
 @pytest.mark.ranks(3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("name", "settings"), CASES)
 def test_gpus_train_what_cpus_do(
@@ -158,7 +156,6 @@ def test_a_step_of_zero_is_one_graph(
     assert len(launched) == STEPS and set(launched[2:]) == {(1, 0)}
 
 
-@pytest.mark.full
 @pytest.mark.ranks(2, 3)
 def test_a_rank_without_samples_keeps_nobody_waiting(
     context: Any, monkeypatch: pytest.MonkeyPatch

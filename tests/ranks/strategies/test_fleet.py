@@ -27,9 +27,7 @@ def small_model(seed: int = 0) -> Model:
     return model
 
 
-@pytest.mark.quick("async_gossip-options13-Adam")
 @pytest.mark.ranks(1, 3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("optimizer_of", [Adam, LAMB])
 @pytest.mark.parametrize(("name", "options"), CHOICES)
 def test_a_loop_of_ones_own(
@@ -193,9 +191,7 @@ def test_a_step_without_its_samples_takes_those_of_the_loss(context: Any) -> Non
 COUNTS = [(8, 8, 8, 8), (15, 1, 4, 2), (0, 16, 3, 0), (0, 0, 0, 0)]  # samples of each rank
 
 
-@pytest.mark.quick("zero-options4-1")
 @pytest.mark.ranks(2, 3, 4)
-@pytest.mark.alternating
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize(
     ("name", "options"),

@@ -42,7 +42,6 @@ def folder(context: Any) -> Iterator[Path]:
     context.on_root(lambda: shutil.rmtree(made), "cleaning up")
 
 
-@pytest.mark.quick("one_sided_server-options8")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("name", "options"), CHOICES + MORE)
 def test_a_resumed_loop_is_the_same_to_the_bit(

@@ -34,9 +34,7 @@ def read_losses(context, path):
     return [row["loss"] for row in read_metrics(path / "metrics.jsonl") if row["kind"] == "step"]
 
 
-@pytest.mark.quick("sign", "gossip")
 @pytest.mark.ranks(2, 3)
-@pytest.mark.alternating
 @pytest.mark.parametrize("method", METHODS)
 def test_the_warmup_is_exact_and_ends_at_its_step(context, folder, monkeypatch, method):
     base = {"optim": {"name": "adamw", "lr": 0.003}, "train": {"max_steps": 14}}

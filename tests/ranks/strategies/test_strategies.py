@@ -63,7 +63,6 @@ def test_zero_3_gathers_weights_again_for_the_backward_pass(context, kind, monke
     np.testing.assert_allclose(got, wanted, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.quick("2-Adam")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("optimizer", [SGD, Adam])
 @pytest.mark.parametrize("stage", [1, 2, 3])
@@ -149,7 +148,6 @@ def test_slow_momentum_of_zero_is_plain_averaging(context: Any) -> None:
     )  # the second average goes half a stride further
 
 
-@pytest.mark.quick("False-ring")
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "random", "complete"])
 @pytest.mark.parametrize("push_sum", [False, True])

@@ -11,7 +11,6 @@ import pytest
 import mpidl
 
 
-@pytest.mark.full
 def test_equal_numbers_with_other_names_are_other_samples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:

@@ -88,7 +88,6 @@ def test_what_makes_no_sense_is_refused(samples: Samples, options: Any, words: s
         made(None, samples, **options)
 
 
-@pytest.mark.full
 @given(
     st.integers(2, 7),
     st.integers(2, 9),

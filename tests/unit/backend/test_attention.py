@@ -83,7 +83,6 @@ def tensor_ops(gpu_ops: Any) -> Any:
     return gpu_ops
 
 
-@pytest.mark.quick("bfloat16-48")
 @pytest.mark.parametrize(("dtype", "dim"), KINDS)
 @given(
     st.tuples(st.integers(1, 2), st.integers(1, 150), st.integers(0, 90), st.integers(1, 2)),
@@ -153,7 +152,6 @@ def test_what_tensor_cores_do_not_take_goes_the_other_way(tensor_ops: Any) -> No
     assert not has(np.float16, 64, fast_paths={"flash_attention": True}, capability=(7, 5))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("causal", [False, True])
 def test_float32_flash_attention_has_float32_accuracy(gpu_ops, causal):
     case = Case(gpu_ops, np.float32, (1, 70, 135, 1, 64))

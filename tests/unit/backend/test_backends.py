@@ -66,7 +66,6 @@ def test_every_c_level_that_runs_here_agrees(level: str, monkeypatch: pytest.Mon
         kernels.load_library.cache_clear()
 
 
-@pytest.mark.quick("lstm-shape4-options4")
 @pytest.mark.parametrize(
     ("name", "shape", "options"),
     [

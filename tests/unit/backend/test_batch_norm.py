@@ -140,7 +140,6 @@ def test_strips_in_any_order(
     strips.count_strips.cache_clear()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 def test_16_bits_are_only_stored(gpu_ops: Any, dtype: Any, rng: np.random.Generator) -> None:
     """Statistics of the rounded numbers in float32, although their mean is 100 deviations."""
@@ -190,7 +189,6 @@ BLOCKS: dict[str, Any] = {
 }
 
 
-@pytest.mark.quick("norm alone-False-False")
 @pytest.mark.parametrize("ranks", [False, True])
 @pytest.mark.parametrize("relu", [False, True])
 @pytest.mark.parametrize("name", BLOCKS)
@@ -218,7 +216,6 @@ def add_a_like_rank(sums: Any) -> None:
     sums += sums
 
 
-@pytest.mark.quick("7-True")
 @pytest.mark.parametrize("divided", [False, True])
 @pytest.mark.parametrize("order", [0, 1, 7])
 def test_group_norm_is_that_of_cpus(

@@ -27,7 +27,6 @@ def zeros(ops: Any, n: int) -> Any:
     return ops.to_device(np.zeros(n, np.float32))
 
 
-@pytest.mark.quick("c-7")
 @pytest.mark.parametrize("n", [1, 7, 8, 512, 513, 2000])
 def test_int8_is_near_and_unbiased(ops: Any, n: int, rng: np.random.Generator) -> None:
     host = rng.standard_normal(n).astype(np.float32)

@@ -63,7 +63,6 @@ def normal(rng: np.random.Generator, dtype: Any, shape: tuple[int, ...], *, tf32
 
 # Threads run forward, reversed or at random; a device of one multiprocessor has the widest tiles,
 # and one of 132 adds sums of many blocks. Arrays from `large` elements on are counted in 64 bits.
-@pytest.mark.quick("0-132-1073741824-float16-False")
 @pytest.mark.parametrize(
     ("order", "device", "large", "dtype", "tf32"),
     [
@@ -131,7 +130,6 @@ def draw_geometry(rng, channels, outputs, groups):
     return ConvGeometry(size, channels, outputs, *window, groups)
 
 
-@pytest.mark.quick("float16-1")
 @pytest.mark.parametrize("group", [1, 2, 4])
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
 def test_direct_grouped_convolutions(gpu_ops, monkeypatch, dtype, group):
@@ -144,7 +142,6 @@ def test_direct_grouped_convolutions(gpu_ops, monkeypatch, dtype, group):
         check_convolution(gpu_ops, g, seed % 3, dtype, seed, relu=seed % 4 == 1)
 
 
-@pytest.mark.full
 def test_a_missing_barrier_is_detected(gpu_ops, monkeypatch):
     """The interpreter runs threads in lockstep, so only the mock GPU can find this planted bug."""
     barrier = "at);\n            __syncthreads();\n            add_taps"
@@ -156,7 +153,6 @@ def test_a_missing_barrier_is_detected(gpu_ops, monkeypatch):
         check_convolution(gpu_ops, g, 1, np.float32, 0)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
 def test_stems_read_whole_vectors(gpu_ops, monkeypatch, dtype):
     monkeypatch.setattr(gpu_ops, "tf32", True)
@@ -169,8 +165,6 @@ def test_stems_read_whole_vectors(gpu_ops, monkeypatch, dtype):
         check_convolution(gpu_ops, g, 1 + seed % 2, dtype, seed, tf32=dtype == np.float32)
 
 
-@pytest.mark.quick("conv-f16-64")
-@pytest.mark.exhaustive("conv-float-128", "conv_gradients-bf16-128")
 @pytest.mark.parametrize(
     ("real", "width"), [("f16", 64), ("bf16", 128), ("float", 128), ("float", 64)]
 )
@@ -222,7 +216,6 @@ def test_no_launch_leaves_half_of_a_device_idle(
     assert min(count for name, count in blocks.items() if name.startswith("conv")) > 66, blocks
 
 
-@pytest.mark.full
 def test_float32_error_does_not_grow_with_the_depth(gpu_ops, monkeypatch):
     """Tensor cores truncate their sums. One accumulator for this depth would be off by 3e-5."""
     monkeypatch.setattr(gpu_ops, "sms", 1)  # no split-K, as with a large batch

@@ -23,7 +23,6 @@ def test_results_equal_those_of_the_general_path(name):
         check_operation(NumpyOps(), name, (np.float32, np.float64)[seed % 2], seed)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("level", ["v2", "v3", "v4"])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_instruction_set(name, level, monkeypatch):

@@ -26,9 +26,7 @@ CASES = [
 ]
 
 
-@pytest.mark.quick("sm_80-optim-float", "sm_90-pointwise-f16")
 @pytest.mark.parametrize(("family", "real"), CASES)
-@pytest.mark.exhaustive(*(f"sm_90-{family}-{real}" for family, real in CASES if real != "f16"))
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> None:
     names = [name for name, _ in KERNEL.findall(kernels.cuda_source(family))]
@@ -42,7 +40,6 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 @pytest.mark.parametrize("family", ["flash", "flash_backward"])
 def test_attention_fits_the_registers_for_all_sizes_of_heads(
@@ -59,7 +56,6 @@ def test_attention_fits_the_registers_for_all_sizes_of_heads(
                 assert found and not any(spilled for _, _, spilled in found.values()), options
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("real", "group"), [("bf16", 2), ("bf16", 4), ("float", 4)])
 def test_grouped_convolutions_spill_no_registers(real, group):
     _, _, found = report("grouped", real, "sm_90", f"-DGROUP={group}", "-ftz=true")

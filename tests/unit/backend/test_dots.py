@@ -51,7 +51,6 @@ def make_ops(monkeypatch: pytest.MonkeyPatch, way: str, threads: int = 1) -> Num
     return NumpyOps(threads).rounding("bfloat16")
 
 
-@pytest.mark.quick("plain")
 @pytest.mark.parametrize("way", WAYS)
 def test_products_are_those_of_rounded_factors(
     modeled: Any, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator, way: str

@@ -163,7 +163,6 @@ def test_conv2d_forward(
     assert_near(ops.to_host(y), np.maximum(wanted, 0) if relu else wanted, dtype)
 
 
-@pytest.mark.quick("numpy")
 @given(DTYPES, st.integers(0, 3), GEOMETRIES, st.integers(0, 99))
 @settings(FEW, max_examples=40)
 def test_conv2d_gradients_are_adjoint(
@@ -223,7 +222,6 @@ def test_winograd_forward(
     test_conv2d_forward.hypothesis.inner_test(ops, dtype, n, g, relu, seed)  # type: ignore[attr-defined]
 
 
-@pytest.mark.quick("c")
 @given(DTYPES, st.integers(0, 3), WINOGRAD, st.integers(0, 99))
 @FEW
 def test_winograd_gradients(ops: Any, dtype: Any, n: int, g: ConvGeometry, seed: int) -> None:

@@ -44,7 +44,6 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     return set_faults
 
 
-@pytest.mark.full
 def test_a_sound_gpu_is_tried_once(
     gpu: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,7 +75,6 @@ def time_out_at_hang(read_line, fault):
     return read
 
 
-@pytest.mark.quick("wrong-differ")
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
@@ -103,7 +101,6 @@ def test_a_kernel_that_fails_costs_the_gpu_and_not_the_run(
     assert {"kernel relu_backward", "sums"} <= tried  # the rest was tried in another process
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("fault", ["maxpool2d_forward=wrong", "slow=1"])
 def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu: Any, fault: str, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
@@ -117,7 +114,6 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     assert re.search(f"without .*{name}", capsys.readouterr().err)
 
 
-@pytest.mark.full
 def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path) -> None:
     """Two processes ask at once: one tries, and the other takes what it has found."""
     program = (
@@ -152,7 +148,6 @@ def test_all_fast_paths_of_the_sources_have_a_line() -> None:
     assert asked and set(asked) - {"NAME"} <= set(FAST_PATHS)
 
 
-@pytest.mark.full
 def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that only operations have, too."""
     fake_cupy.install()
@@ -185,7 +180,6 @@ def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> Non
     assert used - launched - FREE == set()
 
 
-@pytest.mark.quick("memory-cupy")
 @pytest.mark.parametrize(
     ("fault", "finally_used"),
     [("memory", "cupy"), ("crash", "cupy"), ("wrong", "numpy"), ("compile", "numpy")],
@@ -197,7 +191,6 @@ def test_only_a_repeated_deterministic_failure_is_cached(gpu, fault, finally_use
     assert create_ops("auto").name == finally_used
 
 
-@pytest.mark.full
 def test_a_crashing_library_disables_only_the_paths_that_need_it(gpu):
     gpu("cublaslt=crash")
     fast_paths = create_ops("cupy").fast_paths
@@ -206,7 +199,6 @@ def test_a_crashing_library_disables_only_the_paths_that_need_it(gpu):
     }
 
 
-@pytest.mark.full
 def test_one_faulty_gpu_does_not_decide_for_its_model(gpu, monkeypatch):
     gpu("bias_act=wrong")
     assert [create_ops("auto").name for _ in range(2)] == ["numpy", "numpy"]

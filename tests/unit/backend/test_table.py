@@ -77,7 +77,6 @@ def test_agrees_with_plain_numpy(
             )
 
 
-@pytest.mark.quick("embedding_forward")
 @pytest.mark.parametrize(
     "name",
     sorted(n for n in set(CASES) - PACKED if KERNELS[n].family not in ("optim", "int8")),

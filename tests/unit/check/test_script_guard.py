@@ -68,7 +68,6 @@ def contents(folder):
     return {p: (p.is_file() and p.read_bytes(), p.stat().st_mode) for p in folder.rglob("*")}
 
 
-@pytest.mark.quick("out/{}", "{home}/other/{}")
 @pytest.mark.parametrize("folder", ["out/{}", "../other/{}", "{home}/other/{}"])
 def test_no_write_reaches_the_files_of_the_user(tmp_path, project, folder):
     before, root = contents(project.parent), tmp_path / "mirror"

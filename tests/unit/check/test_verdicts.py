@@ -8,7 +8,6 @@ import pytest
 from mpidl.cli.main import main
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.full
 JOBS = Path(__file__).with_name("jobs.py")
 CONFIG = f"""
 [data]
@@ -29,7 +28,6 @@ def command(tmp_path, monkeypatch):
     return lambda name, loss, *more: main([name, "run.toml", f"--set=model.loss={loss!r}", *more])
 
 
-@pytest.mark.quick("masked sum")
 @pytest.mark.parametrize(
     ("loss", "failed", "inconclusive"),
     [

@@ -136,7 +136,6 @@ def test_machines_that_are_none(
     assert REMEDY in err and "Traceback" not in err
 
 
-@pytest.mark.full
 def test_a_plot_is_complete_or_not_there(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -138,7 +138,6 @@ def test_channels_first_images_on_the_command_line(tmp_path: Path, mpidl: Run) -
     )
 
 
-@pytest.mark.full
 def test_series_are_trained_evaluated_and_predicted(tmp_path: Path, mpidl: Run) -> None:
     np.savez(tmp_path / "a.npz", **series(300))
     np.savez(tmp_path / "b.npz", **series(60, 1))
@@ -274,7 +273,6 @@ def test_a_table_is_made_again_after_a_full_disk(
     assert [path.name for path in trained.glob("p.*")] == ["p.csv"]
 
 
-@pytest.mark.full
 @pytest.mark.usefixtures("curves")
 def test_curves_that_cannot_be_drawn_do_not_fail_a_run(trained: Path, mpidl: Run) -> None:
     (trained / "run" / "training.png").unlink(missing_ok=True)

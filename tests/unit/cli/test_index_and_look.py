@@ -85,7 +85,6 @@ def test_rows_that_are_none(rows: str, capsys: pytest.CaptureFixture[str]) -> No
     assert "is not START:STOP" in capsys.readouterr().err
 
 
-@pytest.mark.full
 def test_what_look_shows(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = make(tmp_path / "a.h5", chunks=(7, 12, 2), compression="gzip")
     with h5py.File(path, "r+") as file:

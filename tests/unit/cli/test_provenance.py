@@ -91,7 +91,6 @@ def test_every_flipped_bit_is_refused(tmp_path: Path) -> None:
             open_bundle(path, TRUSTED)
 
 
-@pytest.mark.full
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(
     st.binary(max_size=60)

@@ -7,7 +7,6 @@ import pytest
 from tests.interface import results
 
 
-@pytest.mark.full
 @pytest.mark.timeout(600)  # on machines that do other things too
 def test_exit_statuses_and_keys_are_those_of_before() -> None:
     stored = results.stored()

@@ -100,7 +100,6 @@ def test_what_is_asked_for_must_be_possible(tmp_path: Path, mpidl: Run, keys: Pa
     assert (tmp_path / "a").read_bytes() == b"text"
 
 
-@pytest.mark.full
 def test_a_run_on_sealed_data_is_the_run_on_plain_data(
     tmp_path: Path, mpidl: Run, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

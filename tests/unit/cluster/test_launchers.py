@@ -119,7 +119,6 @@ COMMANDS = {  # of the probe, of stage-env and of training
 }
 
 
-@pytest.mark.quick("lumi")
 @pytest.mark.parametrize("site", COMMANDS)
 def test_all_jobs_use_the_launcher_of_a_cray_site(site, run_folder, monkeypatch, capsys):
     install_site(site, run_folder, monkeypatch)
@@ -130,7 +129,6 @@ def test_all_jobs_use_the_launcher_of_a_cray_site(site, run_folder, monkeypatch,
         assert " ".join(call["words"]).startswith(expected)
 
 
-@pytest.mark.full
 def test_server_uses_srun(run_folder, monkeypatch):
     install_site("lumi", run_folder, monkeypatch)
     (run_folder / "bin").mkdir()
@@ -145,7 +143,6 @@ def test_server_uses_srun(run_folder, monkeypatch):
     assert all(" ".join(call["words"]).startswith(f"{SRUN}4 mpidl serve") for call in calls)
 
 
-@pytest.mark.full
 def test_reserved_cores_and_amd_gpus(run_folder, monkeypatch, capsys):
     install_site("lumi", run_folder, monkeypatch)
     (run_folder / "cluster.toml").unlink()
@@ -195,7 +192,6 @@ def test_unconnected_ranks_of_pals_are_detected(monkeypatch):
         launcher.check(1, "Open MPI v5.0.11")
 
 
-@pytest.mark.full
 def test_an_exiting_rank_keeps_its_status_when_srun_ends_the_step():
     """srun sends SIGTERM as soon as a faster rank has exited with the same status."""
     program = (

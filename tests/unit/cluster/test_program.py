@@ -73,7 +73,6 @@ def start(folder: Path, name: str = "slurm") -> subprocess.CompletedProcess[str]
     )  # fmt: skip
 
 
-@pytest.mark.quick("flux")
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_script_that_saves_before_the_limit_runs_again(name: str, stand_ins: Path) -> None:
     path = job(stand_ins, SAVES, name)
@@ -106,7 +105,6 @@ def test_a_script_that_does_not_save_is_started_once(
     assert (stand_ins / "started").read_text() == "x" and not (stand_ins / "calls").exists()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("options", ["", "--hang-timeout=600", "stored by 0.4.0"])
 def test_a_job_without_new_options_keeps_its_environment(
     options: str, stand_ins: Path, monkeypatch: pytest.MonkeyPatch
@@ -137,7 +135,6 @@ def test_a_training_that_was_stopped_is_not_done(stand_ins: Path) -> None:
     assert done.returncode == 0 and "requeue" in (stand_ins / "calls").read_text(), done.stderr
 
 
-@pytest.mark.full
 def test_a_crash_starts_again_while_checkpoints_get_later(stand_ins: Path) -> None:
     crash = (
         "import os\nopen('started', 'a').write('x')\ncount = len(open('started').read())\n"
@@ -170,7 +167,6 @@ if end != "done":
 """
 
 
-@pytest.mark.quick("crashes")
 @pytest.mark.parametrize(
     ("ends", "status", "requeues"),
     [
@@ -213,7 +209,6 @@ for step in range(start + 1, 4):
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "starts", "status"),
     [
@@ -231,7 +226,6 @@ def test_a_repeated_exception_tries_the_previous_checkpoint(fault, starts, statu
     assert sorted(path.name for path in (stand_ins / "out 1").iterdir()) == ["1.pt", "2.pt", "3.pt"]
 
 
-@pytest.mark.exhaustive("equal")
 @pytest.mark.parametrize(
     ("content", "starts"), [("step", 2), ("os.urandom(9)", 1 + MOST_IDLE)], ids=["equal", "random"]
 )
@@ -405,7 +399,6 @@ print("from", first)
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("begin", "status", "saved"),
     [
@@ -432,7 +425,6 @@ def test_a_finished_job_does_not_run_again(stand_ins):
     assert (stand_ins / "started").read_text() == "x"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("state", ["RUNNING", "COMPLETING"])
 def test_a_refused_requeue_submits_a_successor_unless_canceled(state, stand_ins):
     path = job(stand_ins, SAVES)
@@ -446,7 +438,6 @@ def test_a_refused_requeue_submits_a_successor_unless_canceled(state, stand_ins)
         assert Path(f"{path}.jobs").read_text() == "13 1\n"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("error", "others", "options", "moves"),
     [

@@ -120,7 +120,6 @@ def test_checkpoint_must_match(check):
             check(f"{setting}={value}", 2)
 
 
-@pytest.mark.full
 def test_mpi_is_not_initialized(run_folder):
     """MPI_Init fails on the login nodes of some sites."""
     code = (
@@ -131,7 +130,6 @@ def test_mpi_is_not_initialized(run_folder):
     subprocess.run([sys.executable, "-c", code], cwd=run_folder, check=True, timeout=120)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "ranks"),
     [
@@ -165,7 +163,6 @@ class Net(torch.nn.Linear):
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("reads_data", [True, False])
 def test_module_that_needs_a_gpu_is_accepted_for_gpus(check, run_folder, capsys, reads_data):
     pytest.importorskip("torch")

@@ -61,7 +61,6 @@ def timed_job(name: str, folder: Path) -> Path:
     return job
 
 
-@pytest.mark.quick("slurm", "pbs")
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_task_saves_before_its_time_limit_and_runs_again(name: str, folder: Path) -> None:
     job = timed_job(name, folder)
@@ -117,7 +116,6 @@ def test_a_job_that_starts_again_at_its_time_limit_runs_again(folder: Path) -> N
     assert done.returncode == 0 and "qsub" in (folder / "calls").read_text()
 
 
-@pytest.mark.full
 def test_a_job_that_never_began_to_train_does_not_run_in_circles(folder: Path) -> None:
     executable(folder / "mpirun", f'#!/bin/bash\n[ "$1" != --version ] || exit 0\n{SLOW_START}')
     job = timed_job("pbs", folder)
@@ -189,7 +187,6 @@ PROBED = """#!/bin/bash
 """
 
 
-@pytest.mark.quick("pbs-76-1-True", "slurm-1-2-False")
 @pytest.mark.parametrize(
     ("name", "status", "alive", "is_requeued"),
     [

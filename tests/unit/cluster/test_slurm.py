@@ -18,7 +18,7 @@ from tests.support.manual import minimal
 
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
 CORES = len(os.sched_getaffinity(0))
-pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
 
 
 def submit(
@@ -72,7 +72,6 @@ def srun(env: dict[str, str], *command: str) -> subprocess.CompletedProcess[str]
     )
 
 
-@pytest.mark.quick
 def test_a_submitted_job_trains(slurm: dict[str, str], run_folder: Path) -> None:
     """An earlier job with the same id, as on another cluster, has finished in this folder."""
     for earlier in range(1, 200):

@@ -43,7 +43,7 @@ saved.touch()
 sys.exit(75)
 """
 SETUP = f'[cluster]\nsetup = ["export PATH={Path(sys.executable).parent}:$PATH"]\n'
-pytestmark = [pytest.mark.slurm, pytest.mark.full, pytest.mark.timeout(1800 if TASKS else 300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1800 if TASKS else 300)]
 
 
 def parameters(folder: Path) -> bytes:

@@ -300,7 +300,6 @@ def test_data_sets_at_a_url(folder: Path, capsys: pytest.CaptureFixture[str]) ->
     server.server_close()
 
 
-@pytest.mark.full
 def test_a_job_that_is_to_survive_lost_nodes(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

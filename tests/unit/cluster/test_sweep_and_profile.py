@@ -69,7 +69,6 @@ def test_what_is_no_sweep(text: str, what: str) -> None:
         read_sweep(tomllib.loads(text), "sweep.toml")
 
 
-@pytest.mark.full
 @ANY
 @given(st.dictionaries(st.text(), JSON))
 def test_any_tree_is_a_sweep_or_refused(tree: dict[str, Any]) -> None:

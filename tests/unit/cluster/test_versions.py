@@ -44,7 +44,6 @@ def folder(run_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return run_folder
 
 
-@pytest.mark.quick("flux-0.88")
 @pytest.mark.parametrize("name", VERSIONS)
 def test_a_version_takes_what_it_is_asked(
     name: str, folder: Path, capsys: pytest.CaptureFixture[str]
@@ -73,7 +72,6 @@ def test_a_version_takes_what_it_is_asked(
     assert record["scheduler"] == load_profile().cluster.scheduler
 
 
-@pytest.mark.quick("flux-0.49")
 @pytest.mark.parametrize("name", VERSIONS)
 def test_every_state_of_a_job_is_understood(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -88,7 +86,6 @@ def test_every_state_of_a_job_is_understood(
     assert {job: found[job].phase if job in found else "" for job in wanted} == wanted
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", OLD)
 def test_an_old_version_says_what_it_lacks_and_does_the_rest(
     name: str, folder: Path, capsys: pytest.CaptureFixture[str]

@@ -68,7 +68,6 @@ def test_all_reduce_is_exact(
         np.testing.assert_array_equal(buffer.astype(np.complex128), wanted)
 
 
-@pytest.mark.full
 @given(
     st.lists(st.integers(0, 3), min_size=1, max_size=12), lengths, st.sampled_from(DTYPES), seeds
 )
@@ -133,7 +132,6 @@ def test_rooted_collectives(size: int, length: int, seed: int, data: st.DataObje
         np.testing.assert_array_equal(scattered[rank][low:high], before[root][low:high])
 
 
-@pytest.mark.full
 @given(sizes, lengths, seeds)
 @settings(max_examples=100, deadline=None)
 def test_partitioned_collectives(size: int, length: int, seed: int) -> None:
@@ -177,7 +175,6 @@ def test_bruck_and_the_barrier_take_the_fewest_rounds(size: int) -> None:
     )  # parts may wrap around
 
 
-@pytest.mark.quick("3")
 @pytest.mark.parametrize("size", range(2, 65))
 def test_the_ring_sends_the_least_possible(size: int) -> None:
     length = size * 12

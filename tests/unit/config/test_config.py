@@ -23,9 +23,7 @@ MINIMAL = '[data]\ntrain = "x"\n'
 
 def example(path):
     marks = [needs_torch] if ".py:" in path.read_text() else []
-    if path.parent.name == "lora":  # its code imports transformers and PEFT, which takes seconds
-        marks.append(pytest.mark.full)
-    return pytest.param(path, marks=marks)
+    return pytest.param(path, marks=marks, id=f"{path.parent.name}/{path.name}")
 
 
 EXAMPLES = [

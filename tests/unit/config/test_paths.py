@@ -100,7 +100,6 @@ def save_a_copy(tmp_path):
     return tmp_path, str(mpidl.load("runs/mine").save(tmp_path / "saved"))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "move",
     [move_project, move_runs_and_open_from_elsewhere, move_the_run_without_its_data, save_a_copy],

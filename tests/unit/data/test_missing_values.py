@@ -201,7 +201,6 @@ def test_a_number_far_from_all_others_is_noted(tmp_path: Path, context: Context)
     assert any("'x' has -999" in note and "--missing-value x=-999" in note for note in notes)
 
 
-@pytest.mark.full
 def test_each_column_of_a_wide_table_has_its_mean(tmp_path: Path, shard: Shard) -> None:
     columns = np.arange(4100)
     rows = ([f"g{n}" for n in columns], columns + 0.25, columns + 0.75, ["", *(columns[1:] + 0.5)])

@@ -54,7 +54,6 @@ def batches(sampler: LaneSampler, size: int, epoch: int, first: int = 0) -> list
     return [np.concatenate(found[step]) for step in sorted(found)]
 
 
-@pytest.mark.full
 @given(mixed(), st.integers(2, 5), st.integers(0, 3), st.data())
 @settings(max_examples=100, deadline=None)
 def test_any_rank_count_and_any_first_step(
@@ -163,7 +162,6 @@ def sets(tmp_path: Path, context: Any) -> list[str]:
     ]
 
 
-@pytest.mark.quick("draw0-1048576")
 @pytest.mark.parametrize("window_bytes", [1 << 20, 200])
 @pytest.mark.parametrize(
     "draw",

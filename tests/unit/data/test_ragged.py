@@ -57,7 +57,6 @@ def test_windows_are_sized_by_the_densest_run():
     assert peak_mean_rows(np.repeat([1, 1000], [10_000, 100])[:, None]) == 1000
 
 
-@pytest.mark.quick("options0")
 @pytest.mark.parametrize(
     "options", [[], ["--shared"], ["--compress", "gzip"], ["--seal-for", "alice"]]
 )

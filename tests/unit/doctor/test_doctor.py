@@ -29,7 +29,6 @@ def run(**environment: str) -> tuple[int, dict[str, dict[str, str]]]:
     return done.returncode, {finding["name"]: finding for finding in report["findings"]}
 
 
-@pytest.mark.full
 def test_a_healthy_machine() -> None:
     status, found = run()
     assert status == 0, found
@@ -50,13 +49,11 @@ def test_a_healthy_machine() -> None:
         assert found[name]["state"] != "problem"
 
 
-@pytest.mark.full
 def test_a_kernel_forced_on_blas_is_mentioned() -> None:
     _, found = run(OPENBLAS_CORETYPE="Haswell")
     assert "unset it" in found["BLAS"]["advice"]
 
 
-@pytest.mark.full
 def test_missing_c_kernels_are_mentioned() -> None:
     _, found = run(MPIDL_CPU_LEVEL="none")
     assert "C compiler" in found["C kernels"]["advice"]

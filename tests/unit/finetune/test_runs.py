@@ -21,11 +21,7 @@ from tests.support.training.fine_tuning import LR, PLAIN, STEPS, load_reference,
 from tests.unit.finetune import bases
 from tests.unit.finetune.bases import CLASSES, SAMPLES, pad, save_base, write_records
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.peer,
-    pytest.mark.filterwarnings("ignore:The PEFT config"),
-]
+pytestmark = [pytest.mark.peer, pytest.mark.filterwarnings("ignore:The PEFT config")]
 torch, transformers, peft = map(pytest.importorskip, ("torch", "transformers", "peft"))
 LABELS = [number % len(CLASSES) for number in range(SAMPLES)]
 USER_MODULE = """
@@ -92,7 +88,6 @@ CASES = {
 }
 
 
-@pytest.mark.exhaustive("chat-2-2", "pairs-0-4", "texts-2-2", "decoder-0-4", "images-0-4")
 @pytest.mark.parametrize(("lora", "micro_batches"), [(0, 4), (2, 2)])
 @pytest.mark.parametrize("case", CASES)
 def test_losses_equal_those_of_transformers(case, lora, micro_batches, capsys):
@@ -126,7 +121,6 @@ def test_lora_trains_a_float32_head_on_a_16_bit_base():
     assert recorder.steps[-1].loss < recorder.steps[0].loss
 
 
-@pytest.mark.exhaustive("DebertaV2ForMaskedLM")
 @pytest.mark.parametrize("architecture", ["DebertaV2ForMaskedLM", "T5ForConditionalGeneration"])
 def test_an_exported_adapter_has_all_new_layers(architecture):
     save_tiny(Path("base"), architecture)
@@ -167,7 +161,6 @@ def final_weights(folder):
     return mpidl.load(f"{folder}/checkpoints/step-{STEPS:08d}.h5").module.state_dict()
 
 
-@pytest.mark.exhaustive("lora-moved", "user-replaced")
 @pytest.mark.parametrize("change", ["moved", "replaced"])
 @pytest.mark.parametrize("kind", ["full", "lora", "user"])
 def test_a_run_resumes_and_opens_without_its_base(kind, change):
@@ -283,7 +276,6 @@ def evaluate(capsys, command):
     return json.loads(capsys.readouterr().out)["loss"]
 
 
-@pytest.mark.exhaustive("title,text", "prompt,response")
 @pytest.mark.parametrize(
     "names",
     [
@@ -310,7 +302,6 @@ def test_a_file_is_read_with_the_fields_of_the_training_data(names, capsys):
         assert "stored dataset" in capsys.readouterr().err
 
 
-@pytest.mark.exhaustive("gray")
 @pytest.mark.parametrize("colors", ["rgb", "gray"])
 def test_image_files_are_converted_like_the_training_data(colors, capsys):
     from PIL import Image, ImageOps
@@ -363,7 +354,6 @@ def test_trained_head_keeps_the_meaning_of_its_classes_and_the_run_its_template(
         np.testing.assert_allclose(file["probability"], logits.softmax(1)[:, [1, 2, 0]], atol=1e-4)
 
 
-@pytest.mark.exhaustive("False")
 @pytest.mark.parametrize("is_legacy", [False, True])
 def test_plain_text_gets_an_end_token_and_experts_a_router_loss(is_legacy):
     model, _ = save_tiny(Path("base"), "MixtralForCausalLM", router_aux_loss_coef=0.5)

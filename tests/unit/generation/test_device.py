@@ -27,7 +27,7 @@ WAYS = (
 HOST = {heads: host_model(heads=heads) for heads in (2, 4)}
 
 
-@pytest.fixture(params=[4, pytest.param(2, marks=pytest.mark.full)], ids=["plain", "tensor cores"])
+@pytest.fixture(params=[4, 2], ids=["plain", "tensor cores"])
 def model(gpu_ops: Any, request: pytest.FixtureRequest) -> Model:
     """One of `HOST` on the GPU; heads of 16 elements fit the tensor cores."""
     heads = request.param
@@ -44,14 +44,12 @@ def texts(engine: Engine, count: int = 5, tokens: int = 8) -> list[tuple[int, ..
     return [each.tokens for each in sorted(engine.run(), key=lambda each: each.number)]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("cache", ["float", "int8"])
 def test_texts_are_those_of_the_cpu(model: Model, cache: Any) -> None:
     heads = next(layer.heads for layer in model.walk() if isinstance(layer, SelfAttention))
     assert texts(Engine(model, cache=cache)) == texts(Engine(HOST[heads], cache=cache))
 
 
-@pytest.mark.full
 def test_a_text_does_not_depend_on_what_is_written_beside_it(model: Model) -> None:
     together = texts(Engine(model))
     for number in (1, 3):
@@ -60,14 +58,12 @@ def test_a_text_does_not_depend_on_what_is_written_beside_it(model: Model) -> No
         assert [each.tokens for each in engine.run()] == [together[number]]
 
 
-@pytest.mark.full
 def test_a_full_cache_makes_sequences_wait_but_changes_nothing(model: Model) -> None:
     roomy, narrow = Engine(model), Engine(model, blocks=5)
     assert texts(narrow) == texts(roomy)
     assert narrow.preempted > 0 and narrow.pool.free == 5
 
 
-@pytest.mark.full
 def test_known_beginnings_and_texts_that_another_engine_began(model: Model) -> None:
     start = prompts(1, 41)[0] * 40
     engine, sampling = Engine(model), Sampling(seed=4)

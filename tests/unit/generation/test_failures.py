@@ -23,7 +23,6 @@ def healthy_requests() -> list[Request]:
     return [Request([5 + n] * (n + 1), 3, Sampling(seed=n), stop) for n in range(4)]
 
 
-@pytest.mark.quick("c-int8")
 @pytest.mark.parametrize("cache", ["float", "int8"])
 def test_non_finite_logits_fail_only_their_sequence(ops: Any, cache: Any) -> None:
     source = model()

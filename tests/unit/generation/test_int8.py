@@ -50,7 +50,6 @@ def test_perplexity_hardly_changes(of: Model, cache: CacheKind) -> None:
     assert found != exact and found == pytest.approx(exact, rel=0.01)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("of", [MODEL, SMALL])
 def test_a_text_depends_on_nothing_beside_it(of: Model) -> None:
     requests = [

@@ -14,7 +14,6 @@ from mpidl.usercode.code import CAUSAL_LM, Code
 from tests.support.tiny_models import make_tokenizer
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("is_shipped", "batch", "expected"),
     [

@@ -18,7 +18,6 @@ def counts(draws: int = 1500, **options: Any) -> np.ndarray:
     return np.bincount(found, minlength=5) / draws
 
 
-@pytest.mark.quick("options6-wanted6")
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [

@@ -78,7 +78,6 @@ def generate(model):
     return model.generate(input_ids=TOKENS[:1], max_new_tokens=8, do_sample=False).tolist()
 
 
-@pytest.mark.exhaustive("llama", "mixtral")
 @pytest.mark.parametrize("kind", MODELS)
 def test_a_folder_equals_that_of_save_pretrained_without_the_base(train, kind, capsys):
     trained = train(kind)
@@ -96,7 +95,6 @@ def test_a_folder_equals_that_of_save_pretrained_without_the_base(train, kind, c
     assert compute_logits(load_model("tuned-0.1B")).equal(compute_logits(trained))
 
 
-@pytest.mark.exhaustive("dora", "embedding")
 @pytest.mark.parametrize(
     "adapter", ["lora", "dora", "pissa", "bias", "embedding", "head", "tokens", "ia3"]
 )
@@ -119,7 +117,6 @@ def test_a_16_bit_base_is_merged_in_float32_and_rounded_once(train):
         torch.testing.assert_close(load_model(folder).state_dict(), rounded, rtol=0, atol=0)
 
 
-@pytest.mark.exhaustive("lora")
 @pytest.mark.parametrize("adapter", ["lora", "dora", "embedding", "head", "prompt"])
 def test_an_adapter_is_exported_without_reading_the_base(train, adapter, monkeypatch, capsys):
     trained, sizes, read = train(adapter=adapter, dtype="bfloat16"), [], ckpt.StoredWeights.read

@@ -9,7 +9,6 @@ import mpidl
 from mpidl.cli.main import main
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.full
 MODULE = """
 from torch import nn
 

@@ -9,7 +9,6 @@ import pytest
 from tests.support.data.planned import make_runner, read_dataset, write_arrays
 
 run = pytest.fixture(make_runner, name="run")
-pytestmark = pytest.mark.full
 FNO = 'model = {name = "fno", width = 4, modes = 2, depth = 1}'
 STEP = """
 import torch
@@ -36,7 +35,6 @@ def read_table(path):
     return list(csv.DictReader(Path(path).read_text().splitlines()))
 
 
-@pytest.mark.quick
 def test_a_split_of_tables_joins_to_its_rows(run):
     for name in "ab":
         rows = [f"{name}{n}x,{n * n / 7},{n % 2}" for n in range(30)]

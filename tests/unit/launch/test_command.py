@@ -39,7 +39,6 @@ def facts(rank: int | None) -> list[dict[str, object]]:
     return json.loads(Path(f"facts-{rank}.json").read_text())  # type: ignore[no-any-return]
 
 
-@pytest.mark.quick("script")
 @pytest.mark.parametrize("target", [["code/train.py"], ["-m", "package"]], ids=["script", "module"])
 def test_the_script_sees_what_python_gives_it(target: list[str]) -> None:
     for path in Path("code/train.py"), Path("package/__main__.py"):
@@ -56,7 +55,6 @@ def test_the_script_sees_what_python_gives_it(target: list[str]) -> None:
     assert not list(run.glob(".start*"))
 
 
-@pytest.mark.full
 def test_mpirun_does_not_confine_a_rank_to_one_core() -> None:
     Path("train.py").write_text(DESCRIBES)
     assert finish(start(2, "mpidl", "launch", "train.py")).status == 0
@@ -65,7 +63,6 @@ def test_mpirun_does_not_confine_a_rank_to_one_core() -> None:
     assert job.status == 1 and job.err.count("--ntasks-per-node 4") == 1
 
 
-@pytest.mark.quick("one rank")
 @pytest.mark.parametrize(
     ("code", "status", "term"),
     [
@@ -94,7 +91,6 @@ def test_a_finished_run_is_reported_as_complete(capfd: pytest.CaptureFixture[str
     assert has_line(capfd.readouterr().err, "step 48", "complete")
 
 
-@pytest.mark.full
 def test_mpi_belongs_to_the_script() -> None:
     code = "import h5py\nfrom mpi4py import MPI\nassert MPI.COMM_WORLD.allreduce(1) == 2\n"
     Path("train.py").write_text(code)
@@ -117,7 +113,6 @@ sys.exit(75)
 """
 
 
-@pytest.mark.full
 def test_ranks_have_time_to_save_after_a_signal() -> None:
     Path("train.py").write_text(HANDLES)
     command = ["mpidl", "launch", "--nproc-per-node=2", "--max-restarts=1", "train.py"]

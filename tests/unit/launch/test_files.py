@@ -59,7 +59,6 @@ def launch(capfd):
     return run
 
 
-@pytest.mark.full
 def test_each_experiment_continues_its_own_checkpoints(launch):
     assert launch("train.py") == "aa"
     for options in "", "--max-restarts 2":
@@ -74,7 +73,6 @@ def test_each_experiment_continues_its_own_checkpoints(launch):
     assert launch("--run-dir b train.py --seed b --resume=mine") == "mb"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("release", "result"), [("0.5.0", "bb"), ("0.6.0", "aa")])
 def test_the_rules_of_earlier_releases_can_be_selected(launch, monkeypatch, release, result):
     monkeypatch.setenv("MPIDL_COMPAT", release)
@@ -82,7 +80,6 @@ def test_the_rules_of_earlier_releases_can_be_selected(launch, monkeypatch, rele
     assert launch("--run-dir b train.py --seed b") == result
 
 
-@pytest.mark.quick("1")
 @pytest.mark.parametrize("epoch", [0, 1])
 def test_a_restart_ignores_the_file_of_another_program(launch, monkeypatch, epoch):
     other = "os.system('mkdir logs/version_9; printf x >logs/version_9/last.ckpt')"
@@ -93,7 +90,6 @@ def test_a_restart_ignores_the_file_of_another_program(launch, monkeypatch, epoc
     assert "not verified" in read_verification(Path("run")).latest
 
 
-@pytest.mark.full
 def test_the_pattern_serves_a_writer_that_is_not_seen(launch):
     code = (
         "import os, sys\nos.system('mkdir -p logs/a; echo >logs/a/last.ckpt')\nprint(sys.argv[2])"
@@ -102,7 +98,6 @@ def test_the_pattern_serves_a_writer_that_is_not_seen(launch):
     assert launch("--max-restarts 1 train.py").endswith("logs/a/last.ckpt")
 
 
-@pytest.mark.full
 def test_simultaneous_jobs_need_only_different_folders(launch):
     hook = "while state and not Path('go').exists(): time.sleep(0.02)"
     command = ["mpidl", "launch", *OPTIONS, "train.py"]
@@ -183,7 +178,6 @@ for step, x in zip(range(first + 1, 9), torch.utils.data.DataLoader(torch.arange
 """
 
 
-@pytest.mark.full
 def test_a_kill_during_a_save_repeats_only_the_steps_since_the_previous_one(launch):
     require("torch")
     Path("train.py").write_text(KILLED)
@@ -209,7 +203,6 @@ time.sleep(600)
 """
 
 
-@pytest.mark.exhaustive("kill")
 @pytest.mark.parametrize(
     ("fault", "status"), [("os.kill(os.getpid(), 9)", 137), ("1 / 0", 1)], ids=["kill", "error"]
 )
@@ -243,7 +236,6 @@ for attempt in range(100):
 """
 
 
-@pytest.mark.exhaustive
 def test_kills_at_random_moments_lose_no_completed_save(launch):
     require("torch")
     Path("train.py").write_text(KILLS)
@@ -261,7 +253,6 @@ while "hangs" not in str(read_verification(Path("run")).lines):
 """
 
 
-@pytest.mark.full
 def test_a_hang_is_shown_while_it_lasts(launch):
     Path("train.py").write_text(HANGS)
     launch("--run-dir run train.py")

@@ -121,7 +121,6 @@ def restart(monkeypatch):
     return run
 
 
-@pytest.mark.quick("shuffled-4", "unshuffled-0")
 @pytest.mark.parametrize("overrun", [0, 1, 4])
 @pytest.mark.parametrize("name", CORRECT)
 def test_a_correct_script_gets_no_warning(restart, name, overrun):

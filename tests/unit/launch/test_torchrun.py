@@ -83,7 +83,6 @@ def test_a_command_on_path_with_logs_per_rank(tmp_path, monkeypatch, capfd):
     assert logs == {"0/stdout.log": "id 0\n", "1/stdout.log": "id 1\n", "1/stderr.log": "hidden\n"}
 
 
-@pytest.mark.full
 def test_another_language_needs_no_python(capfd):
     assert main(["launch", "sh"]) == 1
     assert main(["launch", "--no-python", "sh", "-c", "echo $WORLD_SIZE; exit 3"]) == 3
@@ -100,7 +99,6 @@ open(f"rank {line}", "w").close()
 """
 
 
-@pytest.mark.exhaustive("static")
 @pytest.mark.parametrize("backend", ["static", "c10d"])
 def test_launchers_of_two_nodes_restart_together(backend):
     require("torch")
@@ -114,7 +112,6 @@ def test_launchers_of_two_nodes_restart_together(backend):
     assert sorted(map(str, Path().glob("rank *"))) == expected
 
 
-@pytest.mark.full
 def test_a_breakpoint_on_rank_1_has_the_launchers_streams():
     code = "from mpi4py import MPI\nif MPI.COMM_WORLD.rank: breakpoint()\nMPI.COMM_WORLD.barrier()"
     Path("train.py").write_text(code)
@@ -136,7 +133,6 @@ time.sleep(600)
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("number", "status"), [(9, -9), (15, 143), (2, 130)])
 def test_no_process_outlives_the_launcher(number, status):
     Path("train.py").write_text(STUBBORN)
@@ -149,7 +145,6 @@ def test_no_process_outlives_the_launcher(number, status):
         assert process.returncode == status and len(list(Path().glob("ready-*"))) == 4
 
 
-@pytest.mark.full
 def test_a_thread_does_not_keep_a_failed_rank_alive():
     Path("train.py").write_text("import threading\nthreading.Timer(600, int).start()\n1 / 0")
     assert main(["launch", "--hang-timeout=1", "train.py"]) == 1
@@ -167,7 +162,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.exhaustive("fork")
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_workers_survive_stop_signals_and_end_with_their_rank(method, capfd):
     require("torch")
@@ -185,7 +179,6 @@ if not sys.argv[1:]:
 """
 
 
-@pytest.mark.full
 def test_two_jobs_never_write_the_same_checkpoints(capfd):
     Path("train.py").write_text(WRITES)
     second = ["launch", "--checkpoints=./out/a/*.pt", "train.py", "--short"]
@@ -207,14 +200,12 @@ os.kill(os.getpid(), 9)
 """
 
 
-@pytest.mark.full
 def test_tee_prints_the_last_lines_of_a_killed_rank():
     Path("train.py").write_text(KILLED)
     with launched("--tee 3", stdout=subprocess.PIPE) as process:
         assert process.communicate(timeout=LIMIT)[0] == b"[default0]: 5%\n[default0]:end\n"
 
 
-@pytest.mark.full
 def test_an_unwritable_log_directory_is_named(capfd):
     Path("train.py").touch()
     assert main(["launch", "--log-dir=train.py/logs", "train.py"]) == 1
@@ -236,7 +227,6 @@ time.sleep(600)
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("handler", "status"), [("lambda *_: sys.exit(time.sleep(0.5))", 0), ("signal.SIG_IGN", 143)]
 )
@@ -248,7 +238,6 @@ def test_only_a_handler_gets_more_than_the_default_timeout(handler, status, monk
     assert explicit.shutdown_timeout is not SHUTDOWN_SECONDS
 
 
-@pytest.mark.full
 def test_the_master_port_applies_beside_an_endpoint_if_it_is_free(capfd):
     Path("train.py").write_text("import os\nprint(os.environ['MASTER_PORT'])")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -258,7 +247,6 @@ def test_the_master_port_applies_beside_an_endpoint_if_it_is_free(capfd):
     assert main(line.split()) == 0 and int(capfd.readouterr().out) == port
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_ranks_of_0_5_have_the_terminal(ranks, monkeypatch):
     monkeypatch.setenv("MPIDL_COMPAT", "0.5.0")

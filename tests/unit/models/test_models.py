@@ -86,7 +86,6 @@ def train(
     return losses
 
 
-@pytest.mark.quick("mlp")
 @pytest.mark.parametrize("name", sorted(set(MODELS) - {"resnet18"}))  # a deeper "resnet"
 def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch) -> None:
     shape, classes, _ = TASKS[name]
@@ -114,7 +113,6 @@ def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.Monk
     )
 
 
-@pytest.mark.quick("mlp")
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
     model, loss = make(name, NumpyOps())
@@ -126,7 +124,6 @@ def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
     assert losses[-1] < part * losses[0], (losses[0], losses[-1])
 
 
-@pytest.mark.quick("c-cnn")
 @pytest.mark.parametrize("name", ["cnn", "gpt", "resnet", "lstm", "fno"])
 def test_the_backends_train_alike(ops: Ops, name: str, rng: np.random.Generator) -> None:
     """Float32 on this backend against float64 in plain NumPy, a few steps."""

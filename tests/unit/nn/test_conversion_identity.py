@@ -55,7 +55,6 @@ FUNCTIONS = {
 }
 
 
-@pytest.mark.quick("relu6", "silu by exp", "hard swish")
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_functions_are_recognized_by_their_formula(name):
     function, kinds = FUNCTIONS[name]
@@ -112,7 +111,6 @@ DYNAMIC = {
 }
 
 
-@pytest.mark.quick("attribute", "numpy", "values", "len", "mode")
 @pytest.mark.parametrize("name", DYNAMIC)
 def test_python_decisions_are_rejected_without_a_trace(name):
     function, cause = DYNAMIC[name]
@@ -131,7 +129,6 @@ def validate(module, x):
     return F.rms_norm(x, (4,), module.scale) if x.shape[0] > 0 else x
 
 
-@pytest.mark.full
 def test_assertions_and_real_samples_are_accepted():
     module = Dynamic(validate)
     module.scale = nn.Parameter(torch.ones(4))
@@ -210,7 +207,6 @@ class Attention(nn.Module):
         return self.out(F.scaled_dot_product_attention(*heads).transpose(1, 2).flatten(2))
 
 
-@pytest.mark.full
 def test_fused_projections_are_frozen_together():
     make_layers = OwnCounterpart(Attention, (3, 4), "Attention").make_layers
     model = Model(make_layers(), (3, 4), NumpyOps(), frozen=["[qkv]"])

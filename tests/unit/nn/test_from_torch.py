@@ -188,7 +188,6 @@ MODULES: dict[str, tuple[Callable[[], Any], tuple[int, ...]]] = {
 }
 
 
-@pytest.mark.quick("lstm last step", "volumes", "gated", "upsampled", "attention written out")
 @pytest.mark.parametrize("name", MODULES)
 def test_a_step_is_that_of_the_module(name: str) -> None:
     """`from_torch` compares outputs and gradients itself; here both take a step of training."""

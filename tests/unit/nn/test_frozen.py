@@ -70,7 +70,6 @@ def test_tied_parameters_are_frozen_together(ops: Any) -> None:
     assert list(model.parameters.slots) == ["dense1.weight", "dense1.bias"]
 
 
-@pytest.mark.full
 def test_parameters_of_a_pytorch_module_are_frozen_by_its_names() -> None:
     """Its own are the same as with requires_grad=False."""
     torch = pytest.importorskip("torch")

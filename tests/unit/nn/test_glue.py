@@ -71,7 +71,6 @@ def compute_gradients(ops, seed):
     return output, ops.to_host(dx), ops.to_host(model.parameters.gradients)
 
 
-@pytest.mark.quick("0", "1")
 @pytest.mark.parametrize("seed", range(40))
 def test_drawn_blocks_equal_the_cpu(gpu_ops, seed):
     pairs = zip(compute_gradients(gpu_ops, seed), compute_gradients(NumpyOps(), seed), strict=True)
@@ -91,7 +90,6 @@ def test_a_transformer_block_needs_no_kernel_for_its_residuals(gpu_ops, monkeypa
     assert calls.operations == calls.copies == 0
 
 
-@pytest.mark.quick("True-False-options0")
 @pytest.mark.parametrize("options", [{}, {"class_weights": (0.5, 2.0, 1.0) * 87}])
 @pytest.mark.parametrize(("tied", "bias"), [(True, False), (True, True), (False, True)])
 def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):
@@ -116,7 +114,6 @@ def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):
         np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.full
 def test_a_loss_with_channel_weights_is_captured(gpu_ops):
     model = nn.Model([nn.Dense(3)], (4,), gpu_ops)
     passes = TrainingPasses(model, nn.MSELoss(gpu_ops, weights=(1.0, 2.0, 0.5)), graphs=True)

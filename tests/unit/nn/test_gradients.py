@@ -78,7 +78,6 @@ def test_model_gradients(ops: Ops, name: str, rng: np.random.Generator) -> None:
     check_gradients(model, rng.standard_normal((3, 8, 8, 1)), rng.integers(0, 4, 3), rng)
 
 
-@pytest.mark.quick("c-mlp")
 @pytest.mark.parametrize("name", ["cnn", "mlp"])
 def test_the_backends_train_alike(ops: Ops, name: str, rng: np.random.Generator) -> None:
     """Ten float32 steps end in the same loss as pure float64 NumPy."""

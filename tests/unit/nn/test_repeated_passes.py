@@ -155,7 +155,6 @@ def test_sequence_models_are_replayed_exactly(make, rng):
             replayed.run(x, y, 3, None)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("use_c", [True, False], ids=["C", "NumPy"])
 def test_every_layer_works_in_pooled_memory_and_in_replays(use_c, rng, monkeypatch):
     monkeypatch.setattr(host_memory, "POOLED_BYTES", 1)

@@ -23,7 +23,6 @@ def two_heads() -> list[Layer]:
     return [tokens, Recompute(Residual(inside)), LayerNorm(), Dense(VOCABULARY, tied=tokens)]
 
 
-@pytest.mark.quick("two_heads")
 @pytest.mark.parametrize(
     "make",
     [

@@ -128,7 +128,6 @@ def test_random_masks_follow_from_seed_step_and_micro_batch(ops: Any) -> None:
         assert not np.array_equal(first, masks(*other))
 
 
-@pytest.mark.full
 def test_compiled_modules_share_statistics_as_others(
     rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,7 +217,6 @@ class Growing(nn.Module):  # type: ignore[name-defined,misc]
         return x * self.scale[:1]
 
 
-@pytest.mark.full
 def test_a_parameter_that_gets_another_shape_in_training_is_named() -> None:
     _, made = model(NumpyOps(), lambda: Growing("resized"))
     y, backward = made.forward(np.ones((3, 4), np.float32), train=True)

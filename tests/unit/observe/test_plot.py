@@ -46,7 +46,6 @@ KINDS: dict[str, Callable[[Path], None]] = {
 }
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_plot_is_drawn(tmp_path: Path, kind: str) -> None:
     KINDS[kind](tmp_path / "a.svg")

@@ -55,7 +55,6 @@ def test_kinds(name: str) -> None:
     assert [draw.__name__ for _, _, draw in rows] == [f"_draw_{kind}" for kind in kinds]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("start", range(0, len(KINDS), 5))
 def test_all_kinds_can_be_drawn(tmp_path: Path, start: int) -> None:
     part = list(KINDS.items())[start : start + 5]
@@ -110,7 +109,6 @@ def test_numbers_and_names_stand_above(tmp_path: Path) -> None:
     assert (tmp_path / "a.png").stat().st_size > 1000
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e308, -1e308])
 def test_values_that_cannot_be_drawn(tmp_path: Path, value: float) -> None:
     arrays = {"f": np.full((2, 6, 6), value), "l": np.full((2, 6), value)}

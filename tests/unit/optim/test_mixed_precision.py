@@ -54,7 +54,6 @@ def losses(ops: Any, which: int, compute: Any, steps: int = 4) -> list[float]:
     return found
 
 
-@pytest.mark.quick("lstm-bfloat16")
 @pytest.mark.parametrize("compute", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("which", range(len(MODELS)), ids=[name for name, _, _ in MODELS])
 def test_16_bits_learn_as_32_do(gpu_ops: Any, which: int, compute: Any) -> None:

@@ -80,7 +80,6 @@ def test_ranks_that_divide_layers_do_less_each(axis: str) -> None:
     assert not whole.messages and {one.axis for one in part.messages} == {axis}
 
 
-@pytest.mark.full
 def test_memory_decides_what_is_possible() -> None:
     roomy = compare_meshes(JOB, NODE, 8)
     assert roomy[0].mesh == Mesh(data=8)

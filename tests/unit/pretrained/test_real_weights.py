@@ -10,7 +10,7 @@ from mpidl.generation import Sampling
 from tests.paths import ROOT
 from tests.support.inference.pretrained import opened, predict
 
-pytestmark = [pytest.mark.exhaustive, pytest.mark.peer, pytest.mark.usefixtures("online")]
+pytestmark = [pytest.mark.peer, pytest.mark.usefixtures("online")]
 transformers = pytest.importorskip("transformers")
 PAGE = (ROOT / "docs/architecture.md").read_text()
 TEXTS = [*PAGE.split(". ")[:40], PAGE, "", "  Größe  über 日本語\n"]  # the page is too long

@@ -48,7 +48,6 @@ def test_epsilon_never_exceeds_the_tables_of_tensorflow_privacy() -> None:
         assert found is not None and 0.8 * published < found <= published
 
 
-@pytest.mark.quick("rdp")
 @pytest.mark.parametrize("accountant", ["rdp", "pld"])
 def test_a_shuffle_counts_each_sample_once_an_epoch(accountant: Any) -> None:
     run = replace(BASE, sampling="shuffle", accountant=accountant, noise=4.0, samples=2500)

@@ -75,7 +75,6 @@ def make(name: str, ops: Any, rng: Any) -> tuple[Model, Any, Any, Any]:
     return model, CrossEntropy(ops), ops.to_device(x), ops.to_device(y)
 
 
-@pytest.mark.quick("c-series-100.0")
 @pytest.mark.parametrize("clip", [0.3, 1.5, 100.0])
 @pytest.mark.parametrize("name", list(MODELS))
 def test_the_sum_is_that_of_clipped_samples(name: str, clip: float, ops: Any, rng: Any) -> None:

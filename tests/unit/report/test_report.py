@@ -248,7 +248,6 @@ def test_several_runs_beside_each_other(tmp_path: Path) -> None:
     assert "29 runs" in shown.text and "optim.lr" in shown.text and not shown.open
 
 
-@pytest.mark.full
 def test_a_long_run_makes_a_small_page(tmp_path: Path) -> None:
     folder = write_run(tmp_path / "run", FALLING * 1000, ranks=[STEP] * 3000)
     assert len(render([read_facts(folder)])) < 300_000

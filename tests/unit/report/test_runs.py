@@ -81,7 +81,6 @@ def test_what_is_no_run(tmp_path: Path) -> None:
         read_run(write(tmp_path / "a", "auto", 0.1))
 
 
-@pytest.mark.full
 def test_many_runs_make_a_plot_of_usual_size(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     folders = [

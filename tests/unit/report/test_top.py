@@ -100,7 +100,6 @@ def test_values_as_blocks() -> None:
     assert spark([0.0, float("nan"), 1.0], 10) == "▁ █" and spark([float("inf")], 10) == ""
 
 
-@pytest.mark.full
 def test_q_leaves(tmp_path: Path) -> None:
     """On a real terminal; the screen of before is there again."""
     folder = run_of(tmp_path)

@@ -40,13 +40,11 @@ def test_every_name_of_the_interface_is_on_a_page():
     assert [name for name in names if f"### `{name}`" not in text] == []
 
 
-@pytest.mark.full
 def test_the_pages_are_up_to_date():
     stale = [page.name for page, text in api_reference.pages().items() if page.read_text() != text]
     assert stale == [], "run scripts/document.py"
 
 
-@pytest.mark.full
 def test_public_names_have_docstrings_and_the_most_used_have_examples():
     pytest.importorskip("torch")
     docstrings = {
@@ -60,7 +58,6 @@ def test_public_names_have_docstrings_and_the_most_used_have_examples():
     assert [name for name in MOST_USED if ">>>" not in docstrings[f"mpidl.{name}"]] == []
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("group", ["numpy", "torch"])
 def test_examples_run(group):
     """Run them in a new process, because they initialize MPI and install signal handlers."""

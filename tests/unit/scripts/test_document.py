@@ -22,14 +22,12 @@ def document(monkeypatch: pytest.MonkeyPatch) -> Any:
     return document
 
 
-@pytest.mark.full
 def test_the_pages_are_up_to_date(document: Any) -> None:
     for page in document.PAGES:
         text = page.read_text()
         assert "<!-- begin" in text and document.update(text) == text, "run scripts/document.py"
 
 
-@pytest.mark.full
 def test_a_page_that_is_not_is_found(document: Any) -> None:
     text = document.PAGE.read_text()
     old = text.replace("| `lr` | 0.05 |", "| `lr` | 0.06 |")

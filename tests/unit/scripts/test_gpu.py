@@ -39,7 +39,6 @@ def run(script: str, *args: str, folder: Path) -> subprocess.CompletedProcess[st
     )
 
 
-@pytest.mark.full
 def test_counts_of_a_step_without_a_gpu(tmp_path: Path) -> None:
     done = run("bench/gpu/run.py", "--dry", "--models", "fno", folder=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -54,7 +53,6 @@ def test_one_line_where_no_gpu_answers(script: str, tmp_path: Path) -> None:
     assert done.stderr.startswith("no GPU to ") and "Traceback" not in done.stderr
 
 
-@pytest.mark.full
 def test_all_tables_have_their_numbers(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -89,7 +87,6 @@ gpu_exchange.measure(gpu.row, time.monotonic() + 60, (1 << 16, 1 << 18))
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("bare", "words", "ways"),
     [
@@ -129,7 +126,6 @@ def test_one_gpu_has_nothing_to_exchange(capsys: pytest.CaptureFixture[str]) -> 
     assert "nothing" in capsys.readouterr().out
 
 
-@pytest.mark.full
 def test_whole_steps_are_compared_with_the_cpu(tmp_path):
     done = run("test_gpu.py", "--dry", "--steps", "FNO", folder=tmp_path)
     assert done.returncode == 0 and done.stdout.count("ok ") == 2, done.stdout + done.stderr

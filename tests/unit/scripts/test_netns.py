@@ -5,11 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from tests.support.hosts import Hosts
 
-pytestmark = pytest.mark.full
 # Both hosts read the page before either writes it back.
 UPDATE_ONE_PAGE = """
 import os, sys, time

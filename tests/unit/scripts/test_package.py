@@ -9,14 +9,12 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from tests.paths import ROOT
 
 
-@pytest.mark.full
 def test_each_module_and_kernel_is_installed(tmp_path: Path) -> None:
     """A folder that setuptools does not find is missed on other machines only."""
     command = [sys.executable, "setup.py", "-q", "egg_info", "--egg-base", str(tmp_path)]
@@ -47,7 +45,6 @@ while [ "$1" != -o ]; do shift; done; : >"$2"
 """
 
 
-@pytest.mark.full
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.parametrize(
     ("rejected", "kernels", "levels"),
@@ -64,6 +61,7 @@ def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels,
     (tmp_path / "old-cc").write_text(COMPILER)
     folders = ["--build-lib", str(tmp_path / "lib"), "--build-temp", str(tmp_path / "temp")]
     variables = {"CC": f"bash {tmp_path}/old-cc", "REJECTED": rejected, "MPIDL_KERNELS": kernels}
+    variables["XDG_CACHE_HOME"] = str(tmp_path / "cache")
     done = subprocess.run(
         [sys.executable, "setup.py", "-q", "build_ext", *folders],
         cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, timeout=100,
@@ -73,15 +71,13 @@ def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels,
     assert ("MPIDL_KERNELS" in done.stderr) == (levels is None)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.skipif(not shutil.which("clang"), reason="Clang is not installed")
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.parametrize("level", ["v2", "v3", "v4"])
 def test_clang_builds_the_kernels(tmp_path, monkeypatch, level):
     # The compilers of Cray, AMD and Intel are based on Clang, which lacks some GCC builtins.
     monkeypatch.setenv("CC", "clang")
-    with mock.patch("setuptools.setup"):
-        setup = runpy.run_path(str(ROOT / "setup.py"))
-    flags = [*setup["FLAGS"], *setup["X86_LEVELS"][level][-1], "-O0", "-Wl,--no-undefined"]
-    setup["build_library"](tmp_path / "kernels.so", flags)
+    build = runpy.run_path(str(ROOT / "kernels/build.py"))
+    flags = [*build["FLAGS"], *build["X86_LEVELS"][level][-1], "-O0", "-Wl,--no-undefined"]
+    build["build_library"](tmp_path / "kernels.so", flags)
     assert b"mpidl_convolve_f32" in (tmp_path / "kernels.so").read_bytes()

@@ -27,8 +27,14 @@ BARE = {  # a machine on which nothing may be installed, without Debian's packag
 INSTALLED = {"dpkg-query": "echo installed"}
 PIP = """
 import os, sys
+if sys.argv[1] == "config":
+    sys.exit(print(os.environ.get("PIP_SETTINGS", "global.index-url='the mirror of the site'")))
 with open(os.environ["PIP_CALLS"], "a") as file:
     file.write(" ".join(sys.argv[1:]) + "\\n")
+if sys.argv[-1].startswith("uv=="):
+    os.symlink(os.environ["MOCK_UV"], sys.prefix + "/bin/uv")
+if "-e" in sys.argv:
+    print(os.environ["MPIDL_KERNELS"], file=open(sys.prefix + "/levels", "w"), end="")
 if os.environ.get("PIP_FAILS", "none") in sys.argv:
     sys.exit(os.environ.get("PIP_SAYS", "pip fails"))
 """
@@ -48,10 +54,12 @@ class SetUp:
         (pip / "__main__.py").write_text(PIP)
         python = folder / "python-of-the-site"
         bare = f'[ "$2" = venv ] && set -- "$@" --without-pip\nexec "{sys.executable}" "$@"'
-        self._write(python, bare)
+        self._write(python, f'[ "$1" = kernels/build.py ] && exit\n{bare}')
         self.env = os.environ | {
             "PATH": f"{self.commands}:{os.environ['PATH']}",
             **dict.fromkeys(("LOADEDMODULES", "MPIDL_MPI", "USE_SUDO", "CC"), ""),
+            "MPIDL_KERNELS": "",
+            "MOCK_UV": str(self.commands / "mock-uv"),
             "MPIDL_VENV": str(self.venv),
             "PYTHON": str(python),
             "PYTHONPATH": str(pip.parent),
@@ -92,7 +100,6 @@ def own(tmp_path: Path) -> SetUp:
     return SetUp(tmp_path)
 
 
-@pytest.mark.full
 def test_each_stage_is_done_once(own: SetUp) -> None:
     done = own.run(INSTALLED)
     assert done.returncode == 0, done.stderr
@@ -110,7 +117,6 @@ def test_each_stage_is_done_once(own: SetUp) -> None:
     assert own.installed == ["install ."]
 
 
-@pytest.mark.full
 def test_a_stage_that_failed_is_done_again(own: SetUp) -> None:
     failed = own.run(BARE, PIP_FAILS="--require-hashes")
     assert failed.returncode != 0 and own.installed == ["install requirements/run.txt"]
@@ -124,7 +130,6 @@ def test_a_stage_that_failed_is_done_again(own: SetUp) -> None:
     assert "install requirements/dev.txt" in own.installed and "install ." not in own.installed
 
 
-@pytest.mark.full
 def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) -> None:
     own._write(own.commands / "sbatch", "")  # on a cluster, it gets all levels of the kernels
     done = own.run(INSTALLED, "run")
@@ -136,7 +141,6 @@ def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) ->
     assert own.run(INSTALLED, "run").stdout == "" and own.installed == []
 
 
-@pytest.mark.full
 def test_without_root_or_a_compiler_it_installs_and_calls_no_sudo(own):
     done = own.run(BARE | {"cc": "exit 127"})
     assert done.returncode == 0 and done.stderr == ""
@@ -157,13 +161,34 @@ def test_sudo_is_used_only_on_request(own):
         ("surprise", "surprise"),
     ],
 )
-def test_missing_pytorch_fails_with_its_cause_except_for_tests(own, pip_says, term):
+def test_missing_pytorch_fails_with_its_cause(own, pip_says, term):
     venv.create(own.venv, symlinks=True)
     failure = {"PIP_FAILS": "install", "PIP_SAYS": pip_says}
     done = own.run(BARE, "torch", **failure)
     cause, remedy = done.stderr.splitlines()[-2:]
     assert done.returncode != 0 and "torch" in cause and REMEDY in remedy and term in cause + remedy
-    assert own.run(BARE, "torch-if-possible", **failure).returncode == 0
+
+
+def test_the_core_tests_need_only_native_kernels_and_may_lack_pytorch(own):
+    path = f"{own.commands}:/usr/bin:/bin"  # without the guards of the scheduler's commands
+    done = own.run(INSTALLED, "tests", PIP_FAILS="torch==2.13.0", PATH=path)
+    assert done.returncode == 0, done.stderr
+    packages = "requirements/run.txt", ".", "requirements/dev.txt", "torch==2.13.0"
+    assert own.installed == [f"install {name}" for name in packages]
+    own.run(INSTALLED | {"qsub": ""}, "tests", PATH=path)
+    assert (own.venv / "levels").read_text() == ""  # a cluster gets all levels
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_uv_installs_the_lock_files_and_pip_takes_over(own, status):
+    uv = {"mock-uv": f'echo "uv $*" >>"$PIP_CALLS"; exit {status}'}
+    done = own.run(INSTALLED | uv, "tests", PIP_SETTINGS="global.cert='/etc/certificates'")
+    assert done.returncode == 0, done.stderr
+    for lock in ("requirements/run.txt", "requirements/dev.txt"):
+        assert f"uv {lock}" in own.installed
+        assert (f"install {lock}" in own.installed) == (status != 0)
+    assert own.installed[-1] == "install torch==2.13.0"
+    assert own.calls.read_text().count("--require-hashes") == 2 + 2 * status
 
 
 def test_any_other_failure_ends_with_a_remedy(own):
@@ -180,7 +205,6 @@ def test_no_python_is_said_clearly(own: SetUp) -> None:
     assert own.installed == []
 
 
-@pytest.mark.full
 def test_loaded_mpi_replaces_that_of_pypi(own):
     failed = own.run(INSTALLED, "run", LOADEDMODULES="gcc/12:cray-mpich/8.1.28")
     assert failed.returncode != 0 and "MPIDL_MPI" in failed.stderr  # there is no mpi4py yet

@@ -213,7 +213,6 @@ def test_weights_have_to_be_signed(tmp_path: Path, key: Path, strict: SecurityCo
         pass
 
 
-@pytest.mark.full
 def test_without_the_section_nothing_is_loaded() -> None:
     code = (
         "import sys, mpidl.cli.main, mpidl.train.trainer, mpidl.inference.jobs.job\n"

@@ -238,7 +238,6 @@ def test_rollback(tmp_path: Path) -> None:
     assert has_finding(logs, 0, r"missing.*\bb\b.* 8 ", heads)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("file", ["a.jsonl", "a.heads.jsonl"])
 def test_every_flipped_bit_is_found(folder: Path, file: str) -> None:
     path, draw = folder / file, random.Random(1)
@@ -356,7 +355,6 @@ details = st.dictionaries(
 )
 
 
-@pytest.mark.full
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.text(max_size=30), details, st.integers(0, 99))
 def test_records_come_back(text: str, values: dict[str, Any], rank: int) -> None:

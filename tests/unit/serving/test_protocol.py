@@ -67,7 +67,6 @@ def tensors() -> Any:
     )
 
 
-@pytest.mark.full
 @given(tensors())
 def test_raw_tensors_go_and_come_back(given_: tuple[str, np.ndarray]) -> None:
     name, array = given_

@@ -120,12 +120,9 @@ def _enforce(site, monkeypatch, policy, settings=""):
     monkeypatch.setenv("MPIDL_SECURITY", str(site.folder / "security.toml"))
 
 
-def _cases(quick=()):
+def _cases():
     cases = uses.COMMANDS | uses.ENTRY_POINTS | uses.TORCH_ENTRY_POINTS
-    return [
-        pytest.param(name, use, id=name.split()[0], marks=() if name in quick else pytest.mark.full)
-        for name, use in cases.items()
-    ]
+    return [pytest.param(name, use, id=name.split()[0]) for name, use in cases.items()]
 
 
 def _succeeds(name, use):
@@ -141,13 +138,13 @@ def test_every_command_and_entry_point_is_listed():
     assert {*mpidl._PUBLIC, *methods} - used - uses.OTHER_ENTRY_POINTS == set()
 
 
-@pytest.mark.parametrize(("name", "use"), _cases({"train", "predict", "index", "Run.fit", "fleet"}))
+@pytest.mark.parametrize(("name", "use"), _cases())
 def test_no_plaintext_is_left(name, use, scanner, curves):
     assert _succeeds(name, use)
     assert scanner.leaks() == []
 
 
-@pytest.mark.parametrize(("name", "use"), _cases({"fit", "fleet"}))
+@pytest.mark.parametrize(("name", "use"), _cases())
 def test_site_that_requires_signatures(name, use, scanner, own_site, monkeypatch):
     _enforce(own_site, monkeypatch, POLICY, STRICT)
     if name in ("bundle", "reproduce"):
@@ -161,7 +158,7 @@ def test_site_that_requires_signatures(name, use, scanner, own_site, monkeypatch
                 pass
 
 
-@pytest.mark.parametrize(("name", "use"), _cases({"report", "Reader", "Predictor"}))
+@pytest.mark.parametrize(("name", "use"), _cases())
 def test_site_that_denies_reading(name, use, scanner, own_site, monkeypatch):
     _enforce(own_site, monkeypatch, POLICY + DENIED)
     opened = []
@@ -171,7 +168,6 @@ def test_site_that_denies_reading(name, use, scanner, own_site, monkeypatch):
     assert [path for path in opened if "shard" in path.name or path.name == "fields.h5"] == []
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", uses.OTHER_COMMANDS)
 def test_other_commands_with_an_audit_log(name, scanner, own_site, monkeypatch):
     """`query` needs a server, and has such a test in test_query.py."""

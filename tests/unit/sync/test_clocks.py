@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -68,7 +67,6 @@ class Network:
             self.clocks.ask(index)
 
 
-@pytest.mark.full
 @given(st.integers(1, 5), st.sampled_from([0, 1, 2, 5, None]), EVENTS)
 @settings(max_examples=300, deadline=None)
 def test_the_bound_holds_and_every_gradient_counts_once(

@@ -113,7 +113,6 @@ def test_graphs_that_fall_apart_are_refused() -> None:
     assert 0 < custom.spectral_gap() < 1
 
 
-@pytest.mark.quick("exponential")
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "random", "complete"])
 def test_long_runs_keep_no_more_than_a_few_steps(kind: str) -> None:
     """The weights of a step are worked out once for all ranks, and forgotten."""

@@ -73,7 +73,6 @@ def through_file(state):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
-@pytest.mark.quick("shuffled", "generator", "lazy sampler", "unbatched", "subclass", "stream")
 @pytest.mark.parametrize("name", LOADERS)
 def test_a_loader_resumes_after_every_batch(name):
     torch.manual_seed(0)

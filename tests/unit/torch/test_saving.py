@@ -111,7 +111,6 @@ CASES: dict[str, tuple[Any, Any, Any]] = {
 }
 
 
-@pytest.mark.quick("values", "fields", "texts", "two")
 @pytest.mark.parametrize("name", CASES)
 def test_samples_and_targets_say_what_a_model_is_for(name: str) -> None:
     module, x, y = CASES[name]

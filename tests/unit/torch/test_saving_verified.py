@@ -122,7 +122,6 @@ def predict(module):
     return module.eval()(X.to(next(module.parameters()).dtype)).detach()
 
 
-@pytest.mark.quick("function", "state", "weight norm")
 @pytest.mark.parametrize("name", MODULES)
 def test_a_saved_module_predicts_the_same(name, capfd):
     module = MODULES[name]()
@@ -135,7 +134,6 @@ def test_a_saved_module_predicts_the_same(name, capfd):
     np.testing.assert_allclose(mpidl.load("saved").predict(X), predict(module), atol=1e-6)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["state", "spectral norm"])
 def test_fit_begins_with_all_state_of_a_module(name):
     module = MODULES[name]()
@@ -145,7 +143,6 @@ def test_fit_begins_with_all_state_of_a_module(name):
     torch.testing.assert_close(predict(run.module), predict(module))
 
 
-@pytest.mark.full
 def test_fit_takes_a_lazy_module_and_leaves_it_lazy():
     module = stack(lambda _: nn.LazyLinear(4))
     mpidl.fit(X.numpy(), Y.numpy(), model=module, **FAST)
@@ -177,7 +174,6 @@ def test_fit_rejects_a_module_that_it_cannot_rebuild():
     assert not list(Path().iterdir())
 
 
-@pytest.mark.full
 def test_a_difference_that_the_samples_do_not_show_is_a_warning(capfd):
     module = changed(Net(), lambda net: net.head.register_forward_hook(lambda *given: None))
     hvd.save_model("saved", module, X, Y)
@@ -204,7 +200,6 @@ class Branching(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.quick("values")
 @pytest.mark.parametrize("kind", ["values", "batch", "len", "operation"])
 def test_a_wrong_onnx_model_is_not_written(kind, capfd):
     hvd.save_model("saved", Branching(kind), X.abs(), Y)
@@ -214,7 +209,6 @@ def test_a_wrong_onnx_model_is_not_written(kind, capfd):
     assert not output.out and not Path("model.onnx").exists()
 
 
-@pytest.mark.full
 def test_onnx_exports_are_verified_on_given_samples_with_either_runtime(monkeypatch):
     np.save("x.npy", X.numpy())
     hvd.save_model("random", Branching("dropout"), X, Y)
@@ -225,7 +219,6 @@ def test_onnx_exports_are_verified_on_given_samples_with_either_runtime(monkeypa
     assert main(["export", "saved", "other.onnx", "--samples", "missing.npy"]) == 1
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["state", "float64"])
 def test_an_onnx_model_has_all_state_of_the_module(name, capfd):
     module = MODULES[name]()
@@ -252,7 +245,6 @@ def converted():
     return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.ReLU6(), nn.Linear(4, 1))
 
 
-@pytest.mark.quick("pytorch")
 @pytest.mark.parametrize("kernels", ["pytorch", "mpidl"])
 def test_exported_weights_are_the_state_dict(kernels):
     make = Typed if kernels == "pytorch" else converted

@@ -60,9 +60,7 @@ def test_a_state_of_0_5_0_keeps_its_order(data, shuffle):
     assert labels(shards) == [rows.tolist() for rows in window.rows]
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.exhaustive) for n in range(6, 150))]
-)
+@pytest.mark.parametrize("seed", range(150))
 def test_ranks_divide_an_epoch_and_resume_on_other_counts(data, monkeypatch, seed):
     rng = np.random.default_rng(seed)
     batch = int(rng.choice([10, 12, 19, 29, 60, 61]))

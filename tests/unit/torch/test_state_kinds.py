@@ -60,7 +60,6 @@ def assert_state_after(steps, outputs):
     assert list(itertools.compress(KINDS, ~is_restored)) == []
 
 
-@pytest.mark.full
 def test_a_resumed_run_has_every_kind(settings, capfd):
     assert main(["train", settings, "--set", "train.max_steps=1"]) == 0
     assert main(["train", settings, "--resume"]) == 0
@@ -84,7 +83,6 @@ def test_a_saved_model_has_every_kind():
     assert_state_after(3, mpidl.load("saved").predict(X))
 
 
-@pytest.mark.full
 def test_check_passes_with_every_kind(settings, capsys):
     assert main(["check", settings, "--json"]) == 0
     checks = json.loads(capsys.readouterr().out.splitlines()[-1])["checks"]

@@ -66,7 +66,6 @@ def run_killed(number: int, work: Callable[[], None]) -> int:
     return os.waitpid(child, 0)[1]
 
 
-@pytest.mark.full
 def test_a_kill_at_any_call_leaves_a_usable_run(tmp_path: Path, context: Any) -> None:
     statuses = []
     for number in range(1, 200):

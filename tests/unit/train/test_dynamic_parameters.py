@@ -29,7 +29,6 @@ def test_scaled_and_unscaled_steps_equal_pytorch(make_step, name, scale_loss):
     modules.assert_close(actual, modules.train_with_pytorch(kind, "sgd"))
 
 
-@pytest.mark.quick("Staged")
 @pytest.mark.parametrize("name", ["Branches", "Staged", "Constrained", "Tables"])
 def test_queued_device_steps_equal_pytorch(make_step, torch_ops, name):
     kind = getattr(modules, name)

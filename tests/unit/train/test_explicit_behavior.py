@@ -80,7 +80,6 @@ def test_unknown_direction_gives_a_warning(maximized: Any, warnings: int) -> Non
     assert sum("warning" in line and "task.maximize" in line for line in lines) == warnings
 
 
-@pytest.mark.quick("flag")
 @pytest.mark.parametrize(
     ("change", "name"),
     [

@@ -153,7 +153,6 @@ def test_observers_are_closed_after_an_error(folder: Path, context: Any) -> None
     assert recorder.events[-1] == "closed" and "finished" not in recorder.events
 
 
-@pytest.mark.quick("7-2")
 @pytest.mark.parametrize(("stop", "warmup"), [(7, 0), (12, 0), (5, 2), (7, 2)])
 def test_stopping_at_max_steps_does_not_use_up_patience(
     folder: Path, context: Any, stop: int, warmup: int

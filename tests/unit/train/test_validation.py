@@ -88,7 +88,6 @@ def test_a_run_without_a_complete_epoch_tests_its_last_checkpoint():
     assert result.test.checkpoint == result.checkpoint
 
 
-@pytest.mark.full
 def test_an_interrupted_run_is_tested_when_it_finishes():
     _, whole = train()
     assert train(Recorder(stop_after=8))[1].test is None
@@ -139,7 +138,6 @@ def test_init_assigns_the_splits():
     assert held_out("--validation", "other") == {"validation": "other", "test": "data/test"}
 
 
-@pytest.mark.quick("arguments2-expected2")
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

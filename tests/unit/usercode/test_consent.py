@@ -81,7 +81,6 @@ def forge(model):
     ckpt.save_file(Path("forged.h5"), meta, saved.buffers, mpidl.init())
 
 
-@pytest.mark.quick("{'name': 'other.py:net'}", "{'name': 'mlp', 'code': 'other.py:net'}")
 @pytest.mark.parametrize(
     "model",
     [
@@ -154,7 +153,6 @@ def test_no_package_is_imported_before_consent():
     assert not Path("ran").exists()
 
 
-@pytest.mark.quick("True-False")
 @pytest.mark.parametrize("imported", [False, True])
 @pytest.mark.parametrize("listed", [False, True])
 def test_the_checked_copy_of_a_module_runs_and_not_its_edited_file(imported, listed, monkeypatch):

@@ -17,7 +17,7 @@ WHOLE = os.environ.get("MPIDL_TEST_INTERPRETER") == "whole"  # `make test-interp
 def interpret(*args, architecture=80, ranks=1):
     """Run `python ARGS` with one interpreted GPU per rank, and return the finished process."""
     if not PYTHON.exists():
-        pytest.skip("needs the real CuPy: scripts/test.sh cuda")
+        pytest.skip("needs the real CuPy: scripts/setup.sh cuda")
     variables = environment(MPIDL_SOFTGPU=f"{architecture},{ranks}", PYTHONPATH=str(ROOT))
     library = Path(sys.prefix, "lib", "libmpi.so.40")
     if library.exists():  # the MPI that belongs to mpirun

@@ -69,7 +69,6 @@ BUGS = {
 SHARES = [(70, "0/3"), (80, "1/2"), (90, "0/2")]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("architecture", "share"), SHARES)
 def test_self_test_passes(architecture, share):
     options = "--share", "0/1" if WHOLE else share
@@ -83,7 +82,6 @@ def test_sample_of_the_self_test_passes():
     assert job.returncode == 0 and job.stdout.count("passed") == 3, job.stdout + job.stderr
 
 
-@pytest.mark.full
 def test_depthwise_convolutions_move_few_more_bytes_than_necessary():
     job = interpret("-c", PROLOGUE + TRAFFIC)
     assert job.returncode == 0, job.stderr
@@ -91,7 +89,6 @@ def test_depthwise_convolutions_move_few_more_bytes_than_necessary():
     assert len(ratios) == 12 and all(1 <= ratio <= 1.5 for ratio in ratios.values()), ratios
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_detected(bug):
     operation, before, after, symptom = BUGS[bug]
@@ -103,7 +100,6 @@ def test_planted_bug_is_detected(bug):
         assert symptom in job.stderr, job.stdout + job.stderr
 
 
-@pytest.mark.full
 def test_stale_address_in_a_graph_is_detected():
     job = interpret("-c", PROLOGUE + STALE)
     assert "healthy" in job.stdout and "illegal address" in job.stderr, job.stderr

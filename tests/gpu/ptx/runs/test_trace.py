@@ -5,7 +5,7 @@ import pytest
 from tests.gpu.ptx.costs import GPUS, count, estimate
 from tests.gpu.ptx.trace import MODELS, trace
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 BFLOAT16 = {"train.precision": "bfloat16"}
 # Upper limits for a step in bfloat16: launches, GB of memory traffic, and the fraction of that
 # traffic in CuPy's own kernels, which move one element per thread
@@ -29,8 +29,6 @@ def run(*args, **options):
     return results
 
 
-@pytest.mark.quick("gpt2")
-@pytest.mark.exhaustive("gpt2", "unet", "volume", "fno", "encoder")
 @pytest.mark.parametrize("model", MODELS)
 def test_a_step_is_one_graph(model):
     step = run(model, BFLOAT16, steps=5)[0]["steps"][-1]
@@ -44,7 +42,6 @@ def test_a_step_is_one_graph(model):
         assert 1e3 * seconds <= A100_MILLISECONDS[model]
 
 
-@pytest.mark.exhaustive("unet")
 @pytest.mark.parametrize("model", MODELS)
 def test_graphs_need_no_more_memory_than_eager_steps(model):
     """Two epochs of five full batches, a smaller one, and a validation of more than a batch."""
@@ -77,7 +74,6 @@ def test_ranks_capture_and_replay_together():
     assert 'train.precision = "bfloat16"' in ranks[0]["log"]
 
 
-@pytest.mark.exhaustive("compression=powersgd")
 @pytest.mark.parametrize(
     "setting",
     [*(f"compression={name}" for name in ("bf16", "int8", "sign", "powersgd")), "strategy=gossip"],

@@ -63,7 +63,6 @@ def read_weights(run):
         return file["parameters"][()]
 
 
-@pytest.mark.quick("70-2-mlp")
 @pytest.mark.parametrize(
     ("architecture", "ranks", "models"),
     [(70, 2, "mlp"), *([(*case, ",".join(MODELS)) for case in EVERYTHING] if WHOLE else SAMPLE)],

@@ -34,7 +34,6 @@ def physical(cores: Sequence[int]) -> int:
     return len({binding._place(core)[:2] for core in cores})
 
 
-@pytest.mark.full
 def test_no_launcher_gives_a_rank_more_threads_than_cores() -> None:
     """PBS sets OMP_NUM_THREADS to the cores of a node, sites to those of another one."""
     every, most = len(binding.allowed_cores()), physical(binding.allowed_cores())
@@ -98,7 +97,6 @@ def test_all_threads_of_a_rank_are_bound_to_its_share() -> None:
         assert places.strip() == f"[{len(mine)}]"
 
 
-@pytest.mark.full
 @two_cores
 def test_no_more_than_slurm_allots_and_not_on_cores_of_other_jobs() -> None:
     every = len(binding.allowed_cores())

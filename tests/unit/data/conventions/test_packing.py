@@ -80,7 +80,6 @@ def every_rule(tmp_path: Path) -> Path:
     return tmp_path / "all.nc"
 
 
-@pytest.mark.full
 def test_files_are_copied_and_shown_by_these_rules(every_rule: Path) -> None:
     source = open_source([every_rule])
     (part,) = (part for part in open_parts([every_rule]) if part.samples == 3)

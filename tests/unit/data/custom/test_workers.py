@@ -98,7 +98,6 @@ def test_a_batch_that_cannot_be_pickled_is_an_error():
         read_all(reader)
 
 
-@pytest.mark.full
 def test_a_busy_worker_dies_with_its_killed_rank():
     program = """
 import os, time

@@ -187,7 +187,6 @@ def test_a_corpus_equals_the_text_file_of_its_rows(
         assert open_source([path], known=known, **named).fields["tokens"].shape == (4,)
 
 
-@pytest.mark.full
 def test_images_from_shard_to_predict(tmp_path: Path) -> None:
     path, images, _ = photos(tmp_path / "a.parquet")
     rows = train_and_predict(tmp_path, [path, "--size", "4"], path, "--metrics")
@@ -205,7 +204,6 @@ def test_images_from_shard_to_predict(tmp_path: Path) -> None:
     assert main(["shard", str(path), "--like", str(tmp_path / "data"), "--out", f"{out}.data"]) == 0
 
 
-@pytest.mark.full
 def test_partitions_from_shard_to_predict_on_jsonl(tmp_path: Path) -> None:
     new = write(tmp_path / "new.jsonl", truth := partitioned(tmp_path / "table"))
     rows = train_and_predict(tmp_path, [tmp_path / "table"], new, "--join")

@@ -63,7 +63,6 @@ PACKINGS: dict[str, dict[str, Any]] = {
 SUFFIXES = (".nc", ".zarr", ".v2.zarr")
 
 
-@pytest.mark.quick("float32 scaled-.v2.zarr")
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @pytest.mark.parametrize("name", PACKINGS)
 def test_packed_values(tmp_path: Path, name: str, suffix: str) -> None:
@@ -90,7 +89,6 @@ def test_missing_values_are_refused_by_their_sample(
         write_dataset(source, tmp_path / "set", WriteOptions(3), context, lambda count: None)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("suffix", (".nc", ".zarr"))
 def test_several_stores(tmp_path: Path, suffix: str) -> None:
     paths = [

@@ -32,7 +32,6 @@ def run(capsys, *words):
     return err if status else json.loads(out)
 
 
-@pytest.mark.quick("group-molecule-index", "file-field_map-shard")
 @COMMANDS
 @pytest.mark.parametrize("make", [field_map, molecule])
 @pytest.mark.parametrize("per", ["file", "group"])
@@ -66,7 +65,6 @@ def test_doubtful_rows_name_the_option(tmp_path, capsys, command, write, option)
     assert not any("--sample-per" in note for note in notes)
 
 
-@pytest.mark.quick("shard")
 @COMMANDS
 def test_errors_are_short(tmp_path, capsys, command):
     paths = write_files(
@@ -110,7 +108,6 @@ def test_datasets_of_variable_length(tmp_path, capsys):
     assert reader.fields["label"].classes == 2
 
 
-@pytest.mark.full
 def test_memory_does_not_grow_with_the_files(tmp_path, capsys):
     peaks = []
     for count in (6, 60):

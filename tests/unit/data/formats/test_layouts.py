@@ -167,7 +167,6 @@ def test_words_say_what_labels_are(tmp_path: Path) -> None:
         open_source([path], plan=read_words(["y=class"])).read(0, 2)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["load_iris", "load_digits"])
 def test_bunches_of_scikit_learn(tmp_path: Path, name: str, context: Context) -> None:
     bunch = getattr(pytest.importorskip("sklearn.datasets"), name)()

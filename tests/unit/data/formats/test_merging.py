@@ -110,7 +110,6 @@ def predict(files, *options, model='name = "mlp", hidden = [2]'):
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)
-@pytest.mark.quick("nc")
 def test_a_forecast_takes_the_past_of_its_target(tmp_path, suffix):
     series = TAS[:, 0, 0].copy()
     name = write(tmp_path / f"a.{suffix}", tas=series, pr=PR).name

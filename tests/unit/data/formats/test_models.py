@@ -197,7 +197,6 @@ def write(path: Path, style: Style) -> Any:
     return xarray.load_dataset(path, engine="h5netcdf", decode_times=False)
 
 
-@pytest.mark.quick("CESM, all cells in a row")
 @pytest.mark.parametrize("name", STYLES)
 def test_styles(tmp_path: Path, name: str) -> None:
     style = STYLES[name]

@@ -48,7 +48,6 @@ def write(path: Path, table: Any, group: int = 7) -> Path:
     return path
 
 
-@pytest.mark.quick(".arrow")
 @pytest.mark.parametrize("suffix", [".parquet", ".arrow", ".feather"])
 @settings(max_examples=10, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(

@@ -155,7 +155,6 @@ def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: FormatR
             assert f"{RECIPES_PAGE}#{recipe.name.lower()}" in caught.value.remedy
 
 
-@pytest.mark.full
 @pytest.mark.peer
 @pytest.mark.parametrize("name", [recipe.name for recipe in RECIPES])
 def test_recipe_reads_what_its_library_wrote(tmp_path: Path, name: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
@@ -55,7 +54,6 @@ def replayed(sampler: LaneSampler, size: int, epoch: int, first_step: int = 0) -
     return [np.concatenate(batches[step]) for step in sorted(batches)]
 
 
-@pytest.mark.full
 @given(samplers(), st.integers(1, 9), st.integers(0, 3))
 @settings(max_examples=100, deadline=None)
 def test_every_rank_count_sees_the_same_batches(
@@ -71,7 +69,6 @@ def test_every_rank_count_sees_the_same_batches(
     np.testing.assert_array_equal(np.sort(np.concatenate(wanted)), np.arange(sampler.samples))
 
 
-@pytest.mark.full
 @given(samplers(), st.integers(1, 4), st.data())
 @settings(max_examples=50, deadline=None)
 def test_a_resumed_epoch_continues_where_it_was(

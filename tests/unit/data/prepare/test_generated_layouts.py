@@ -11,11 +11,7 @@ from mpidl.data.sources import series_windows
 from mpidl.data.storage.described.origins_file import load_origins
 from tests.support.data.generated_layouts import draw_layout
 
-SEEDS = [
-    *range(7),
-    *(pytest.param(seed, marks=pytest.mark.full) for seed in range(7, 42)),
-    *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(42, 300)),
-]
+SEEDS = range(300)
 
 
 def read_samples(folder):

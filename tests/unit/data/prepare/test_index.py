@@ -74,7 +74,6 @@ def test_any_layout_and_dtype_is_read_as_it_is(
     assert found["x"].dtype.isnative and found["x"].dtype.kind in "fiu"
 
 
-@pytest.mark.full
 @given(
     lengths=st.lists(st.integers(0, 9), min_size=1, max_size=5),
     start=st.integers(-3, 30),

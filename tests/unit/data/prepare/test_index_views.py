@@ -43,9 +43,7 @@ def read_all(command):
         return reader.read([(0, len(reader))])
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 20))]
-)
+@pytest.mark.parametrize("seed", range(20))
 def test_windows_match_xarray(seed, monkeypatch):
     rng = np.random.default_rng(seed)
     monkeypatch.setattr(views, "BLOCK", int(rng.choice([7, 100, 1 << 16])))

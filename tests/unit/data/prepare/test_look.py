@@ -134,7 +134,6 @@ def test_files_of_any_kind(tmp_path: Path, make_dataset: Any) -> None:
     assert roles == {"g/x": "feature", "y": "label", "other": "feature"}
 
 
-@pytest.mark.full
 @settings(derandomize=True)  # HDF5 itself crashes on some, which commands survive: see `apart`
 @given(st.lists(st.tuples(st.integers(0, 1 << 30), st.integers(0, 255)), max_size=12))
 @example([(3100728, 128)])  # a name that is no UTF-8

@@ -19,7 +19,6 @@ from tests.support.data.known_layouts import write_layout
 from tests.support.data.planned import make_runner, read_dataset, write_arrays
 
 run = pytest.fixture(make_runner, name="run")
-pytestmark = pytest.mark.full
 BOTH = pytest.mark.parametrize("command", ["index", "shard"])
 DEMOS = {f"d/g{n}/{key}": np.full((6 + n, 2), float(n)) for n in range(4) for key in "xy"}
 PATTERNS = "a.h5 --feature d/*/x --label d/*/y"
@@ -44,7 +43,6 @@ BAD = {
 }
 
 
-@pytest.mark.quick("missing array", "row to another file")
 @pytest.mark.parametrize("name", BAD)
 def test_bad_input_names_its_place(run, name):
     changes, row, options, place = BAD[name]

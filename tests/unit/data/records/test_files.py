@@ -142,7 +142,6 @@ def test_record_over_the_limit_is_skipped(tmp_path, monkeypatch, name):
     assert (first.text("text"), long.problem, last.text("text")) == ("a", reader.TOO_LONG, "c")
 
 
-@pytest.mark.quick("packed.jsonl.gz")
 @pytest.mark.parametrize("name", ["plain.csv", "array.json", "packed.jsonl.gz", "whole.parquet"])
 def test_every_other_range_is_read_in_one_pass(tmp_path, monkeypatch, name):
     monkeypatch.setattr(index, "MARKS", 1000)

@@ -47,7 +47,6 @@ def write(command, box=..., **options):
             dataset.dims[axis].attach_scale(file[name])
 
 
-@pytest.mark.quick("index a.h5")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_unwritten_samples_are_reported_but_masked_regions_are_not(run, command):
     for box, options, is_reported in [
@@ -70,7 +69,6 @@ def test_the_report_lists_the_unwritten_rows_that_are_used(run, libver):
     assert "never written" not in run("index a.h5 --rows 4:12")[1]
 
 
-@pytest.mark.quick("shard a.h5")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_chunk_that_expands_too_far(run, command):
     write(command)
@@ -100,7 +98,6 @@ def enlarge_chunk(name, corner, **options):
         file["x"].id.write_direct_chunk(corner, larger.id.read_direct_chunk((0,) * len(shape))[1])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("command", COMMANDS)
 def test_chunks_that_hdf5_decodes_must_not_expand_too_far(run, command):
     for options in compressions():
@@ -140,7 +137,6 @@ def test_the_counted_size_of_lzf_data_is_the_original_size(tmp_path, use_c):
             assert count_lzf_bytes(data, use_c=use_c) == len(values)
 
 
-@pytest.mark.quick("index a.h5")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_an_unused_array_may_have_an_unknown_filter(run, command):
     write(command)
@@ -161,7 +157,6 @@ def test_a_missing_filter_names_the_package_that_has_it(run, monkeypatch):
     assert status and "hdf5plugin" in output
 
 
-@pytest.mark.full
 def test_blosc_is_read_through_hdf5plugin(run):
     import hdf5plugin
 

@@ -63,7 +63,6 @@ def flip(path, offset):
         os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 1]), offset)
 
 
-@pytest.mark.quick("plain", "indexed")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_no_flipped_bit_reaches_a_sample(write, variant):
     folder = write(variant)
@@ -114,7 +113,6 @@ def test_verified_neighbors_do_not_hide_a_damaged_block(write):
                 assert (reader.read([rows])["x"] == VALUES[slice(*rows)]).all()
 
 
-@pytest.mark.quick("plain")
 @pytest.mark.parametrize("variant", ["plain", "encrypted", "indexed"])
 def test_scattered_rows(write, variant):
     folder = write(variant)

@@ -46,8 +46,6 @@ def compare_random_ranges(reader, expected, rng):
     assert (np.delete(out, place, axis=0) == 5).all()
 
 
-@pytest.mark.quick("c-0")
-@pytest.mark.exhaustive("c-0", "c-25", "c-50", "c-75", "c-100", "c-125", "numpy-0", "numpy-25")
 @pytest.mark.parametrize("first", range(0, 500, 25))
 def test_generated_files_equal_h5py(tmp_path, either_kernels, first):
     for seed in range(first, first + 25):
@@ -164,7 +162,6 @@ def read_all(reader: Reader):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.quick("None-fork", "gzip-fork")
 @pytest.mark.parametrize(
     ("compression", "method"),
     [(None, "fork"), ("gzip", "fork"), ("lzf", "fork"), ("gzip", "spawn")],

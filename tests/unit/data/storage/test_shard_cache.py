@@ -191,7 +191,6 @@ def open_variant(make_dataset, tmp_path, context, keys, monkeypatch):
         yield open_reader
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "variant", ["plain", "compressed", "encrypted", "indexed", "staged", "mixture"]
 )

@@ -235,7 +235,6 @@ def test_a_label_may_be_said_to_be_classes_or_amounts(table: Any) -> None:
     assert table(["0", "1"], "x", plan=read_words(["x=number"])).read(0, 2)["label"].dtype == float
 
 
-@pytest.mark.full
 @given(
     st.lists(
         st.tuples(

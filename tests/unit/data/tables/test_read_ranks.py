@@ -37,7 +37,6 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
     return path
 
 
-@pytest.mark.full
 def test_any_number_of_ranks_reads_the_same(path: Path) -> None:
     alone = open_source([path])
     for source in on_ranks(3, lambda rank: open_source([path], context=rank)):

@@ -8,9 +8,7 @@ from mpidl.data.formats import open_source
 from tests.roundtrip.check import PASSED, round_trip
 
 
-@pytest.mark.exhaustive("20", "40")
 @pytest.mark.parametrize("start", range(0, 140, 20))
-@pytest.mark.quick("0")
 def test_a_table_is_read_exactly_or_the_error_names_the_deciding_option(tmp_path, start):
     outcomes = {seed: round_trip(seed, tmp_path) for seed in range(start, start + 20)}
     assert not {seed: result for seed, result in outcomes.items() if result.verdict not in PASSED}

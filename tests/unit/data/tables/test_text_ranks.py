@@ -158,7 +158,6 @@ def test_a_file_that_changes_is_refused(tmp_path: Path, change: str) -> None:
         rows_of(table)
 
 
-@pytest.mark.quick("0")
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.usefixtures("small")
 def test_blocks_do_not_depend_on_the_number_of_ranks(tmp_path, seed):

@@ -46,7 +46,7 @@ class Lit(lightning.LightningModule):
 """
 
 
-@pytest.mark.parametrize("model", ["Energy", pytest.param("Alternating", marks=pytest.mark.full)])
+@pytest.mark.parametrize("model", ["Energy", "Alternating"])
 def test_init_writes_a_job_that_trains(command, model):
     result = command(f"init data.py:Clouds --model job.py:{model} --out new.toml")
     assert result["parameters"] == 41
@@ -69,7 +69,6 @@ def test_submit_checks_datasets_and_settings():
         check("loss.name=mse")
 
 
-@pytest.mark.full
 def test_lightning_module_is_checked_and_predicts(command):
     pytest.importorskip("lightning")
     Path("lit.py").write_text(LIGHTNING)
@@ -83,7 +82,6 @@ def test_lightning_module_is_checked_and_predicts(command):
     assert run.predict("data.py:Clouds")["batch"].tolist() == [index // 2 for index in range(22)]
 
 
-@pytest.mark.full
 def test_run_of_fit_keeps_its_collate_function(command):
     from tests.unit.inference.custom.jobs import Clouds, collate
 
@@ -95,7 +93,6 @@ def test_run_of_fit_keeps_its_collate_function(command):
     assert "--data" in command("evaluate fitted", fails=True)
 
 
-@pytest.mark.full
 def test_bundle_reproduces_the_run(command):
     key = new_ec()
     Path("key.pem").write_bytes(

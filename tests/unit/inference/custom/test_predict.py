@@ -63,7 +63,6 @@ def test_forward_with_concatenated_outputs_and_evaluation_with_an_average(comman
     command("predict run data.py:Clouds --output energy --out all.csv")
 
 
-@pytest.mark.full
 def test_ragged_stored_dataset(command):
     command("shard data.py:Clouds --out shards")
     Path("run.toml").write_text(
@@ -78,7 +77,7 @@ def test_ragged_stored_dataset(command):
     assert not command("check run.toml")["failed"]
 
 
-@pytest.mark.parametrize("seal", ["", pytest.param("--seal-for alice", marks=pytest.mark.full)])
+@pytest.mark.parametrize("seal", ["", "--seal-for alice"])
 def test_interrupted_prediction_of_lists_continues(command, request, seal):
     command(LISTED)
     command("predict run data.py:Clouds --out whole.h5")
@@ -96,7 +95,6 @@ def test_interrupted_prediction_of_lists_continues(command, request, seal):
     assert len(set(whole["noise"])) == 22
 
 
-@pytest.mark.full
 def test_padded_output_has_the_length_of_each_sample(command):
     command(f"{LISTED} --set model.fault=padded")
     outputs = mpidl.load("run").predict("data.py:Clouds")
@@ -107,7 +105,6 @@ def test_padded_output_has_the_length_of_each_sample(command):
         np.testing.assert_array_equal(padded[1:], forces)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "name"), [("scalar", "loss"), ("square", "pairs"), ("reserved", "sample")]
 )
@@ -131,7 +128,6 @@ def test_built_in_model_takes_a_custom_dataset(command):
     assert "--data" in command("quantize run --out small.h5", fails=True)
 
 
-@pytest.mark.full
 def test_stored_dataset_code_needs_consent(command, monkeypatch):
     with Path("data.py").open("a") as file:
         file.write("open('has-run', 'w').close()\n")
@@ -147,7 +143,6 @@ def test_stored_dataset_code_needs_consent(command, monkeypatch):
     assert not Path("has-run").exists()
 
 
-@pytest.mark.full
 def test_quantized_module_is_evaluated_by_its_steps(command):
     command("train run.toml")
     result = command("quantize run --out small.h5 --storage bfloat16")
@@ -155,7 +150,6 @@ def test_quantized_module_is_evaluated_by_its_steps(command):
     assert result["after"]["loss"] == command("evaluate small.h5")["loss"]
 
 
-@pytest.mark.full
 def test_commands_that_need_fixed_inputs_give_a_remedy(command):
     command("train run.toml")
     np.savez("raw.npz", x=np.zeros(3))

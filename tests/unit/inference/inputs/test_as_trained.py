@@ -49,7 +49,6 @@ def normal(*shape):
     return np.random.default_rng(0).normal(size=(len(ROWS), *shape)).astype(np.float32)
 
 
-@pytest.mark.quick("resnet")
 @pytest.mark.parametrize(
     "model", [MLP, 'name = "resnet"\ndepth = 10\nwidth = 4'], ids=["mlp", "resnet"]
 )
@@ -64,7 +63,6 @@ def test_photos_are_scaled_as_in_training(run, model):
     np.testing.assert_allclose(load("run").predict_proba("photos"), predict(run, "data"), atol=1e-6)
 
 
-@pytest.mark.full
 def test_axes_are_ordered_by_name(run):
     dimensions = ("time", "level", "lat", "lon")
     write_netcdf("old.nc", dimensions, normal(2, 4, 6))
@@ -73,14 +71,12 @@ def test_axes_are_ordered_by_name(run):
     assert_read_as_trained(run, "new.nc")
 
 
-@pytest.mark.full
 def test_the_sample_dimension_is_kept(run):
     write_netcdf("a.nc", ("lat", "time"), normal(len(ROWS)), ("time", "lat"))
     train(run, "a.nc", "--dim", "lat")
     assert_read_as_trained(run, "a.nc")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("command", ["shard", "index"])
 def test_missing_value_options_are_kept(run, command):
     write_hdf5(np.where(normal(4) > 1, np.float32(-999), normal(4)))
@@ -94,7 +90,6 @@ def test_like_takes_over_missing_mean(run):
     assert_read_as_trained(run, "a.csv")
 
 
-@pytest.mark.full
 def test_like_takes_over_the_windows_of_a_series(run):
     write_table(a=normal(), y=ROWS / 7)
     train(run, "a.csv", "--label", "y", "--frames", "4", "--ahead", "2", model='name = "lstm"')
@@ -102,7 +97,6 @@ def test_like_takes_over_the_windows_of_a_series(run):
     np.testing.assert_array_equal(predict(run, "copy"), predict(run, "data"))
 
 
-@pytest.mark.quick("classes2")
 @pytest.mark.parametrize("classes", [(0, 1, 2), (0, 2, 5), (-1, 0, 1)])
 def test_a_file_without_some_classes_keeps_the_numbering(run, classes):
     labels = np.array(classes)[ROWS % 3]
@@ -117,7 +111,6 @@ def test_a_file_without_some_classes_keeps_the_numbering(run, classes):
         np.testing.assert_array_equal(reader.read([(0, len(reader))])["label"], indices)
 
 
-@pytest.mark.full
 def test_quantize_takes_raw_files(run):
     write_table(a=ROWS / 4, y=np.array(["elm", "oak"])[ROWS % 2])
     train(run, "a.csv")
@@ -150,7 +143,6 @@ def test_an_unplanned_model_without_column_names_takes_all_columns(run):
     assert_read_as_trained(run, "a.csv")
 
 
-@pytest.mark.quick("shape1---channels-last")
 @pytest.mark.parametrize(
     ("shape", "option"),
     [
@@ -165,7 +157,6 @@ def test_unplanned_arrays_get_the_trained_shape(run, shape, option):
     assert_read_as_trained(run, "a.npz")
 
 
-@pytest.mark.quick("options0")
 @pytest.mark.parametrize(
     "options",
     [

@@ -62,7 +62,7 @@ def test_every_output_format_has_ids_and_texts(command):
     assert cells == [(row["id"], f"'{row['loud']}") for row in expected]  # not a formula
 
 
-@pytest.mark.parametrize("seal", ["", pytest.param("--seal-for alice", marks=pytest.mark.full)])
+@pytest.mark.parametrize("seal", ["", "--seal-for alice"])
 def test_bad_records_stop_the_job_or_go_to_the_error_file(command, request, seal):
     if seal:
         request.getfixturevalue("keys")
@@ -155,7 +155,6 @@ def test_resuming_does_not_rewind_for_an_unfinished_chunk(command, monkeypatch):
         assert (2 * file["half"]).tolist() == list(range(600))
 
 
-@pytest.mark.full
 def test_raw_arrays_of_a_built_in_model_are_digested_and_skipped(command):
     x = np.random.default_rng(0).normal(size=(5000, 3)).astype(np.float32)
 

@@ -99,7 +99,6 @@ def test_state_dicts_of_torchvision_resnets(
     compare(torch, module, model, rng)
 
 
-@pytest.mark.quick("None-None")
 @pytest.mark.parametrize(
     ("config", "refused"),
     [

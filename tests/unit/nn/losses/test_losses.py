@@ -404,7 +404,6 @@ def test_missing_targets_are_left_out(kind: type[WeightedLoss], weights: tuple[f
     assert not gradient[:3].any()
 
 
-@pytest.mark.quick("numpy-False")
 @pytest.mark.parametrize("periodic", [True, False])
 def test_h1_has_the_derivatives_of_a_parabola(ops: Any, *, periodic: bool) -> None:
     """Exact to the edges where it does not go on at the other one; with the right gradient."""

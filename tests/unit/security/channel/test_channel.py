@@ -49,7 +49,6 @@ def test_the_environment_names_a_scope(monkeypatch: pytest.MonkeyPatch) -> None:
         EncryptedRanks.from_environment()
 
 
-@pytest.mark.full
 def test_a_run_without_a_channel_loads_nothing() -> None:
     code = (
         "import sys, mpidl.train.trainer, mpidl.cli.main, mpidl.distributed; "

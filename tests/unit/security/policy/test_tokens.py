@@ -265,7 +265,6 @@ def test_anything_else_is_refused_with_our_error(site: Site, text: str | bytes) 
     refused(site, text)
 
 
-@pytest.mark.full
 @MANY
 @given(
     header=st.recursive(

@@ -154,7 +154,6 @@ def header(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     return (folder / "file").read_bytes()[:ROOM]
 
 
-@pytest.mark.full
 @given(data=st.data())
 @settings(max_examples=300, deadline=None)
 def test_headers_from_outside(header: bytes, data: st.DataObject) -> None:

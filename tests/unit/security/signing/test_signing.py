@@ -168,7 +168,6 @@ json_values = st.recursive(
 )
 
 
-@pytest.mark.full
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.data())
 def test_changed_structures_are_refused(data: st.DataObject) -> None:

@@ -113,7 +113,6 @@ def test_rest_equals_predict(folder: Path, context: Any, expected: np.ndarray) -
     serve(folder / "models.toml", context, test)
 
 
-@pytest.mark.full
 def test_the_feature_vector_still_works(folder: Path, context: Any, expected: np.ndarray) -> None:
     async def test(served: Served) -> None:
         vector = [2.5, 0, 1, 0, 1, 1200.5, 0, 0, 1]
@@ -125,7 +124,6 @@ def test_the_feature_vector_still_works(folder: Path, context: Any, expected: np
     serve(folder / "models.toml", context, test)
 
 
-@pytest.mark.full
 def test_grpc_with_the_triton_client(folder: Path, context: Any, expected: np.ndarray) -> None:
     def as_input(name: str, array: np.ndarray, datatype: str) -> Any:
         return triton.InferInput(name, array.shape, datatype).set_data_from_numpy(array)
@@ -206,7 +204,6 @@ def test_errors_name_the_column(folder: Path, context: Any) -> None:
     serve(folder / "models.toml", context, test)
 
 
-@pytest.mark.full
 def test_a_model_stays_loaded_while_columns_are_encoded(
     folder: Path, context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

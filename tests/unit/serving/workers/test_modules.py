@@ -241,7 +241,6 @@ def test_a_run_publishes_the_fields_that_its_module_reads(run):
     run(test, m='path = "run"')
 
 
-@pytest.mark.full
 def test_a_run_with_a_collate_function(run):
     async def test(served):
         outputs = await infer(served, x=np.tile(np.stack([0 * X[0], X[0]]), (10, 1)))
@@ -253,7 +252,6 @@ def test_a_run_with_a_collate_function(run):
     run(test, m='path = "run"')
 
 
-@pytest.mark.full
 def test_a_run_that_has_only_seen_single_samples_still_takes_several(run):
     async def test(served):
         np.testing.assert_array_equal((await infer(served, x=X))["value"], X)
@@ -262,7 +260,6 @@ def test_a_run_that_has_only_seen_single_samples_still_takes_several(run):
     run(test, m='path = "run"')
 
 
-@pytest.mark.full
 def test_a_run_with_a_built_in_task(run):
     async def test(served):
         values = [(await infer(served, seed=s, x=X))["value"][0].item() for s in (None, None, 1, 1)]

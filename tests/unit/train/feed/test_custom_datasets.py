@@ -64,7 +64,6 @@ def test_a_module_gets_the_samples_in_their_own_layout(context):
     assert not Path("run/dataset-statistics.json").exists()  # nothing needed a scan
 
 
-@pytest.mark.quick("step")
 @pytest.mark.parametrize(
     "job",
     [
@@ -118,7 +117,6 @@ def test_stored_samples_reach_a_collate_function(context):
         train(settings("run", model="Mean", data=data | {"train": "longer"}), context, resume=True)
 
 
-@pytest.mark.quick("broken-0", "fatal-1")
 @pytest.mark.parametrize(("fault", "workers"), [("broken", 0), ("broken", 2), ("fatal", 1)])
 def test_a_failed_read_names_its_sample_and_keeps_the_checkpoint(context, fault, workers):
     expected = train(settings("straight"), context)

@@ -106,7 +106,6 @@ def test_fit_stores_other_draws_for_validation():
     assert validation and set(validation).isdisjoint(x[0].item() for x in draws)
 
 
-@pytest.mark.quick("nested")
 @pytest.mark.parametrize("name", ["nested", "curriculum_part"])
 def test_workers_and_resuming_change_no_bit(context, name):
     notes = []
@@ -150,7 +149,6 @@ def test_legacy_seeds_are_those_of_release_0_4():
     assert dataset.read([3], seed=5, epoch=1)[0][0][0].item() == pytest.approx(1.1709479, abs=1e-6)
 
 
-@pytest.mark.quick("Trainer")
 @pytest.mark.parametrize("caller", ["Trainer", "command"])
 def test_a_run_of_an_earlier_release_keeps_its_seeds(context, monkeypatch, caller):
     def without_setting(config, stored=saver.settings_to_store):
@@ -203,7 +201,6 @@ def test_changed_samples_are_reported_on_resume(context, monkeypatch, scale, is_
     assert any("data.train has changed" in note for note in notes) == is_reported
 
 
-@pytest.mark.full
 def test_a_moved_project_resumes_without_a_warning(context, monkeypatch, tmp_path):
     Path("first").mkdir()
     monkeypatch.chdir("first")
@@ -214,7 +211,6 @@ def test_a_moved_project_resumes_without_a_warning(context, monkeypatch, tmp_pat
     assert not [note for note in notes if "warning" in note]
 
 
-@pytest.mark.full
 def test_a_private_run_stores_no_sample_hashes(context):
     def stored(**sections):
         tree = custom_runs.settings("run", "Images", "mlp", train={"epochs": 1}, **sections)
@@ -225,7 +221,6 @@ def test_a_private_run_stores_no_sample_hashes(context):
     assert not stored(privacy={"noise": 1.0, "clip": 1.0, "delta": 1e-3})
 
 
-@pytest.mark.full
 def test_a_stuck_worker_is_named_and_a_spawned_one_works(context):
     watchdog = {"watchdog": 0.5}
     with raises(DataError, setting="data.workers", match="at sample"):

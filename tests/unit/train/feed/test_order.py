@@ -70,7 +70,6 @@ def read_meta(run):
     return ckpt.read_checkpoint(ckpt.list_checkpoints(Path(run, "checkpoints"))[0]).meta
 
 
-@pytest.mark.quick("lanes")
 @pytest.mark.parametrize("order", ["lanes", "uniform", "auto"])
 def test_a_resumed_run_keeps_its_order(context, order):
     shard(np.arange(45) // 15)
@@ -116,7 +115,6 @@ def test_balancing_needs_the_key_of_the_class(context):
         start(custom("dicts", balance="classes"), context)
 
 
-@pytest.mark.quick("windows")
 @pytest.mark.parametrize(
     ("labels", "data", "warns"),
     [

@@ -52,7 +52,6 @@ def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
         predictor.outputs(FIELDS | {"ids": FIELDS["weight"] / 2})
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("name", "kernels"), [("Stateless", "pytorch"), ("Convertible", "mpidl")])
 def test_exported_and_served_models_take_the_same_values(tmp_path, context, data, name, kernels):
     runtime = pytest.importorskip("onnxruntime")
@@ -79,7 +78,6 @@ def test_exported_and_served_models_take_the_same_values(tmp_path, context, data
         check_tensors(version, list((stored | {"mask": stored["mask"] / 2}).items()))
 
 
-@pytest.mark.full
 def test_a_converted_module_gets_the_same_values(tmp_path, context, data):
     paths = [
         fit(tmp_path / kernels, context, data, "Convertible", model={"kernels": kernels})
@@ -94,7 +92,6 @@ def test_a_converted_module_gets_the_same_values(tmp_path, context, data):
         converted.outputs(FIELDS | {"counts": np.full((32, 3), 2**24 + 1)})
 
 
-@pytest.mark.full
 def test_the_setting_chooses_the_exact_fields(tmp_path, context, data):
     path = fit(tmp_path / "run", context, data | {"exact": ["weight"]}, "Masked")
     weight, mask = Predictor(path, context).spec.features
@@ -104,7 +101,6 @@ def test_the_setting_chooses_the_exact_fields(tmp_path, context, data):
         fit(tmp_path / "other", context, data | {"exact": ["ids"]}, "Masked")
 
 
-@pytest.mark.full
 def test_fit_keeps_the_integers_of_a_dictionary(tmp_path):
     import mpidl
 
@@ -117,7 +113,6 @@ def test_fit_keeps_the_integers_of_a_dictionary(tmp_path):
         torch.testing.assert_close(seen[name], torch.from_numpy(x[name]), rtol=0, atol=0)
 
 
-@pytest.mark.full
 def test_a_gpu_and_a_student_get_the_same_fields(tmp_path, context, data, torch_backend):
     teacher = fit(tmp_path / "teacher", context, data | {"std": 3.0}, "Stateless")
     sections = {"data": data, "model": {"name": f"{NETS}:Stateless"}}
@@ -139,7 +134,6 @@ def test_std_alone_subtracts_the_mean_of_each_channel(tmp_path, context):
         np.testing.assert_allclose(inputs, (x - mean) / 20, atol=1e-5)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("more", [{}, {"std": 2.0}])
 def test_a_run_of_an_earlier_release_keeps_its_inputs(tmp_path, context, data, more):
     data, legacy = data | more, data | more | {"legacy_inputs": True}

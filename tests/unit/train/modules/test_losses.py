@@ -23,7 +23,6 @@ def warnings(monkeypatch):
     return texts
 
 
-@pytest.mark.quick("ignoring", "Balanced")
 @pytest.mark.parametrize("name", [*EXACT, "Balanced", "balanced"])
 def test_a_run_equals_pytorch_on_whole_batches(tmp_path, context, warnings, name):
     path = plain.assert_equals_pytorch(tmp_path, context, name)
@@ -35,13 +34,11 @@ def test_a_run_equals_pytorch_on_whole_batches(tmp_path, context, warnings, name
     assert run.module.state_dict().keys() == losses.net().state_dict().keys()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("name", ["Balanced", "selected"])
 def test_a_gpu_computes_the_same(tmp_path, context, torch_backend, name):
     plain.assert_equals_pytorch(tmp_path, context, name, backend={"name": torch_backend})
 
 
-@pytest.mark.full
 def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
     series = np.random.default_rng(0).normal(size=(16, 3, 32, 3)).astype(np.float32)
     data = store(tmp_path / "data", context, {"u": series, "label": np.zeros(16, np.int64)})
@@ -59,7 +56,6 @@ def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
         np.testing.assert_allclose(split[name], values, atol=1e-5)
 
 
-@pytest.mark.quick("masked")
 @pytest.mark.parametrize("name", ["masked", "contrastive", "two_terms", "noisy"])
 def test_other_losses_than_means_get_a_warning(tmp_path, context, warnings, name):
     sections = plain.settings(tmp_path, context, name)
@@ -70,7 +66,6 @@ def test_other_losses_than_means_get_a_warning(tmp_path, context, warnings, name
         assert len(named) == (count > 1 and name != "noisy")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("frozen", [[], ["dense1"]])
 def test_the_loss_of_a_built_in_model_resumes_and_stays_out_of_exports(tmp_path, context, frozen):
     from safetensors.numpy import load_file
@@ -92,7 +87,6 @@ def test_the_loss_of_a_built_in_model_resumes_and_stays_out_of_exports(tmp_path,
         train(tmp_path / "private", context, **sections, privacy={"epsilon": 8.0, "clip": 1.0})
 
 
-@pytest.mark.full
 def test_fit_takes_functions_and_loss_objects(tmp_path):
     def fit(loss, name):
         settings = {"epochs": 1, "test": None, "verbose": False, "output": tmp_path / name}

@@ -91,7 +91,6 @@ def test_hooks_are_called_in_order() -> None:
     assert others == [(0, 0, 1, Path("run")), 4, 8, (False, result.quality.metrics["accuracy"])]
 
 
-@pytest.mark.quick("validation-epoch-8", "none-step-6")
 @pytest.mark.parametrize("fails", ["step-6", "step-8", "epoch-8"])
 @pytest.mark.parametrize("held_out", ["validation", "none"])
 def test_a_failing_hook_loses_no_step_and_others_resume_exactly(held_out: str, fails: str) -> None:
@@ -107,7 +106,6 @@ def test_a_failing_hook_loses_no_step_and_others_resume_exactly(held_out: str, f
     assert_same_weights("run", "unbroken")
 
 
-@pytest.mark.quick("allreduce")
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd", "hogwild"])
 def test_a_stop_is_final_until_the_run_is_extended(strategy: str) -> None:
     stop = Hooks(on_step_end=lambda run: run.step == 6 and run.stop())
@@ -177,7 +175,6 @@ def test_a_metric_can_be_maximized() -> None:
     assert read_checkpoint(Path("run/checkpoints/best.h5")).meta.step == 2 * STEPS
 
 
-@pytest.mark.full
 def test_hooks_see_each_step_on_a_gpu(gpu_ops: Any) -> None:
     histories = {"numpy": History(), "cupy": History()}
     for name, history in histories.items():
@@ -187,7 +184,6 @@ def test_hooks_see_each_step_on_a_gpu(gpu_ops: Any) -> None:
         assert event[:3] == expected[:3] and event[3] == pytest.approx(expected[3], rel=1e-4)
 
 
-@pytest.mark.full
 def test_zero_3_has_no_whole_module() -> None:
     pytest.importorskip("torch")
     Path("net.py").write_text(NET)
@@ -249,7 +245,6 @@ def test_states_keep_their_types() -> None:
     assert torch.equal(restored[0], torch.arange(3))
 
 
-@pytest.mark.quick("Counting")
 @pytest.mark.parametrize("kind", ["Job", "Counting", "Net", "Job-ema", "Counting-gpu"])
 def test_the_module_is_a_current_copy(kind: str, request: pytest.FixtureRequest) -> None:
     torch = pytest.importorskip("torch")

@@ -92,10 +92,6 @@ def saved_group() -> dict[str, Any]:
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.quick("current-cycle-0.02")
-@pytest.mark.exhaustive(
-    *(f"current-{s}-0.1" for s in ("cosine", "lambda", "sequence")), "0.4-cycle-0.02"
-)
 @pytest.mark.parametrize("lr", [0.1, 0.02])
 @pytest.mark.parametrize("schedule", ["none", "cosine", "cycle", "lambda", "sequence"])
 def test_schedule_continues_as_in_pytorch_with_the_new_settings(
@@ -113,7 +109,6 @@ def test_schedule_continues_as_in_pytorch_with_the_new_settings(
     assert rates[2 * STEPS :] == pytest.approx(expected[2 * STEPS :])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("schedule", ["cosine", "plateau"])
 def test_other_hyperparameters_are_applied(schedule: str) -> None:
     run(1, schedule=schedule)
@@ -121,7 +116,6 @@ def test_other_hyperparameters_are_applied(schedule: str) -> None:
     assert saved_group()["weight_decay"] == 0.25
 
 
-@pytest.mark.full
 def test_plateau_keeps_its_reductions(release: str, capsys: Any) -> None:
     assert run(2, schedule="plateau")[-1] == 0.1
     assert run(3, schedule="plateau")[-1] == 0.05 and "warning" not in capsys.readouterr().err
@@ -129,7 +123,6 @@ def test_plateau_keeps_its_reductions(release: str, capsys: Any) -> None:
     assert run(4, schedule="plateau", lr=0.02)[-1] == pytest.approx(expected)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("schedule", "change", "name"),
     [

@@ -166,14 +166,12 @@ def test_tables_cover_every_setting() -> None:
     assert not [n for n in names_of(Config) if n not in tried and not n.startswith(listed)]
 
 
-@pytest.mark.quick("optim.lr=0.01", "train.epochs=5")
 @pytest.mark.parametrize("row", APPLIED)
 def test_change_is_applied(row: str, tmp_path: Path) -> None:
     changed, same = resume(row, tmp_path)
     assert changed != same
 
 
-@pytest.mark.quick("model.weights=teacher/checkpoints/best.h5")
 @pytest.mark.parametrize("row", REFUSED)
 def test_change_is_refused(row: str, tmp_path: Path) -> None:
     train(f"{row.partition(' ')[2]} train.output={tmp_path}", stop=8)

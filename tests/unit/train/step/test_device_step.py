@@ -24,7 +24,6 @@ def both(ops: Any, context: Any, *args: Any, **options: Any) -> list[TrainingSte
     return [make(kind, ops, context, *args, **options) for kind in (TrainingStep, queued_step)]
 
 
-@pytest.mark.quick("mlp-1")
 @pytest.mark.parametrize("micro_batches", [1, 4])
 @pytest.mark.parametrize("name", MODELS)
 def test_the_same_training(gpu_ops: Any, context: Any, name: str, micro_batches: int) -> None:
@@ -35,7 +34,6 @@ def test_the_same_training(gpu_ops: Any, context: Any, name: str, micro_batches:
     assert steps[0].optimizer.count == steps[1].optimizer.count == 6
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("micro_batches", [1, 4])
 def test_labels_that_are_left_out(gpu_ops: Any, context: Any, micro_batches: int) -> None:
     options: dict[str, Any] = {"micro_batches": micro_batches, "clip_norm": 0.5, "graphs": "auto"}
@@ -70,7 +68,6 @@ def test_every_optimizer(gpu_ops: Any, context: Any, rule: str) -> None:
     np.testing.assert_allclose(values, expected, rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.quick("adamw")
 @pytest.mark.parametrize("rule", QUEUED)
 def test_parameter_groups(gpu_ops: Any, context: Any, rule: str) -> None:
     host = make(TrainingStep, NumpyOps(), context, rule=rule)

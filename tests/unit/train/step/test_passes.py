@@ -76,7 +76,6 @@ def train(
     return losses, np.array(ops.to_host(model.parameters.values)), passes
 
 
-@pytest.mark.quick("mlp-float32")
 @pytest.mark.parametrize("dtype", [np.float32, np.float16])
 @pytest.mark.parametrize("which", range(len(MODELS)), ids=[name for name, _, _ in MODELS])
 def test_graphs_train_as_single_launches_do(gpu_ops: Any, which: int, dtype: Any) -> None:

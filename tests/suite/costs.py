@@ -1,0 +1,121 @@
+"""Read, write and update tests/costs.tsv; tests/README.md describes its columns."""
+
+import json
+import re
+from collections import defaultdict
+from dataclasses import astuple, dataclass, fields, replace
+
+from tests.paths import ROOT
+
+TABLE = ROOT / "tests/costs.tsv"
+CHEAP = 0.1  # seconds: a case up to this cost is part of its function's row
+SLOW = 1.0  # a new case above this cost goes into a shard
+SHARDS = 10
+REFERENCE = "tests/unit/optim/"  # its recorded costs give the speed of a processor
+
+
+@dataclass(frozen=True, order=True)
+class Row:
+    """One case, or all cases of a function that have no row of their own."""
+
+    test: str
+    section: str
+    tier: str
+    shard: str = "-"
+    cases: int = 1
+    seconds: float = 0.0
+    source: str = "measured"
+
+    @property
+    def file(self):
+        return self.test.partition("::")[0]
+
+    @property
+    def function(self):
+        return self.test.partition("[")[0]
+
+    @property
+    def is_slow(self):
+        return self.tier in ("full", "all")
+
+
+def read_table():
+    lines = TABLE.read_text().splitlines()[1:]
+    values = (zip(fields(Row), line.split("\t"), strict=True) for line in lines)
+    return [Row(*(field.type(text) for field, text in line)) for line in values]
+
+
+def write_table(rows):
+    lines = [[field.name for field in fields(Row)]]
+    lines += [astuple(replace(row, seconds=round(row.seconds, 3))) for row in sorted(rows)]
+    TABLE.write_text("".join("\t".join(map(str, line)) + "\n" for line in lines))
+
+
+def split_functions(file, source):
+    """Return the source code of each test function of a file, with its decorators."""
+    blocks = re.split(r"\n\n\n(?=\S)", source)
+    matches = ((re.search(r"^def (test_\w+)", block, re.MULTILINE), block) for block in blocks)
+    return {f"{file}::{match[1]}": block for match, block in matches if match}
+
+
+def find_functions():
+    """Return the source code of all test functions, without importing them."""
+    functions = {}
+    for path in ROOT.glob("tests/**/test_*.py"):
+        functions |= split_functions(path.relative_to(ROOT), path.read_text())
+    return functions
+
+
+def read_measurements(folder):
+    """Return the rows that the batches in a folder ran, and each case's cost on all its ranks."""
+    ran, cases = set(), {}
+    for path in folder.glob("*.json"):
+        batch = json.loads(path.read_text())
+        ran |= {(test, batch["section"]) for test, selected in batch["rows"].items() if selected}
+        for record in folder.glob(f"{path.stem}.*.costs"):
+            for test, result in json.loads(record.read_text()).items():
+                case = cases.setdefault((test, batch["section"]), result | {"seconds": 0.0})
+                case["seconds"] += result["seconds"]
+    return ran, cases
+
+
+def update(rows, ran, cases):
+    """Return the table with new measurements. A known test keeps its tier and its shard."""
+    known = {(row.test, row.section): row for row in rows}
+    before = sum(row.seconds for row in rows if row.test.startswith(REFERENCE))
+    now = sum(case["seconds"] for (test, _), case in cases.items() if test.startswith(REFERENCE))
+    updated = {key: row for key, row in known.items() if key not in ran}
+    for (test, section), case in cases.items():
+        seconds = case["seconds"] * before / now
+        shared = test.partition("[")[0], section
+        key = (test, section) if (test, section) in known or seconds > CHEAP else shared
+        previous = known.get(key) or known.get(shared)
+        if previous and (case["skipped"] or test.startswith(REFERENCE)):
+            updated[previous.test, section] = previous  # this run does not show its cost
+            continue
+        previous = previous or Row(*key, choose_tier(seconds, case["generated"]))
+        row = updated.get(key)
+        if row is None or row is previous:
+            row = Row(*key, previous.tier, previous.shard, cases=0)
+        updated[key] = replace(row, cases=row.cases + 1, seconds=row.seconds + seconds)
+    return assign_shards(updated.values())
+
+
+def choose_tier(seconds, is_generated):
+    if seconds > SLOW:
+        return "full"
+    return "core" if is_generated else "ci"
+
+
+def assign_shards(rows):
+    """Give each new slow function the shard with the least work. No other function moves."""
+    slow = defaultdict(list)
+    for row in sorted(rows):
+        if row.is_slow:
+            slow[row.function].append(row)
+    shards = {row.function: row.shard for row in rows if row.shard != "-"}
+    work = dict.fromkeys(map(str, range(SHARDS)), 0.0)
+    for function in sorted(slow, key=lambda function: function not in shards):
+        shard = shards.setdefault(function, min(work, key=work.get))
+        work[shard] += sum(row.seconds for row in slow[function]) / len(slow[function])
+    return [replace(row, shard=shards[row.function]) if row.is_slow else row for row in rows]
