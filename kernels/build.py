@@ -54,6 +54,12 @@ FLAGS = [
     "-falign-functions=64",  # else the speed of a tile depends on what is linked before it
     "-Wall",
 ]
+# These families take most of the time. Their vectors are explicit, so their rarely used float64
+# versions lose little at -O1. GCC needs the second flag to fuse multiply-adds.
+LARGE_FAMILIES = [
+    f"{name}_impl.h" for name in ("gemm", "direct", "winograd", "depthwise", "attention", "augment")
+]
+LIGHT_OPTIMIZATION = ["-O1", "-fexpensive-optimizations"]
 # The macro by which a compiler announces each level, best first
 LEVEL_MACROS = {"v4": "__AVX512VL__", "v3": "__AVX2__", "v2": "__SSE4_2__"}
 # All levels share these threads, one per core that this process may use.
@@ -87,13 +93,17 @@ def build_library(target: Path, flags: list[str]) -> None:
         with contextlib.suppress(subprocess.CalledProcessError):
             run(*COMPILER, *flags, "-c", "-xc-header", str(header), "-o", f"{header}.gch")
             common = ["-include", str(header)]
-        jobs = [(TEMPLATE, [*common, f'-DFAMILY="{name}"'], Path(name).stem) for name in FAMILIES]
-        jobs += [(source, [], Path(source).stem) for source in SOURCES if source != TEMPLATE]
+        jobs = [(source, [], Path(source).stem) for source in SOURCES if source != TEMPLATE]
+        for family, size in itertools.product(FAMILIES, (4, 8)):
+            options = [*common, f'-DFAMILY="{family}"', f"-DREAL_BYTES={size}"]
+            if size == 8 and family in LARGE_FAMILIES:
+                options += LIGHT_OPTIMIZATION
+            jobs.append((TEMPLATE, options, f"{Path(family).stem}{size}"))
 
         def compile_one(job: tuple[str, list[str], str]) -> str:
-            source, defines, name = job
+            source, options, name = job
             made = f"{folder}/{name}.o"
-            run(*COMPILER, *flags, *defines, "-c", source, "-o", made)
+            run(*COMPILER, *flags, *options, "-c", source, "-o", made)
             return made
 
         objects = list(COMPILERS.map(compile_one, jobs))

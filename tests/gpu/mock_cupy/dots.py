@@ -26,7 +26,11 @@ def build(folder: Path) -> ctypes.CDLL | None:
     if compiler is None or "avx2" not in Path("/proc/cpuinfo").read_text():
         return None
     jobs: list[tuple[str, list[str], str]]
-    jobs = [("kernels", [f'-DFAMILY="{name}_impl.h"'], name) for name in FAMILIES]
+    jobs = [
+        ("kernels", [f'-DFAMILY="{name}_impl.h"', f"-DREAL_BYTES={size}"], f"{name}{size}")
+        for name in FAMILIES
+        for size in (4, 8)
+    ]
     jobs += [(name, [], name) for name in PLAIN]
 
     def compile_one(job: tuple[str, list[str], str]) -> str:
