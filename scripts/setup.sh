@@ -216,8 +216,9 @@ locked_packages() {  # locked_packages LOCK NAME: install them; NAME is that of 
 }
 
 compile_bytecode() {  # compile_bytecode FOLDER: on all cores; else each rank of a first job does it
-    local unused='site-packages/(.*/tests?|Cython|setuptools|pygments/lexers)/'
-    "$VENV/bin/python" -m compileall -q -j 0 -x "$unused" "$1" >/dev/null || true
+    local rare='.*/tests?|Cython|setuptools|pygments/lexers|torch/testing/_internal'
+    rare+='|transformers/models/(?!auto).*|paddle|mlflow|wandb|openai|astropy|ase|Bio|nibabel|pydicom'
+    "$VENV/bin/python" -m compileall -q -j 0 -x "site-packages/($rare)/" "$1" >/dev/null || true
 }
 
 # --- 3. parallel h5py ---
@@ -353,7 +354,8 @@ required_packages() {  # required_packages NAME[==VERSION]...: any installed ver
     grep -oE '^[[:alnum:]_.-]+==[^ ]+( ;[^\\]*)?' "$LOCK" | grep -v ^cuda-bindings== \
         >"$VENV/constraints.txt"
     # Hydra needs a release of ANTLR's runtime, pure Python, that has no wheel
-    local options=(--only-binary=:all: --no-binary=antlr4-python3-runtime -c "$VENV/constraints.txt")
+    local options=(--only-binary=:all: --no-binary=antlr4-python3-runtime)
+    options+=(-c "$VENV/constraints.txt")
     # PyTorch always comes from pip, whose settings may choose a build for the site.
     if ! is_installed torch || ! uv_install "$VENV" "${options[@]}" "$@"; then
         pip_install "$*" --retries 1 --no-compile "${options[@]}" "$@"

@@ -87,7 +87,6 @@ run_section() {  # tests/suite/plan.py has the files of each section
     fresh) MPIDL_TEST_POOL=0 tests --timeout=400 ;;
     ranks?) rank_tests "${1#ranks}" ;;
     cuda | rocm) device_tests "$1" rank_tests 2 ;;
-    cuda3) device_tests cuda rank_tests 3 ;;
     cupy) device_tests cupy rank_tests 2 -k "cupy or topk" ;;
     cupy1) device_tests cupy tests -k cupy ;;
     ptx) tests --timeout=3600 ;;

@@ -134,7 +134,10 @@ class Recorder:
         begin = time.monotonic()
         with self.charge(item.nodeid, self.read_clock):
             yield
-        self.results[item.nodeid]["elapsed"] = time.monotonic() - begin
+        if item.get_closest_marker("slurm") or item.path.parent.name == "hosts":
+            # These mostly wait, for daemons that are no descendants of this process.
+            waited = (time.monotonic() - begin) / 2
+            self.seconds[item.nodeid] = max(self.seconds[item.nodeid], waited)
 
     def pytest_runtest_logreport(self, report):
         self.results[report.nodeid]["skipped"] |= report.skipped

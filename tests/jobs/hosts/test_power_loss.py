@@ -1,7 +1,7 @@
 """A node of a SLURM job loses power: the job must finish without a person, with the same result.
 
-`make test-cluster` runs these trials, each on its own cluster with one idle node. They mostly wait
-for SLURM. MPIDL_TEST_CLUSTER is the number of trials for each kind of job.
+Each trial has its own cluster with one idle node, and mostly waits for SLURM. MPIDL_TEST_CLUSTER,
+which `make test-cluster` sets, is the number of trials for each kind of job.
 """
 
 from __future__ import annotations
@@ -22,11 +22,8 @@ from tests.jobs.helpers import require
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 
-TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "0"))
-pytestmark = [
-    pytest.mark.skipif(not TRIALS, reason="make test-cluster runs the trials with power losses"),
-    pytest.mark.timeout(1200),
-]
+TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "1"))
+pytestmark = pytest.mark.timeout(1200)
 PAUSE = """
 import time
 class Pause:

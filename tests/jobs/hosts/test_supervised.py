@@ -1,7 +1,7 @@
 """Jobs under a real SLURM on two hosts finish despite faults, with the undisturbed result.
 
-`make test-cluster` runs these tests. Each has its own cluster and mostly waits, so several can run
-at once. A time limit is SLURM's warning signal, sent by scancel at the chosen step.
+`make test-cluster` draws more faults. Each test has its own cluster and mostly waits, so several
+can run at once. A time limit is SLURM's warning signal, sent by scancel at the chosen step.
 """
 
 from __future__ import annotations
@@ -24,11 +24,8 @@ from tests.jobs.helpers import require
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 
-TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "0"))
-pytestmark = [
-    pytest.mark.skipif(not TRIALS, reason="make test-cluster runs the jobs with faults"),
-    pytest.mark.timeout(1500),
-]
+TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "1"))
+pytestmark = pytest.mark.timeout(1500)
 ON_RANK_0 = ("limit in a save", "truncation")
 FAULTS = (
     *ON_RANK_0,
@@ -137,7 +134,7 @@ def folder(inputs, tmp_path):
     return shutil.copytree(inputs, tmp_path / "job")
 
 
-@pytest.mark.parametrize("seed", range(6 * max(TRIALS, 1)))
+@pytest.mark.parametrize("seed", range(6 * TRIALS))
 def test_a_job_with_random_faults_finishes(seed, folder, undisturbed):
     kind = list(JOBS)[seed % len(JOBS)]
     rng = random.Random(f"{seed} {os.environ.get('SEED', '')}")

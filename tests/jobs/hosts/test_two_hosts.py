@@ -1,6 +1,6 @@
 """One short job of each kind on two hosts that share only a directory with the caching of NFS.
 
-`make test-cluster` adds more jobs, and repeats all of them on the other kinds of file system.
+`make test-cluster` repeats them on the other kinds of file system.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from tests.unit.security.site import make_site
 IS_WHOLE = bool(os.environ.get("MPIDL_TEST_CLUSTER"))
 # A file system and the scope of its locks
 MOUNTS = ["nfs-global", *["nfs-local", "nfs-none", "coherent-global"] * IS_WHOLE]
-beyond_ci = pytest.mark.skipif(not IS_WHOLE, reason="make test-cluster runs more kinds of jobs")
 
 
 @pytest.fixture(scope="module", params=MOUNTS)
@@ -109,13 +108,11 @@ print(len(mpidl.load("saved").predict(data["x"])))
 """
 
 
-@beyond_ci
 def test_fit_and_save(hosts: Hosts) -> None:
     job = hosts.run(2, "python", "-c", FIT)
     assert job.status == 0 and job.out.split() == ["640", "640"], job.err
 
 
-@beyond_ci
 def test_encrypted_messages_and_results(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     (hosts.folder / "site").mkdir()
     site = make_site(hosts.folder / "site", monkeypatch)
@@ -132,7 +129,6 @@ def test_encrypted_messages_and_results(hosts: Hosts, monkeypatch: pytest.Monkey
         np.testing.assert_array_equal(file["probability"], one["probability"])
 
 
-@beyond_ci
 def test_a_watched_folder_gets_files_from_another_host(hosts: Hosts) -> None:
     inbox = hosts.folder / "inbox"
     inbox.mkdir()
@@ -216,7 +212,6 @@ def test_launch(hosts: Hosts) -> None:
     assert job.status and has_line(job.err, "/tmp/nets.py", "node n2") and not job.out, job.err
 
 
-@beyond_ci
 def test_launch_names_a_node_local_run_directory(hosts: Hosts) -> None:
     job = hosts.run(2, "mpidl", "launch", "--run-dir", "/tmp/launched", "loop.py")
     assert job.status and has_line(job.err, "/tmp/launched", "node n2", "local disk"), job.err

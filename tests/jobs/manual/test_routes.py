@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 from tests.jobs.helpers import has_line
-from tests.jobs.manual.pages import checks
+from tests.jobs.manual.pages import checks, find_block
 from tests.support.manual.routes import copy_files
 from tests.support.requirements import needs_torch
 
@@ -23,6 +23,16 @@ def test_script(terminal, slurm, commands):
     assert has_line(output, "signal", "passed") and has_line(output, "kill", "passed")
     assert "epoch 7:" in output and "warning" not in output
     assert "epoch 0:" not in slurm.wait(slurm.jobs[0])  # it finds the run finished
+
+
+@needs_torch
+def test_script_under_launch(terminal):
+    """Only one line of the block, because `mpidl check` runs the script many times."""
+    copy_files(terminal)
+    lines = find_block("README.md", "mpidl launch").text.splitlines()
+    output = terminal.run(next(line for line in lines if line.startswith("mpidl launch")))
+    assert "epoch 7:" in output and "warning" not in output
+    assert any(terminal.folder.glob("checkpoints/*"))
 
 
 @pytest.mark.timeout(600)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import time
 from pathlib import Path
 from typing import Any
 
 from tests.support.cluster.slurm import wait_until_dequeued
-
-TASKS = int(os.environ.get("MPIDL_TEST_TIME_LIMIT", "0"))  # of the campaign
 
 
 def mpidl(env: dict[str, str], folder: Path, *args: str) -> dict[str, Any]:
@@ -26,14 +23,16 @@ def mpidl(env: dict[str, str], folder: Path, *args: str) -> dict[str, Any]:
     return found
 
 
-def follow(env: dict[str, str], folder: Path, job: str) -> list[dict[str, Any]]:
+def follow(
+    env: dict[str, str], folder: Path, job: str, is_long: bool = False
+) -> list[dict[str, Any]]:
     """Wait for the end of all tasks; what `mpidl jobs` says then."""
-    if not TASKS:
+    if not is_long:
         wait_until_dequeued(env, job)  # much cheaper than polling with `mpidl jobs`
-    end = time.monotonic() + (1500 if TASKS else 200)
+    end = time.monotonic() + (1500 if is_long else 200)
     while time.monotonic() < end:
         found: list[dict[str, Any]] = mpidl(env, folder, "jobs", job)["jobs"]
         if all(one["state"]["phase"] not in ("waiting", "running") for one in found):
             return found
-        time.sleep(5 if TASKS else 1)
+        time.sleep(5 if is_long else 1)
     raise AssertionError(f"job {job} did not end: {found}")

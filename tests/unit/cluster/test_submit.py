@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import time
@@ -13,7 +14,7 @@ import pytest
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from tests.paths import ROOT
 from tests.support.cluster.slurm import PAUSING, signal_when_paused, wait_until_dequeued
-from tests.support.cluster.submission import TASKS, follow, mpidl
+from tests.support.cluster.submission import follow, mpidl
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 
 SCRIPT = """
@@ -43,7 +44,8 @@ saved.touch()
 sys.exit(75)
 """
 SETUP = f'[cluster]\nsetup = ["export PATH={Path(sys.executable).parent}:$PATH"]\n'
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(1800 if TASKS else 300)]
+TASKS = int(os.environ.get("MPIDL_TEST_TIME_LIMIT", "1"))  # of the array under a time limit
+pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
 
 
 def parameters(folder: Path) -> bytes:
@@ -135,7 +137,7 @@ def test_a_prediction_is_requeued_and_keeps_its_chunks(
     assert (tmp_path / "computed").read_text().split().count("10") == 1
 
 
-@pytest.mark.skipif(not TASKS, reason="takes minutes: make test-time-limit")
+@pytest.mark.timeout(1800)
 def test_three_minutes_of_training_under_a_limit_of_one_minute(
     slurm: dict[str, str], run_folder: Path
 ) -> None:
@@ -145,17 +147,19 @@ def test_three_minutes_of_training_under_a_limit_of_one_minute(
     (run_folder / "c.toml").write_text(f'{SETUP}launcher = "{slow}"\n')
     begin = time.monotonic()
     limited = train(slurm, run_folder, "limited", "--time=1", *epochs)
-    stopped = [one for one in follow(slurm, run_folder, limited) if one["stopped"]]
+    stopped = [one for one in follow(slurm, run_folder, limited, is_long=True) if one["stopped"]]
     assert not stopped, (stopped, [Path(one["log"]).read_text()[-2000:] for one in stopped])
     print(f"{time.monotonic() - begin:.0f} s under a limit of one minute")
     (run_folder / "c.toml").write_text(SETUP)
-    follow(slurm, run_folder, train(slurm, run_folder, "straight", "--time=30", *epochs))
+    follow(
+        slurm, run_folder, train(slurm, run_folder, "straight", "--time=30", *epochs), is_long=True
+    )
     restarts = compare(run_folder, TASKS, "limited", "straight")
     print(f"restarts of the tasks: {restarts}")
     assert min(restarts) >= 2
 
 
-@pytest.mark.skipif(not TASKS, reason="takes minutes: make test-time-limit")
+@pytest.mark.timeout(1800)
 def test_an_unchanged_script_survives_two_time_limits(
     slurm: dict[str, str], tmp_path: Path
 ) -> None:
@@ -166,7 +170,7 @@ def test_an_unchanged_script_survives_two_time_limits(
     restart = "--checkpoints=last.pt", "--restart-args=--resume {checkpoint}"
     command = "submit", script, *words, *restart, "--", epochs, "--pause=0.2"
     (job,) = mpidl(slurm, tmp_path, *command)["jobs"]
-    (status,) = follow(slurm, tmp_path, job)
+    (status,) = follow(slurm, tmp_path, job, is_long=True)
     log = Path(status["log"]).read_text()
     assert status["state"]["phase"] == "done" and status["progress"]["step"] == 750, log
     print(f"requeued {log.count('stopping the')} times")
