@@ -19,7 +19,8 @@ export PYTHONDONTWRITEBYTECODE= # else every process would compile the tests aga
 # A rank that waits with sched_yield takes CPU time from the other batches
 export MPI_ENV="${MPI_ENV:-$(make -s mpi-env)} OMPI_MCA_threads_pthreads_yield_strategy=nanosleep"
 for variable in $MPI_ENV; do export "${variable?}"; done
-options=(-q "--durations=${DURATIONS:-3}")
+# A test may get only a fraction of a core, because the jobs of other batches have many ranks.
+options=(-q --timeout=900 "--durations=${DURATIONS:-3}")
 [ -z "${SEED:-}" ] || options+=(--random-order-bucket=global "--random-order-seed=$SEED")
 logs=$(mktemp -d)
 if [ "$1" = --resume ]; then # the batches that passed still count if no file has changed since
@@ -82,9 +83,9 @@ run_section() {  # tests/suite/plan.py has the files of each section
     case $1 in
     unit | static | arm) tests -m "not mpi and not slurm and not peer" ;;
     peer) tests -m "peer and not slurm" ;;
-    slurm) tests --timeout=400 -m slurm ;;
-    jobs) tests --timeout=400 ;;
-    fresh) MPIDL_TEST_POOL=0 tests --timeout=400 ;;
+    slurm) tests -m slurm ;;
+    jobs) tests ;;
+    fresh) MPIDL_TEST_POOL=0 tests ;;
     ranks?) rank_tests "${1#ranks}" ;;
     cuda | rocm) device_tests "$1" rank_tests 2 ;;
     cupy) device_tests cupy rank_tests 2 -k "cupy or topk" ;;

@@ -5,7 +5,7 @@
 # ONLY=. runs all of `make test`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-SAMPLE='tests/(suite/|test_|unit/(cluster|doctor|scripts)/|jobs/|static/)'
+SAMPLE='tests/(suite/|test_|unit/(cluster|doctor|scripts)/|jobs/manual/|static/)'
 
 fail() { echo "FAILED $*"; exit 1; }
 
@@ -43,6 +43,6 @@ run make train 2>&1 | tee "$work/train.log"
 for expected in "scikit-learn's" "NumPy kernels" "2 rank" "done after.*accuracy (9[5-9]|100)"; do
     grep -qE "$expected" "$work/train.log" || fail "make train did not print: $expected"
 done
-run scripts/setup.sh tests
+run make setup
 run PATH="$clone/.venv/bin:$work/bin" scripts/test.sh core --only "${ONLY:-$SAMPLE}"
 [ ! -e "$work/submitted" ] || fail "a test called the site's scheduler: $(cat "$work/submitted")"

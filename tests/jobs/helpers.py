@@ -23,7 +23,7 @@ import pytest
 from tests.jobs.pool import Pools
 from tests.paths import ROOT
 
-LIMIT = 200  # seconds of a job; two at a time on a slow machine take a while
+LIMIT = 400  # seconds of a job; three at a time on a slow machine take a while
 MODULE = f"model.name={ROOT}/tests/support/own_modules.py:Net"  # a setting: a model of PyTorch
 LEFT_OUT = "OMPI_COMM", "PMIX", "PYTEST_", "MPIDL_"
 # What libraries set in this process later is not for jobs: they would need ranks of their own

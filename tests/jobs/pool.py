@@ -27,7 +27,7 @@ from typing import Any
 
 from tests.paths import ROOT
 
-LIMIT = 200  # seconds for a command
+LIMIT = 400  # seconds for a command
 TOGETHER = 60  # seconds for the other ranks, where one has ended with an error
 LIFE = 3600  # and for a pool, should the tests themselves be killed
 ENVIRONMENTS = 2  # pools that are kept for each number of ranks

@@ -8,17 +8,20 @@ from pathlib import Path
 
 from tests.suite import costs, plan
 
-BATCH_SECONDS = 160  # so that the cores share the work, and an interruption loses little
+MAX_BATCH_SECONDS = 300  # so that an interruption loses little
+MIN_BATCH_SECONDS = 60  # because each batch imports its libraries again
 
 
 def make_batches(rows):
     """Divide rows into batches of one section and of similar cost, the most expensive first."""
     batches = []
+    third = sum(row.seconds for row in rows) / 3  # three batches run at a time
+    limit = min(max(third, MIN_BATCH_SECONDS), MAX_BATCH_SECONDS)
     rows = sorted(rows, key=lambda row: (row.section, row))
     for section, group in groupby(rows, key=lambda row: row.section):
         group = list(group)
         total = sum(row.seconds for row in group)
-        count = 1 if section == "slurm" else 1 + int(total // BATCH_SECONDS)  # one SLURM at a time
+        count = 1 if section == "slurm" else 1 + int(total // limit)  # one SLURM at a time
         parts, seconds = [[] for _ in range(count)], 0.0
         for row in group:
             parts[int(count * seconds / (total + 1e-6))].append(row)

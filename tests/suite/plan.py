@@ -9,7 +9,7 @@ from tests.paths import ROOT
 from tests.suite.costs import CHEAP, SHARDS, Row, find_functions, split_functions
 
 COUNTER = ".ci/counter"
-BUDGETS = {"core": 560, "fixed": 2100, "changed": 500, "shard": 1000}  # CPU seconds
+BUDGETS = {"core": 540, "fixed": 1900, "changed": 500, "shard": 1300}  # CPU seconds
 CORE_SECTIONS = "unit", "ranks3"  # `make test` takes their cheap cases
 ON_DEVICES = (
     r"ranks/(devices|custom_step|large|optimization|c10d/test_operations"

@@ -139,8 +139,10 @@ def test_a_watched_folder_gets_files_from_another_host(hosts: Hosts) -> None:
             wait_until(lambda name=name: list(inbox.glob(f"{name}.npz.*.h5")), watch.done)
         (inbox / "STOP").touch()
         watch.result()
-    expected = (hosts.folder / "one.h5").stat().st_size
-    assert [path.stat().st_size for path in inbox.glob("*.h5")] == [expected, expected]
+    first, second = inbox.glob("*.h5")
+    for path in (first, second):
+        with open_file(path) as file, open_file(hosts.folder / "one.h5") as one:
+            np.testing.assert_array_equal(file["probability"], one["probability"])
 
 
 def test_the_handshake_names_the_node_before_any_work(hosts: Hosts) -> None:
