@@ -107,6 +107,7 @@ run_batch() {  # run_batch NAME: run it, then print its output and record the re
     [[ $? = [05] ]] || result=FAILED # 5: all its files skip themselves, or suit other sections
     # pytest-mpi prints NULs, and the summary lists the skips
     printf '\n=== %s: %s\n%s\n' "$1" "$result" "$(tr -d '\000' <"$log" |
+        sed '/= MPI Information =/,/^mpi4py config:/d' |
         grep -avE '^SKIPPED \[|^[.sx]+ +\[ *[0-9]+%\]$|^$')"
     printf '%6d s  %-7s %s\n' $((SECONDS - begin)) "$result" "$1" >"$logs/$1.$result"
 }

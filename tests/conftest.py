@@ -102,6 +102,16 @@ def _seed_global_generators(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _protect_captured_stderr() -> None:
+    """Keep absl, which dp-accounting imports, from closing the stream that pytest captures with.
+
+    Its handler keeps the stderr of its import, and closes it when a library configures logging.
+    """
+    if absl := sys.modules.get("absl.logging"):
+        absl.get_absl_handler().python_handler.stream = sys.__stderr__
+
+
+@pytest.fixture(autouse=True)
 def _forget_encrypted_inputs() -> None:
     """Keep the files that one test has decrypted from deciding how the next one's are written."""
     if sealed := sys.modules.get("mpidl.storage.sealed"):

@@ -53,7 +53,7 @@ def main():
     table = [row for row in costs.read_table() if row.function in functions]
     if options.update:
         costs.write_table(costs.update(table, *costs.read_measurements(options.update)))
-    selection = {row for row in table if options.record and row.test.startswith(costs.REFERENCE)}
+    selection = {row for row in table if options.record and costs.is_reference(row)}
     for part in options.parts:
         rows = plan.select(part, table)
         rows = [row for row in rows if re.search(options.only, f"{row.section} {row.test}")]

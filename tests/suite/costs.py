@@ -79,26 +79,31 @@ def read_measurements(folder):
     return ran, cases
 
 
+def is_reference(row):
+    return row.test.startswith(REFERENCE) and row.section == "unit" and not row.is_slow
+
+
 def update(rows, ran, cases):
     """Return the table with new measurements. A known test keeps its tier and its shard."""
     known = {(row.test, row.section): row for row in rows}
-    before = sum(row.seconds for row in rows if row.test.startswith(REFERENCE))
-    now = sum(case["seconds"] for (test, _), case in cases.items() if test.startswith(REFERENCE))
-    updated = {key: row for key, row in known.items() if key not in ran}
+    owners = {key: known.get(key) or known.get((key[0].partition("[")[0], key[1])) for key in cases}
+    now = sum(cases[key]["seconds"] for key, row in owners.items() if row and is_reference(row))
+    scale = sum(row.seconds for row in filter(is_reference, rows)) / now
+    # A row that no case has matched is outdated, unless its whole file has skipped itself.
+    files = {(test.partition("::")[0], section) for test, section in cases}
+    kept = {k: r for k, r in known.items() if k not in ran or (r.file, r.section) not in files}
+    measured = {}
     for (test, section), case in cases.items():
-        seconds = case["seconds"] * before / now
-        shared = test.partition("[")[0], section
-        key = (test, section) if (test, section) in known or seconds > CHEAP else shared
-        previous = known.get(key) or known.get(shared)
-        if previous and (case["skipped"] or test.startswith(REFERENCE)):
-            updated[previous.test, section] = previous  # this run does not show its cost
+        seconds, owner = case["seconds"] * scale, owners[test, section]
+        if owner and (case["skipped"] or is_reference(owner)):
+            kept[owner.test, section] = owner  # this run does not show its cost
             continue
-        previous = previous or Row(*key, choose_tier(seconds, case["generated"]))
-        row = updated.get(key)
-        if row is None or row is previous:
-            row = Row(*key, previous.tier, previous.shard, cases=0)
-        updated[key] = replace(row, cases=row.cases + 1, seconds=row.seconds + seconds)
-    return assign_shards(updated.values())
+        if (test, section) not in known and seconds <= CHEAP:
+            test = test.partition("[")[0]
+        owner = owner or Row(test, section, choose_tier(seconds, case["generated"]))
+        row = measured.get((test, section)) or Row(test, section, owner.tier, owner.shard, cases=0)
+        measured[test, section] = replace(row, cases=row.cases + 1, seconds=row.seconds + seconds)
+    return assign_shards((kept | measured).values())
 
 
 def choose_tier(seconds, is_generated):

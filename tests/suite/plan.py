@@ -9,7 +9,8 @@ from tests.paths import ROOT
 from tests.suite.costs import CHEAP, SHARDS, Row, find_functions, split_functions
 
 COUNTER = ".ci/counter"
-BUDGETS = {"core": 540, "fixed": 1900, "changed": 500, "shard": 1300}  # CPU seconds
+BUDGETS = {"core": 570, "fixed": 2100, "changed": 500, "shard": 1300}  # CPU seconds
+FILE_SECONDS = 0.2  # to import a test file without its bytecode
 CORE_SECTIONS = "unit", "ranks3"  # `make test` takes their cheap cases
 ON_DEVICES = (
     r"ranks/(devices|custom_step|large|optimization|c10d/test_operations"
@@ -70,11 +71,15 @@ def find_setups(rows):
     return [name for name in SETUPS if any(map(re.compile(SETUPS[name][0]).search, labels))]
 
 
+def find_overheads(rows):
+    """Return the costs that rows share, by their cause: starts, imports of files, and setups."""
+    starts = {row.section: SECTIONS[row.section][1] for row in rows}
+    imports = {(row.section, row.file): FILE_SECONDS for row in rows}
+    return starts | imports | {("setup", name): SETUPS[name][1] for name in find_setups(rows)}
+
+
 def estimate_seconds(rows):
-    """Return the cost of some rows, with the start of their sections and their setup."""
-    starts = sum(SECTIONS[section][1] for section in {row.section for row in rows})
-    setups = sum(SETUPS[name][1] for name in find_setups(rows))
-    return starts + setups + sum(row.seconds for row in rows)
+    return sum(find_overheads(rows).values()) + sum(row.seconds for row in rows)
 
 
 def is_core(row):
@@ -132,13 +137,12 @@ def select_changed(rows, paths, edited):
     patterns += [RELATED[key] for key in RELATED if any(re.match(key, path) for path in paths)]
     queues = [[row for row in slow if re.match(f"tests/({p})", row.test)] for p in patterns]
     in_turn = filter(None, itertools.chain(*itertools.zip_longest(*queues)))
-    selected, samples, seconds = [], {}, 0.0
+    selected, paid, seconds = [], {}, 0.0
     for row in dict.fromkeys([*(row for row in slow if row.function in edited), *in_turn]):
-        # One row of each kind is enough to find the cost of the starts and the setup.
-        kinds = samples | {(row.section, *find_setups([row])): Row(row.test, row.section, row.tier)}
-        if seconds + row.seconds + estimate_seconds(kinds.values()) <= BUDGETS["changed"]:
+        overheads = paid | find_overheads([row])
+        if seconds + row.seconds + sum(overheads.values()) <= BUDGETS["changed"]:
             selected.append(row)
-            samples, seconds = kinds, seconds + row.seconds
+            paid, seconds = overheads, seconds + row.seconds
     return selected
 
 

@@ -76,7 +76,7 @@ def test_a_change_selects_edited_tests_and_then_the_cheapest_of_each_package(mon
     data = [slow(f"data/test_a.py::test[{seconds}]", seconds) for seconds in (30, 1, 2, 3, 4)]
     cli, edited = slow("cli/test_a.py::test", 10), slow("nn/test_a.py::test_edited", 20)
     rows = [*data, cli, edited, slow("nn/test_a.py::test_other", 1)]
-    monkeypatch.setitem(plan.BUDGETS, "changed", 34 + plan.SECTIONS["unit"][1])
+    monkeypatch.setitem(plan.BUDGETS, "changed", 35 + plan.SECTIONS["unit"][1])
     paths = ["mpidl/data/reader.py", "mpidl/cli/main.py"]
     assert plan.select_changed(rows, paths, {edited.function}) == [edited, cli, *data[1:3]]
     assert plan.select_changed(rows, ["LICENSE"], set()) == []
@@ -109,15 +109,17 @@ def test_an_update_scales_the_costs_and_moves_no_known_test():
     skipped = Row("a.py::skipped", "unit", "full", "1", seconds=7.0)
     matrix = Row("a.py::matrix", "unit", "full", "2", 3, 30.0, "guessed")
     gone = replace(matrix, test="a.py::matrix[gone]")
-    ran = {(row.test, "unit") for row in (reference, skipped, matrix, gone)}
+    optional = Row("needs_a_library.py::test", "unit", "core")
+    rows = [reference, idle, skipped, matrix, gone, optional]
+    ran = {(row.test, "unit") for row in rows if row is not idle}
     seconds = {reference.test: 2, skipped.test: 0, "a.py::quick": 0.25, "a.py::slow": 3}
     seconds |= {"a.py::matrix[a]": 0.01, "a.py::matrix[b]": 0.01, "a.py::matrix[c]": 5}
     cases = {
         (test, "unit"): {"seconds": value, "skipped": test == skipped.test, "generated": False}
         for test, value in seconds.items()
     }
-    assert set(costs.update([reference, idle, skipped, matrix, gone], ran, cases)) == {
-        *(reference, idle, skipped),
+    assert set(costs.update(rows, ran, cases)) == {
+        *(reference, idle, skipped, optional),
         Row("a.py::matrix", "unit", "full", "2", 2, 0.04),
         Row("a.py::matrix[c]", "unit", "full", "2", 1, 10),
         Row("a.py::quick", "unit", "ci", "-", 1, 0.5),
