@@ -2,8 +2,9 @@
 
 import json
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import astuple, dataclass, fields, replace
+from statistics import median
 
 from tests.paths import ROOT
 
@@ -87,8 +88,10 @@ def update(rows, ran, cases):
     """Return the table with new measurements. A known test keeps its tier and its shard."""
     known = {(row.test, row.section): row for row in rows}
     owners = {key: known.get(key) or known.get((key[0].partition("[")[0], key[1])) for key in cases}
-    now = sum(cases[key]["seconds"] for key, row in owners.items() if row and is_reference(row))
-    scale = sum(row.seconds for row in filter(is_reference, rows)) / now
+    now = Counter()
+    for key, owner in owners.items():
+        now[owner] += cases[key]["seconds"]
+    scale = median(row.seconds / now[row] for row in filter(is_reference, rows) if now[row])
     # A row that no case has matched is outdated, unless its whole file has skipped itself.
     files = {(test.partition("::")[0], section) for test, section in cases}
     kept = {k: r for k, r in known.items() if k not in ran or (r.file, r.section) not in files}
