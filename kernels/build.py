@@ -74,10 +74,7 @@ SEARCH_PATHS = "CPATH", "C_INCLUDE_PATH", "LIBRARY_PATH", "LD_RUN_PATH", "COMPIL
 
 
 def build_library(target: Path, flags: list[str]) -> None:
-    """Compile every family of kernels and every other source on its own, and link them.
-
-    A translation unit of all families is inlined less: its matrix products took 3 to 9 % longer.
-    """
+    """Compile every family of kernels and every other source separately, and link them."""
     with tempfile.TemporaryDirectory() as folder:
         # Fail at once if the compiler or the linker rejects a flag.
         Path(folder, "trial.c").write_text("int trial(void) { return 0; }\n")

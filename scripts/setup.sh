@@ -12,6 +12,7 @@ LOCK=requirements/dev.txt
 RUN_LOCK=requirements/run.txt
 TORCH=torch==2.13.0
 UV=uv==0.13.15
+export PYTHONDONTWRITEBYTECODE= # else each call of pip would compile its modules again
 EXPLAINED=3 # the exit status of a failure whose cause and remedy have been printed
 
 say() { printf '[setup] %s\n' "$*"; }
@@ -141,7 +142,7 @@ digest() { cat "$@" | sha256sum | cut -d' ' -f1; }
 
 make_venv() {
     [ -x "$VENV/bin/python" ] && [ ! -e "$VENV/.incomplete" ] && return
-    local python
+    local python wheel
     python=$(find_python) ||
         die "found no Python >= 3.11 with venv and pip${PYTHON:+ at PYTHON=$PYTHON}" \
             "load one (module load python), set PYTHON=/path/to/python3.12, or ask an" \
@@ -149,7 +150,15 @@ make_venv() {
     say "creating $VENV with $python"
     mkdir -p "$VENV"
     touch "$VENV/.incomplete"
-    if "$python" -c 'import ensurepip' 2>/dev/null; then
+    wheel=$("$python" -c 'import ensurepip; print(*ensurepip.__path__)' 2>/dev/null) &&
+        wheel=$(compgen -G "$wheel/_bundled/pip-*.whl") || wheel=''
+    if [ -f "$wheel" ]; then # ensurepip would take 10 s, mostly to compile modules that never run
+        "$python" -m venv --without-pip "$VENV"
+        "$python" -m zipfile -e "$wheel" "$VENV"/lib/python3*/site-packages
+        printf '#!/bin/sh\nexec "%s/python" -m pip "$@"\n' "$(realpath "$VENV/bin")" |
+            tee "$VENV/bin/pip3" >"$VENV/bin/pip"
+        chmod +x "$VENV"/bin/pip{,3}
+    elif "$python" -c 'import ensurepip' 2>/dev/null; then
         "$python" -m venv "$VENV"
     else # Debian and Ubuntu without python3-venv
         "$python" -m venv --without-pip "$VENV"
@@ -216,7 +225,7 @@ locked_packages() {  # locked_packages LOCK NAME: install them; NAME is that of 
 }
 
 compile_bytecode() {  # compile_bytecode FOLDER: on all cores; else each rank of a first job does it
-    local rare='.*/tests?|Cython|setuptools|pygments/lexers|torch/testing/_internal|paddle|mlflow'
+    local rare='.*/tests?|Cython|pip|setuptools|pygments/lexers|torch/testing/_internal|paddle|mlflow'
     rare+='|transformers/models/(?!auto).*|wandb|openai|astropy|ase|Bio|nibabel|pydicom'
     "$VENV/bin/python" -m compileall -q -j 0 -x "site-packages/($rare)/" "$1" >/dev/null || true
 }
@@ -310,7 +319,7 @@ this_package() {  # this_package KERNELS: a value of MPIDL_KERNELS
             "for the C kernels, load a compiler (module load gcc) and run make again"
         kernels=optional
     fi
-    MPIDL_KERNELS=$kernels pip_install mpidl --no-build-isolation --no-deps -e .
+    MPIDL_KERNELS=$kernels install_packages mpidl --no-build-isolation --no-deps -e .
     set_stamp mpidl "$want"
 }
 

@@ -116,7 +116,7 @@ wait_for() {  # wait_for COUNT: show the progress until at most so many batches 
     local name running
     while [ "$(jobs -pr | wc -l)" -gt "$1" ]; do
         sleep 0.5
-        ((SECONDS >= shown + ${PROGRESS_SECONDS:-20})) || continue
+        ((SECONDS >= shown + 20)) || continue
         shown=$SECONDS running=''
         for name in "${started[@]}"; do
             [ -e "$logs/$name.passed" ] || [ -e "$logs/$name.FAILED" ] ||

@@ -103,16 +103,16 @@ def update(rows, ran, cases):
             continue
         if (test, section) not in known and seconds <= CHEAP:
             test = test.partition("[")[0]
-        owner = owner or Row(test, section, choose_tier(seconds, case["generated"]))
+        owner = owner or Row(test, section, choose_tier(seconds, case))
         row = measured.get((test, section)) or Row(test, section, owner.tier, owner.shard, cases=0)
         measured[test, section] = replace(row, cases=row.cases + 1, seconds=row.seconds + seconds)
     return assign_shards((kept | measured).values())
 
 
-def choose_tier(seconds, is_generated):
-    if seconds > SLOW:
+def choose_tier(seconds, case):
+    if seconds > SLOW or case["skipped"]:  # a skipped test may be slow where it runs
         return "full"
-    return "core" if is_generated else "ci"
+    return "core" if case["generated"] else "ci"
 
 
 def assign_shards(rows):

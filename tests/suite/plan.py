@@ -91,7 +91,9 @@ def is_core(row):
 def make_placeholders(rows, only_new):
     """Return a row for each section in which a function could run, but has no row."""
     recorded = {(row.function, row.section) for row in rows}
-    functions = find_functions().keys() - {row.function for row in rows if only_new}
+    functions = find_functions().keys()
+    if only_new:
+        functions -= {row.function for row in rows}
     return [
         Row(function, section, "core", source="guessed")
         for section, (files, _) in SECTIONS.items()
