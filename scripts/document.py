@@ -54,6 +54,7 @@ from mpidl.compat.differences import DIFFERENCES
 from mpidl.compat.rows import Call
 from mpidl.compat.tables import CALLS, NAMES, names_of
 from mpidl.config import Config
+from mpidl.config.defaults import DEFAULTS
 from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
 from mpidl.errors import STATUSES
@@ -123,6 +124,7 @@ def tables() -> dict[str, str]:
         "metrics": metrics(),
         "records": records(),
         "settings": settings(),
+        "defaults": defaults(),
         "serving": serving(),
         "cluster": cluster(),
         "variables": variables(),
@@ -308,7 +310,16 @@ def records() -> str:
 
 def settings() -> str:
     """Return one table for each section of a configuration."""
-    return "\n".join(section(name, kind) for name, kind in Config.keys().items())
+    sections = {name: kind for name, kind in Config.keys().items() if is_section(kind)}
+    return "\n".join(section(name, kind) for name, kind in sections.items())
+
+
+def defaults() -> str:
+    """Return one row for each setting that a value of `defaults` sets."""
+    lines = ["| since | setting | applies to runs | the value |", "| --- " * 4 + "|"]
+    for release, entries in DEFAULTS.items():
+        lines += [f"| {release} | `{e.describe()}` | {e.runs} | {e.benefit} |" for e in entries]
+    return "\n".join(lines) + "\n"
 
 
 def serving() -> str:

@@ -14,7 +14,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.api.inputs.samples import SampleOptions
 from mpidl.api.inputs.storing import SampleStorage
 from mpidl.api.saved import look_at
-from mpidl.api.settings import Tree, drop_checksums
+from mpidl.api.settings import Tree, drop_checksums, merge_settings
 from mpidl.api.trained import coding_of
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
@@ -77,7 +77,7 @@ class Earlier:
             fields: Field names of the new data. Feature or label selections that name other fields
                 are dropped.
         """
-        tree = {name: dict(section) for name, section in self._settings.items()}
+        tree = merge_settings(self._settings)
         for role in ("feature", "label"):
             names = tree["data"].get(role, [])
             if not all(name in fields for name in ([names] if isinstance(names, str) else names)):
@@ -94,8 +94,7 @@ class Earlier:
             tree["train"].pop("round_micro_batches", None)
         elif "micro_batches" in tree["train"]:
             tree["train"].setdefault("round_micro_batches", False)
-        for name, section in given.items():
-            tree.setdefault(name, {}).update(section)
+        tree = merge_settings(tree, given)
         tree["model"]["weights"] = str(self._file.absolute())
         return tree
 

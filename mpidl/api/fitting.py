@@ -24,6 +24,7 @@ from mpidl.api.settings import (
     build,
     choose_settings,
     drop_checksums,
+    merge_settings,
     read_arguments,
     split_callbacks,
 )
@@ -118,7 +119,7 @@ def choose_lazy_settings(
         held_out = places.get("test"), sections, ranks, places.get("validation"), manifest
         tree = choose_settings([places["train"]], *held_out)
     else:
-        tree = {name: dict(section) for name, section in sections.items()}
+        tree = merge_settings(sections)
         if 0 < data.samples < TrainConfig().global_batch:
             tree["train"] = {"global_batch": data.samples} | tree.get("train", {})
     kept = {k: v for k, v in tree.get("data", {}).items() if k not in ("validation", "test")}
@@ -433,13 +434,12 @@ def _resume_settings(path: Path, call: FitCall, sections: Tree) -> Tree:
             file=path,
             remedy="pass the number of additional epochs, as in fit(epochs=5), or new samples",
         )
-    tree = {name: dict(section) for name, section in about.settings.items()}
+    tree = merge_settings(about.settings)
     if epochs:
         for limit in ("steps", "max_steps", "patience"):  # the run may have ended by them
             tree["train"].pop(limit, None)
     drop_checksums(tree, sections.get("data", ()))
-    for name, section in sections.items():
-        tree.setdefault(name, {}).update(section)
+    tree = merge_settings(tree, sections)
     if epochs:
         tree["train"]["epochs"] = about.epoch + int(epochs)
     tree["train"]["output"] = str(path)

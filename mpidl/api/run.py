@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -78,9 +79,9 @@ class Run:
 
     # --- results and inference ---
     @property
-    def settings(self) -> dict[str, dict[str, Any]]:
-        """Return the settings that differ from the defaults, by TOML section."""
-        return {name: dict(section) for name, section in self._about.settings.items()}
+    def settings(self) -> dict[str, Any]:
+        """Return the settings that differ from the built-in defaults, as in a TOML file."""
+        return copy.deepcopy(self._about.settings)
 
     @property
     def metrics(self) -> dict[str, list[float | None]]:
@@ -341,8 +342,8 @@ def fit(
 ) -> Run:
     """Train a model. Under mpirun, all ranks must call it, and they train data-parallel.
 
-    Settings that you omit are chosen to suit the data, as `mpidl init` does. All settings are saved
-    to run.toml in the run folder.
+    Settings that you omit are chosen to suit the data, by rules that stay the same in later
+    releases. All settings are saved to run.toml in the run folder.
 
     Args:
         x: The samples. In memory: an array (n, ...), a list, a pandas DataFrame, or a dict of
@@ -364,6 +365,7 @@ def fit(
             validation: The validation set, in the same forms as `test`. It selects the best
             checkpoint. Defaults to the "validation" split of a folder, or to 0.2 if `test` is not
             given either.
+            defaults: The release whose recommended defaults apply, such as "0.8".
             batch_size: Global batch size, summed over all ranks.
             seed: Random seed for weight initialization and shuffling.
             task: "classification", "regression", ... (default: inferred from the labels).

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
-from mpidl.api.settings import Tree, essential, write_settings
+from mpidl.api.settings import Tree, essential, merge_settings, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
@@ -133,7 +133,7 @@ def copy_run(source: Path, target: Path, about: About, *, overwrite: bool) -> No
         copy = partial / code.relative_to(source)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(code, copy)
-    tree = {name: dict(section) for name, section in about.settings.items()}
+    tree = merge_settings(about.settings)
     tree["train"]["output"] = str(target)
     write_file(partial / SETTINGS, write_settings(tree, target / SETTINGS).encode())
     write_file(partial / MARK, _mark(source, about))

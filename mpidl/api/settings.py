@@ -1,4 +1,4 @@
-"""Converts the keyword arguments of `fit` to run settings, with defaults from `mpidl init`."""
+"""Converts the keyword arguments of `fit` to run settings, and adds the missing ones."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ from typing import Any, Literal, TypedDict
 import numpy as np
 from msgspec.structs import asdict
 
+from mpidl.api.choices import choose_by_axis_names
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
+from mpidl.config.defaults import read_release
 from mpidl.config.inputs import EXPANDED, WRITER
-from mpidl.config.suggest import Block, suggest, write_toml
+from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
 from mpidl.config.suggest.facts import Setting
 from mpidl.data.schema.manifest import Manifest
@@ -23,6 +25,7 @@ from mpidl.errors import ConfigError, nearest
 from mpidl.files.paths import expand_settings
 from mpidl.modeling.model_source import is_module, name_model
 from mpidl.nn.torch.lightning.classes import defines
+from mpidl.options import is_section
 from mpidl.options.synonyms import find_setting, setting_hint
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
@@ -47,6 +50,7 @@ class FitSettings(TypedDict, total=False):
     """Further keyword arguments of `fit`, including the sections of a run's settings."""
 
     validation: Any
+    defaults: str
     batch_size: int
     seed: int
     task: str | Mapping[str, Any]
@@ -119,7 +123,9 @@ def read_arguments(given: Mapping[str, Any], folder: Path) -> tuple[Tree, FitOpt
             value = name_model(value, folder)
         if name == "loss":
             value = _name_loss(value, folder)
-        if name in FitOptions.__annotations__:
+        if name == "defaults":
+            sections[name] = read_release(value, WHERE)
+        elif name in FitOptions.__annotations__:
             options[name] = _read_option(name, value)
         elif name in SHORT and not isinstance(value, Mapping):
             section, key = SHORT[name]
@@ -183,7 +189,7 @@ def _meant(name: str, known: Sequence[str]) -> str:
     if name in ("optimizer", "scheduler", "lr_scheduler"):
         return f'write optim={{"name": "adamw", "schedule": "cosine"}}; {OptimConfig.OTHERS}'
     for section, kind in Config.keys().items():
-        if name in kind.keys():
+        if is_section(kind) and name in kind.keys():
             return f"write {section}={{{name!r}: ...}}"
     setting = find_setting(name)
     if not setting:
@@ -251,10 +257,17 @@ def choose_settings(
     features, labels = ((entry,) if isinstance(entry, str) else tuple(entry) for entry in names)
     task, model = (str(given.get(name, {}).get("name", "")) for name in ("task", "model"))
     wish = DataWish(task or AUTO, features, labels, ranks, joins=not is_code(model))
-    if manifest is None:
-        facts = collect(train, test, wish, len(allowed_cores()), validation)
-    else:
-        facts = read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
+
+    def inspect_data(wish: DataWish) -> Facts:
+        if manifest is None:
+            return collect(train, test, wish, len(allowed_cores()), validation)
+        return read_manifest(manifest, train, test or validation, wish, len(allowed_cores()))
+
+    return choose_by_axis_names(wish, inspect_data, partial(_complete, given, model), build)
+
+
+def _complete(given: Tree, model: str, facts: Facts) -> Tree:
+    """Return the given settings, with the suggestions for those that are missing."""
     tree: Tree = {
         block.name: {entry.key: entry.value for entry in block.settings if entry.active}
         for block in suggest(facts, "", model).blocks
@@ -262,7 +275,8 @@ def choose_settings(
     }
     tree["optim"] = {} if _has_optimizers(given) else tree["optim"]
     for name, section in given.items():
-        tree[name] = _merge(name, tree.get(name, {}), section)
+        is_table = isinstance(section, dict)
+        tree[name] = _merge(name, tree.get(name, {}), section) if is_table else section
     steps = tree["train"].get("steps")
     if "warmup_epochs" in tree["optim"] and "warmup_epochs" not in given.get("optim", {}):
         epochs = tree["train"]["epochs"]
@@ -300,6 +314,20 @@ def _merge(name: str, suggested: Tree, given: Tree) -> Tree:
     return kept | given
 
 
+def merge_settings(*trees: Tree) -> Tree:
+    """Return a copy of the first tree in which the settings of the later ones take precedence."""
+    merged: Tree = {}
+    for name, value in (item for tree in trees for item in tree.items()):
+        merged[name] = merged.get(name, {}) | value if isinstance(value, dict) else value
+    return merged
+
+
+def _split_top_level(tree: Tree) -> tuple[Tree, Tree]:
+    """Return the settings that belong to no section, such as `defaults`, and the sections."""
+    sections = {name: value for name, value in tree.items() if isinstance(value, dict)}
+    return {name: value for name, value in tree.items() if name not in sections}, sections
+
+
 def essential(tree: Tree) -> Tree:
     """Return the settings that differ from the defaults, plus the `name` of each section.
 
@@ -309,6 +337,7 @@ def essential(tree: Tree) -> Tree:
     Raises:
         ConfigError: The settings refer to code that is not allowed to run.
     """
+    top, tree = _split_top_level(tree)
     keys = {name: "strategy" if name == "sync" else "name" for name in tree}
     names = {
         name: {key: section[key] for key in (keys[name], CODE) if key in section}
@@ -332,7 +361,7 @@ def essential(tree: Tree) -> Tree:
     }
     changed["data"]["train"] = tree["data"]["train"]
     usual = {"loss": AUTO, "sync": "allreduce", "backend": AUTO}
-    return {
+    return top | {
         name: section
         for name, section in changed.items()
         if section and section != {keys[name]: usual.get(name)}
@@ -352,9 +381,10 @@ def write_settings(tree: Tree, path: Path) -> str:
         tree: Sections by name.
         path: Path of the file, which its header comment mentions.
     """
+    top, sections = _split_top_level(tree)
     blocks = [
         Block(name, tuple(Setting(key, value, "") for key, value in section.items()))
-        for name, section in tree.items()
+        for name, section in ({"": top} | sections).items()
         if section
     ]
     why = "while train.output has this value, it means the directory that holds this file"

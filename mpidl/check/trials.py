@@ -19,6 +19,7 @@ from mpidl.check.steps import RecordedStep, StepCapture, StepInput, Tensors, spl
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.config.defaults import apply_defaults
 from mpidl.config.load import build_config
 from mpidl.data.storage.locations import is_remote
 from mpidl.errors import MpidlError
@@ -180,6 +181,7 @@ class Trials:
     """
 
     def __init__(self, config: Config, context: Context, scratch: Path, steps: int) -> None:
+        config = apply_defaults(config)
         self.context = context
         self.steps = steps
         self._scratch = scratch

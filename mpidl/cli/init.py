@@ -188,10 +188,11 @@ def _write_blocks(
     args: InitCommand, blocks: list[Block], ranks: int, parameters: int, what: str, page: str
 ) -> JsonObject:
     """Write the configuration of a model that --model names, and refer to a page of the manual."""
-    from mpidl.config.suggest import write_toml
+    from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
 
     command = f"mpirun -n {ranks} mpidl train {shlex.quote(str(args.out))}"
-    text = write_toml(blocks, (f"Train: {command}", f"See docs/how-to/{page}.md."))
+    header = f"Train: {command}", f"See docs/how-to/{page}.md."
+    text = write_toml([NEWEST_DEFAULTS, *blocks], header)
     write_file(args.out, text.encode())
     if not args.json:
         print(f"{args.out}: {what}. Train it with\n  {command}")
@@ -272,9 +273,10 @@ def render(
     Raises:
         MpidlError: The suggested settings do not match the data.
     """
-    from mpidl.config.suggest import write_toml
+    from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
 
-    body = write_toml(suggestion.blocks, ())
+    blocks = NEWEST_DEFAULTS, *suggestion.blocks
+    body = write_toml(blocks, ())
     parameters = check(body, facts, str(args.out), notes)
     data = " ".join(map(str, args.data))
     header = (
@@ -284,7 +286,7 @@ def render(
         "Change what you like; docs/reference/settings.md says what each setting means.",
     )
     try:
-        text = write_toml(suggestion.blocks, header).encode()
+        text = write_toml(blocks, header).encode()
     except UnicodeEncodeError as error:
         raise ConfigError(
             "a path or field name is not valid UTF-8, which TOML requires",

@@ -27,7 +27,7 @@ COLUMNS = 6  # samples in a picture
 BARS = 20  # classes that have a bar
 WIDTH = 40  # of the longest bar
 TEXT = 40  # characters of a name
-SHOWN = 40  # maximum number of table columns to list
+SHOWN = 40  # maximum number of table columns, or of repeated arrays, to list
 
 
 class LookCommand(Command, frozen=True):
@@ -66,8 +66,7 @@ class LookCommand(Command, frozen=True):
             for note in result["notes"]:
                 logger.notice(printable(note, 1000))
             if not self.json:
-                for report in result["parts"]:
-                    print_report(report)
+                print_reports(result["parts"], shortens=bool(result["layout"]))
                 print_layout(result)
                 if result["picture"]:
                     print(f"picture of samples: {result['picture']}")
@@ -204,6 +203,24 @@ def print_layout(result: dict[str, Any]) -> None:
     if command := result["index"]:
         print("to read it in place, adapt the fields of this command to your task:")
         print(f"  {printable(command, len(command))}")
+
+
+def print_reports(reports: list[dict[str, Any]], *, shortens: bool) -> None:
+    """Print all reports. If `shortens`, print only the first fields and those with bad values."""
+    count = hidden = 0
+    for report in reports:
+        fields = {}
+        for name, field in report["fields"].items():
+            count += 1
+            if not shortens or count <= SHOWN or field["nan"] or field["infinite"]:
+                fields[name] = field
+        hidden += len(report["fields"]) - len(fields)
+        if len(fields) == len(report["fields"]):
+            print_report(report)
+        elif fields:
+            print_report(report | {"fields": fields, "reading": []})
+    if hidden:
+        print(f"{hidden:,} more arrays have no NaN or infinities (see --json)")
 
 
 def print_report(report: dict[str, Any]) -> None:

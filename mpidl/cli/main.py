@@ -248,10 +248,11 @@ def _nearest_option(word: str, known: Collection[str]) -> str:
     """Return the option or --set setting closest to a misspelled option, or ""."""
     if "--set" in known:
         from mpidl.config.load import Config
+        from mpidl.options import is_section
 
         key = word.lstrip("-").replace("-", "_")
         for section, kind in Config.keys().items():
-            if key in kind.keys():
+            if is_section(kind) and key in kind.keys():
                 return f"--set {section}.{key}=VALUE"
     close = difflib.get_close_matches(word, known, 3)
     swapped = [name for name in close if sorted(name) == sorted(word)]  # prefer transpositions

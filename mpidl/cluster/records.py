@@ -9,10 +9,11 @@ from pathlib import Path
 import msgspec
 
 from mpidl.environment import JOBS
-from mpidl.errors import UNDECODABLE
+from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sharedfs, write_file
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
+from mpidl.migrations.stamps import FormatStamp, add_version, check_version
 
 LONGEST = 1 << 20  # bytes of a record
 SERVE = "serve"
@@ -31,6 +32,7 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         arguments: Arguments of the Python script.
         state: The path prefix of the files that the job writes, in its run directory. Up to 0.6.0
             it is empty, and they are beside `script`.
+        mpidl: The format version, and the release that wrote the record.
     """
 
     name: str
@@ -43,6 +45,7 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     submitted: float
     arguments: tuple[str, ...] = ()
     state: str = ""
+    mpidl: FormatStamp = FormatStamp()
 
     @property
     def is_program(self) -> bool:
@@ -114,7 +117,7 @@ def save_script(submission: Submission, text: str) -> None:
     script.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     write_file(script, text.encode())
     script.chmod(0o700)
-    encoded = msgspec.json.format(msgspec.json.encode(submission), indent=1)
+    encoded = msgspec.json.format(msgspec.json.encode(add_version(submission)), indent=1)
     write_file(script.with_suffix(".json"), encoded + b"\n")
 
 
@@ -132,11 +135,15 @@ def forget(submission: Submission) -> None:
 
 
 def load_records() -> Iterator[Submission]:
-    """Yield all submissions, newest first. Corrupt records are logged and skipped."""
+    """Yield all submissions, newest first. Corrupt and newer records are logged and skipped."""
     for path in sorted(records_folder().glob("*.json"), reverse=True):
         try:
             with open(path, "rb") as file:
-                yield msgspec.json.decode(file.read(LONGEST), type=Submission)
+                raw = file.read(LONGEST)
+            check_version(raw, "job record", path)
+            yield msgspec.json.decode(raw, type=Submission)
+        except DataError as error:
+            logger.notice(f"{path} is skipped: {error.what}; {error.remedy}")
         except (OSError, *UNDECODABLE) as error:
             logger.notice(f"{path} is not a record of a job: {error}")
 

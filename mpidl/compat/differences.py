@@ -1,7 +1,7 @@
 """The behaviors in which one default cannot serve two releases, and that `MPIDL_COMPAT` selects.
 
 This is the only module that reads the variable. The table on the compatibility page is generated
-from it. New behavior needs a new option, not a row here: see CONTRIBUTING.md.
+from it. The table is complete: new behavior needs an option, or an entry in mpidl.config.defaults.
 """
 
 from __future__ import annotations
@@ -199,9 +199,39 @@ NEWEST_FILE = Difference(
     "0.6.0",
     "uses `--checkpoints` with a wildcard folder, with files of several kinds, or beside its own "
     "`--resume`",
-    "a restart gets its own run's newest file with an optimizer, and changed arguments in a new "
-    "`--run-dir` start afresh",
+    "a restart gets its own run's newest file with an optimizer, changed arguments in a new "
+    "`--run-dir` start afresh, and a script with a changed argument fails unless it trains",
     "every run continues from the newest matching file",
+)
+PLATEAU_EVALUATIONS = Difference(
+    "0.6.0",
+    "combines the plateau schedule with `train.validate_every`",
+    "the schedule counts all evaluations, so it lowers the learning rate sooner",
+    "it counts only those after an epoch",
+)
+ROUNDED_MICRO_BATCHES = Difference(
+    "0.6.0",
+    "sets `train.micro_batches` to a count that the ranks do not divide",
+    "the count is rounded up, which changes batch norm and losses that compare samples",
+    "each rank runs one pass, as with `train.round_micro_batches = false`",
+)
+FIT_AXES = Difference(
+    "0.6.0",
+    "calls `fit` on a dataset with named axes, such as (time, lat, lon)",
+    "the names decide `data.layout`, unless a module fails with that layout",
+    "the sizes of the axes decide it",
+)
+FIT_ONE_HOT = Difference(
+    "0.6.0",
+    "calls `fit` on an index with one-hot labels",
+    "the task is classification, and `predict` returns classes",
+    "the task is regression, and it returns vectors",
+)
+TRAJECTORY_WINDOWS = Difference(
+    "0.6.0",
+    "runs `mpidl shard --frames` on samples that have a time axis",
+    "windows are cut from the time steps within each sample",
+    "a window holds consecutive samples",
 )
 
 DIFFERENCES = tuple(value for value in globals().values() if isinstance(value, Difference))

@@ -176,6 +176,10 @@ class RunFeatures:
                 features["collective_layers"] = has_norm and ranks > 1 and not is_local
         return features
 
+    def has_module_optimizers(self) -> bool:
+        """Return whether a module's `configure_optimizers` will replace [optim]."""
+        return bool(self._foresee_methods().get("module_optimizers"))
+
     def _foresee_methods(self) -> ActiveFeatures:
         model = self.config.model
         if not is_code(model.name):

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs
+from mpidl.config.defaults import read_release
 from mpidl.config.features import RunFeatures
 from mpidl.config.inputs import EXPANDED, check_input_paths, find_beside, follow_run_settings
 from mpidl.config.inputs import WRITER as WRITER
@@ -81,6 +82,8 @@ class Config(Section, frozen=True):
         privacy: Differential privacy.
         security: Encryption, signatures and auditing.
         fault: Fault tolerance.
+        defaults: The release whose recommended defaults apply, such as "0.8". A resumed run keeps
+            the value of its checkpoint.
     """
 
     data: DataConfig
@@ -98,6 +101,14 @@ class Config(Section, frozen=True):
     privacy: PrivacyConfig = PrivacyConfig()
     security: SecurityConfig = SecurityConfig()
     fault: FaultConfig = FaultConfig()
+    defaults: str | None = None
+
+    @classmethod
+    def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
+        """Convert the sections, after checking `defaults`, which may explain unknown settings."""
+        if tree.get("defaults") is not None:
+            tree = {**tree, "defaults": read_release(tree["defaults"], place.origin("defaults"))}
+        return super().read_values(tree, place)
 
     def check(self, place: Place) -> None:
         """Reject combinations of settings from different sections that cannot work."""

@@ -6,9 +6,11 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from mpidl.compat.differences import ROUNDED_MICRO_BATCHES
+from mpidl.config.defaults import recommend_defaults
 from mpidl.config.load import Config
 from mpidl.config.sections import TrainConfig
-from mpidl.config.sync import count_warmup_steps, needs_no_recipe, recommend_recipe
+from mpidl.config.sync import count_warmup_steps, needs_no_recipe
 from mpidl.step import passes_per_rank
 
 MEASURED_HEADROOM = 2  # with gradient accumulation, a fast rank gets at most twice an even share
@@ -19,7 +21,7 @@ def rounds_micro_batches(train: TrainConfig) -> bool:
     if train.micro_batches <= 2:  # both rules then give the same split
         return False
     if train.round_micro_batches is None:
-        return train.sets_micro_batches
+        return train.sets_micro_batches and not ROUNDED_MICRO_BATCHES.is_restored
     return train.round_micro_batches
 
 
@@ -183,6 +185,7 @@ class RunPlan:
     def find_unused(self, *, has_schedule: bool = True) -> Iterator[str]:
         """Yield a note for each setting that cannot apply in this run, or that the run lacks."""
         config = self.config
+        yield from recommend_defaults(config, self.replicas)
         end = f"the run ends at step {self.last_step:,}"
         limits = {
             "train.validate_every": config.train.validate_every,
@@ -213,8 +216,6 @@ class RunPlan:
     def _find_unused_recipe(self, end: str, *, has_schedule: bool) -> Iterator[str]:
         sync = self.config.sync
         optimizer = self.config.optim.name if has_schedule else ""
-        if optimizer in ("adam", "adamw"):
-            yield from recommend_recipe(sync, self.replicas)
         if sync.recipe and needs_no_recipe(sync, optimizer):
             yield "sync.recipe has no effect: with SGD, this method needs no recipe"
         if (exact := self.count_exact_steps(has_schedule=has_schedule)) >= self.last_step:

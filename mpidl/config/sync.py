@@ -26,8 +26,8 @@ class SyncConfig(Choice, frozen=True):
             the job. 0 disables it. "auto" uses MPIDL_WATCHDOG if set, or else learns a timeout for
             each phase of the run (docs/how-to/resuming.md).
         recipe: Use the recommended recipe for compression, local_sgd or gossip: a warmup, and
-            corrections for the method and the optimizer (docs/reference/strategies.md). False
-            suppresses the note that recommends it.
+            corrections for the method and the optimizer (docs/reference/strategies.md). True
+            by default with defaults = "0.8".
         warmup_steps: Steps with an exact all-reduce of the gradients before compression, local_sgd
             or gossip begins. By default 0, or the recipe's fraction of the run.
         warmup_epochs: The length of that warmup in epochs, instead of warmup_steps.
@@ -132,13 +132,11 @@ def add_warmup(sync: SyncConfig, run: RunInfo) -> RunInfo:
     return replace(run, warmup_steps=steps, recipe=bool(sync.recipe and sync._recipe_warmup))
 
 
-def recommend_recipe(sync: SyncConfig, ranks: int, *, in_loop: bool = False) -> Iterator[str]:
-    """Yield a note if a run that uses Adam should select the recipe."""
+def recommend_recipe(sync: SyncConfig, ranks: int) -> Iterator[str]:
+    """Yield a note if a user's training loop with Adam should select the recipe."""
     fraction = sync._recipe_warmup
     if fraction and sync.recipe is None and ranks > 1:
-        setting = "sync.recipe = true"
-        if in_loop:
-            setting = f"recipe=True, with warmup_steps at about {fraction:.0%} of all steps,"
+        setting = f"recipe=True, with warmup_steps at about {fraction:.0%} of all steps,"
         yield (
             f"with Adam, {sync._method} can end at a much higher loss than an exact all-reduce; "
             f"{setting} avoids most of that (docs/reference/strategies.md#the-recipe)"

@@ -228,7 +228,7 @@ class DistributedOptimizer:
         with self.context.fail_together("setting up the strategy"):
             self._settings.chosen.check(self._settings.options, run)
         if isinstance(optimizer, Adam) and self.context.is_root:
-            for text in recommend_recipe(self._settings, self.context.size, in_loop=True):
+            for text in recommend_recipe(self._settings, self.context.size):
                 logger.notice(text)
         self.model = model
         self.optimizer = optimizer

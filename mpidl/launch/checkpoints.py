@@ -26,10 +26,11 @@ from mpidl.launch.files import runs
 from mpidl.launch.files.contents import find_defect, holds_optimizer
 from mpidl.launch.files.patterns import Files, find_files, make_absolute, normal_path
 from mpidl.launch.files.record import RunFiles
+from mpidl.launch.files.rules import CheckpointRules, resolve_rules
 from mpidl.launch.identity import RunCommand, RunRecord, SavedFile
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 from mpidl.log import logger
-from mpidl.observe.versions import add_version, read_versioned
+from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "checkpoints.json"
 
@@ -39,9 +40,9 @@ def fill_arguments(text: str, checkpoint: str) -> list[str]:
     return [word.replace(PLACEHOLDER, checkpoint) for word in shlex.split(text)]
 
 
-def _by_preference(history: Sequence[SavedFile]) -> list[SavedFile]:
+def _by_preference(history: Sequence[SavedFile], rules: CheckpointRules) -> list[SavedFile]:
     """Return checkpoints from the newest on. If one has an optimizer, those without come last."""
-    if runs.follows_earlier_rules() or not any(saved.has_optimizer for saved in history):
+    if not (rules.separates_runs and any(saved.has_optimizer for saved in history)):
         return list(reversed(history))
     return sorted(history, key=lambda saved: saved.has_optimizer is not False)[::-1]
 
@@ -50,7 +51,7 @@ def choose_newest(files: Files) -> str:
     """Return the file that a restart would get, or "" if there is none."""
     names = sorted(files, key=lambda name: (files[name], name))
     history = [SavedFile(name, has_optimizer=holds_optimizer(name)) for name in names]
-    return _by_preference(history)[0].path if history else ""
+    return _by_preference(history, resolve_rules())[0].path if history else ""
 
 
 def _without_numbers(folder: str) -> str:
@@ -100,7 +101,8 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
 class CheckpointTracker:
     """Keeps the `LatestCheckpoint` of a run directory up to date. A lock allows several threads."""
 
-    def __init__(self, run: Path) -> None:
+    def __init__(self, run: Path, rules: CheckpointRules | None = None) -> None:
+        self._rules = rules or resolve_rules()
         self._path = run / NAME
         self._lock = threading.RLock()
         self._files = RunFiles(run)
@@ -121,7 +123,7 @@ class CheckpointTracker:
         self.catch_up()
         before = self.latest.borrowed_from or self.latest.command
         if make_absolute(settings.checkpoints) != self.latest.patterns:
-            earlier = runs.find_earlier_run(settings)
+            earlier = runs.find_earlier_run(settings, self._rules)
             if earlier.checkpoints:
                 before = earlier.command
                 newest = earlier.checkpoints[-1]
@@ -129,7 +131,7 @@ class CheckpointTracker:
                 # Without a path, this checkpoint does not count as progress of the new job.
                 self._store(history=earlier.checkpoints, furthest=replace(newest, path=""))
             self.watch(settings.checkpoints)
-        elif runs.has_own_choice(settings, before.words or command.words) or (
+        elif runs.has_own_choice(settings, before.words or command.words, self._rules) or (
             settings.overwrite and self.latest.borrowed_from
         ):
             before = command
@@ -142,14 +144,14 @@ class CheckpointTracker:
             is_borrowed = is_other and chosen.path and settings.restart_args and not settings.resume
             self._store(
                 record=str(shared.choose_record(self._path.parent)),
-                lock=str(runs.lock_folder(settings, self._path.parent)),
+                lock=str(runs.lock_folder(settings, self._path.parent, self._rules)),
                 borrowed_from=before if is_borrowed else None,
             )
             self._publish()
 
     def _choose(self, *, can_skip: bool) -> SavedFile:
         """Return the best usable checkpoint, else the best that exists, else an empty one."""
-        ranked = _by_preference(self.latest.history)
+        ranked = _by_preference(self.latest.history, self._rules)
         existing = (saved for saved in ranked if sharedfs.exists(Path(saved.path)))
         chosen = next(chain(self._find_usable() if can_skip else (), existing), SavedFile(""))
         if can_skip and ranked and chosen != ranked[0]:
@@ -159,7 +161,7 @@ class CheckpointTracker:
         return chosen
 
     def _find_usable(self) -> Iterator[SavedFile]:
-        for saved in _by_preference(self.latest.history):
+        for saved in _by_preference(self.latest.history, self._rules):
             if saved.path not in self.latest.rejected and not find_defect(Path(saved.path)):
                 yield saved
 
@@ -180,13 +182,17 @@ class CheckpointTracker:
     def watch(self, patterns: Sequence[str]) -> None:
         """Follow other patterns from now on. Files that match already are not new checkpoints."""
         absolute = make_absolute(patterns)
-        record = runs.PatternRuns(absolute).choose_record(self._path.parent) if absolute else ""
-        self._store(patterns=absolute, files=find_files(absolute), record=str(record), lock="")
+        record = ""
+        if absolute:
+            record = str(runs.PatternRuns(absolute, self._rules).choose_record(self._path.parent))
+        self._store(patterns=absolute, files=find_files(absolute), record=record, lock="")
 
     def _find_shared(self) -> runs.PatternRuns | None:
         """Return the runs of this run's patterns, if each may have its own folder."""
-        shared = runs.PatternRuns(self.latest.patterns) if self.latest.patterns else None
-        return shared if shared is not None and shared.has_run_folders else None
+        if not self.latest.patterns:
+            return None
+        shared = runs.PatternRuns(self.latest.patterns, self._rules)
+        return shared if shared.has_run_folders else None
 
     def claim(self, checkpoint: str) -> None:
         """Make the folder of a checkpoint that is about to be written this run's.

@@ -13,7 +13,7 @@ import msgspec
 from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
 from mpidl.files import publish_new
-from mpidl.observe.versions import add_version, read_versioned
+from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "ending.json"
 # Errors of gloo, NCCL and the TCPStore that mean that another rank has ended or hangs

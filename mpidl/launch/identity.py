@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shlex
 import sys
 import time
@@ -20,7 +21,7 @@ from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
-from mpidl.observe.versions import add_version, read_versioned
+from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.usercode.execution import find_module
 from mpidl.usercode.imports import find_imports
 
@@ -203,6 +204,32 @@ def report_changes(before: RunCommand, now: RunCommand) -> None:
 def is_same_command(first: RunCommand, second: RunCommand) -> bool:
     """Return whether two jobs run a script of the same name with the same arguments."""
     return _normalize(first) == _normalize(second)
+
+
+def adds_arguments(before: RunCommand, now: RunCommand) -> bool:
+    """Return whether a script has got new arguments, and none of its earlier values has changed."""
+    earlier, later = (_list_values(_normalize(command)) for command in (before, now))
+    shared = earlier.keys() & later.keys()
+    return len(later) > len(shared) and all(earlier[key] == later[key] for key in shared)
+
+
+def _list_values(words: Sequence[str]) -> dict[tuple[str, int], str]:
+    """Return each word of a command by the option that it follows, and its position after that.
+
+    Both `--lr 1` and `--lr=1` give {("--lr", 0): "", ("--lr", 1): "1"}. Hydra's `lr=1` counts too.
+    """
+    values = {}
+    option, position = "", 0
+    for word in words:
+        name, separator, value = word.partition("=")
+        if separator or re.match(r"--?[^\W\d]", word):
+            option, position = name, 0
+            values[option, position] = ""
+            if not separator:
+                continue
+        position += 1
+        values[option, position] = value if separator else word
+    return values
 
 
 def _normalize(command: RunCommand) -> list[str]:

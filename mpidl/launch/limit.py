@@ -15,8 +15,8 @@ from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.patches.untraced import untraced
 
-PATIENT = 0.4  # fraction of the notice in which the script may write its next checkpoint
-LATEST = 0.8  # fraction after which a job without a supervisor ends wherever it is
+WAITING_FRACTION = 0.4  # of the notice, in which the script may write its next checkpoint
+FINAL_FRACTION = 0.8  # of the notice, after which a job without a supervisor ends wherever it is
 
 
 class TimeLimit:
@@ -26,47 +26,47 @@ class TimeLimit:
     including its checkpoint, and block in their next collective.
 
     Args:
-        notes: The note "limit" appears with the warning signal, and holds the notice in seconds.
-        notice: The notice of a batch script of 0.5.0, which has no supervisor; otherwise 0. Its
-            note is empty unless an earlier attempt of the job has written a checkpoint.
+        notes: The note "limit" appears with the warning signal. It holds the notice, which is the
+            number of seconds until the time limit.
     """
 
     def __init__(
-        self,
-        observer: ScriptObserver,
-        checkpoints: CheckpointTracker,
-        notes: JobNotes,
-        notice: float,
+        self, observer: ScriptObserver, checkpoints: CheckpointTracker, notes: JobNotes
     ) -> None:
         self._observer = observer
         self._checkpoints = checkpoints
         self._notes = notes
-        self._notice = notice
-        self._warned: tuple[float, int] | None = None  # the time, and the checkpoints until then
+        self._warned_at: float | None = None
+        self._count_at_warning = 0  # of checkpoints
         self._is_halting = False
         self._progress = checkpoints.latest.progress
 
     def poll(self) -> None:
         """Act on the warning, if it has come. The monitor thread calls this method regularly."""
-        note = self._notes.read("limit")
-        if note is None:
+        text = self._notes.read("limit")
+        if text is None:
             return
-        notice = self._notice or (float(note) if note.isdecimal() else 0) or POLL
-        has_saved = self._checkpoints.latest.progress != self._progress
-        has_saved |= bool(self._notice and note)
-        if self._warned is None:
-            self._warned = time.monotonic(), self._checkpoints.latest.count
+        has_saved = self._has_saved(text)
+        if self._warned_at is None:
+            self._warned_at = time.monotonic()
+            self._count_at_warning = self._checkpoints.latest.count
             if not has_saved:
                 logger.warning(
                     "the time limit is near, but the script has written no new file that matches "
                     "--checkpoints; without one, the work of this attempt is lost"
                 )
-        if not has_saved:
-            return
-        used = (time.monotonic() - self._warned[0]) / notice
-        if self._notice and used > LATEST:
-            self._stop_when_written()
-        is_due = used > PATIENT or self._checkpoints.latest.count > self._warned[1]
+        if has_saved:
+            self._stop_if_due((time.monotonic() - self._warned_at) / self._notice_seconds(text))
+
+    def _has_saved(self, text: str) -> bool:
+        return self._checkpoints.latest.progress != self._progress
+
+    def _notice_seconds(self, text: str) -> float:
+        return max(float(text), POLL) if text.isdecimal() else POLL
+
+    def _stop_if_due(self, used_fraction: float) -> None:
+        has_new_checkpoint = self._checkpoints.latest.count > self._count_at_warning
+        is_due = used_fraction > WAITING_FRACTION or has_new_checkpoint
         modules = sys.modules.get("torch.nn.modules.module")
         is_handled = self._is_halting or callable(signal.getsignal(signal.SIGUSR1))
         if is_due and modules and self._observer.has_stepped and not is_handled:
@@ -91,3 +91,31 @@ class TimeLimit:
     def _stop(self) -> None:
         logger.notice(f"the time limit is near: stopping the script at step {self._observer.step}")
         self._observer.end_job(JobEnding(STOPPED, 0))
+
+
+class UnsupervisedTimeLimit(TimeLimit):
+    """The time limit under a batch script of 0.5.0, which passes the notice as an argument.
+
+    Its note "limit" is empty unless an earlier attempt of the job has written a checkpoint.
+    """
+
+    def __init__(
+        self,
+        observer: ScriptObserver,
+        checkpoints: CheckpointTracker,
+        notes: JobNotes,
+        seconds: float,
+    ) -> None:
+        super().__init__(observer, checkpoints, notes)
+        self._seconds = seconds
+
+    def _has_saved(self, text: str) -> bool:
+        return bool(text) or super()._has_saved(text)
+
+    def _notice_seconds(self, text: str) -> float:
+        return self._seconds
+
+    def _stop_if_due(self, used_fraction: float) -> None:
+        if used_fraction > FINAL_FRACTION:
+            self._stop_when_written()
+        super()._stop_if_due(used_fraction)

@@ -39,9 +39,9 @@ from mpidl.launch.files.saving import MARKERS, wait_for_saves
 from mpidl.launch.stalls import StallClock, describe_stall
 from mpidl.launch.steps import StepCounter, host_learning_rate, phase_of
 from mpidl.log import logger
+from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.observe.metrics import MetricsLog
 from mpidl.observe.verification import add_repeated_steps, store_finding, update_verification
-from mpidl.observe.versions import add_version, read_versioned
 
 RECORD = 1.0  # maximum seconds between two step records; a young job writes them more often
 POLL = 1.0  # seconds between two looks at the files of other ranks, and at the checkpoints

@@ -20,6 +20,7 @@ from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
 from mpidl.fault.flight import NodeSlot
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
+from mpidl.launch.files.rules import resolve_rules
 from mpidl.launch.files.runs import lock_checkpoints
 from mpidl.launch.identity import find_script_code, identify_process, report_queued_edits
 from mpidl.launch.meeting import meet, name_job
@@ -147,8 +148,9 @@ def _plan_job(settings: ScriptLaunch, hosts: Sequence[str]) -> JobPlan:
     is_encrypted = plan_encryption(settings, nodes)
     run = settings.create_run_dir()
     restarts = count_jobs(run)  # rejects a newer format before anything is written
-    lock_checkpoints(settings, run)
-    checkpoints = CheckpointTracker(run)
+    rules = resolve_rules(settings)
+    lock_checkpoints(settings, run, rules)
+    checkpoints = CheckpointTracker(run, rules)
     code = find_script_code(settings.script, is_module=settings.is_module)
     command = identify_process((settings.script, *settings.arguments), code)
     checkpoints.prepare_job(settings, command)

@@ -27,7 +27,8 @@ from mpidl.launch import ending
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import wait_for_saves
 from mpidl.launch.files.watch import FileWatch
-from mpidl.launch.limit import LATEST, TimeLimit
+from mpidl.launch.identity import adds_arguments
+from mpidl.launch.limit import FINAL_FRACTION, TimeLimit, UnsupervisedTimeLimit
 from mpidl.launch.meeting import create_shared_folder
 from mpidl.launch.observer import GRACE, ScriptObserver, report_finding
 from mpidl.launch.placement import JobPlan, place_rank
@@ -80,7 +81,7 @@ def run_rank(word: str) -> None:
         observer.close("stopped")
         has_deadline = JobNotes(settings.notes).read("limit") is not None
         seconds = SAVING if has_deadline else UNSUPERVISED_SAVING
-        observer.wait_until_saved(settings.notice * LATEST or seconds)
+        observer.wait_until_saved(settings.notice * FINAL_FRACTION or seconds)
         if not observer.rank and ending.read_job_ending(observer.job) is None:
             observer.on_exit(JobEnding(STOPPED, 0))
         sys.exit(STOPPED)
@@ -98,15 +99,21 @@ def run_rank(word: str) -> None:
 
 
 def _reject_borrowed_result(observer: ScriptObserver) -> None:
-    """Fail a job that has ended without training, if its checkpoint is another command's."""
+    """Fail a job that has ended without training, if its checkpoint is another experiment's."""
     if observer.checkpoints is None or (other := observer.checkpoints.latest.borrowed_from) is None:
         return
-    error = ConfigError(
+    what = (
         f"the script has not trained, and so reports the result of '{shlex.join(other.words)}', "
-        "whose checkpoint it was given",
-        remedy="give mpidl --overwrite or a new --run-dir for a new experiment, or --resume to use "
-        "that checkpoint",
+        "whose checkpoint it was given"
     )
+    remedy = (
+        "give mpidl --overwrite or a new --run-dir for a new experiment, or --resume to use that "
+        "checkpoint"
+    )
+    if adds_arguments(other, observer.checkpoints.latest.command):  # such as --test
+        logger.warning(f"{what}; {remedy}")
+        return
+    error = ConfigError(what, remedy=f"{remedy}; {differences.NEWEST_FILE.remedy}")
     observer.close("error", error.what)
     sys.stdout.flush()
     observer.end_job(JobEnding(1, 0, str(error), is_final=True))
@@ -170,7 +177,9 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
     if settings.is_supervised and "SLURM_STEP_NUM_TASKS" in os.environ:
         observer.on_poll.append(PreemptionWatch(observer.recorder, notes).poll)
     if settings.notes and settings.checkpoints and observer.checkpoints is not None:
-        limit = TimeLimit(observer, observer.checkpoints, notes, settings.notice)
+        limit = TimeLimit(observer, observer.checkpoints, notes)
+        if settings.has_legacy_batch_script:
+            limit = UnsupervisedTimeLimit(observer, observer.checkpoints, notes, settings.notice)
         observer.on_poll.append(limit.poll)
     after_import("torch", lambda torch: shield_workers())
     if not rank:

@@ -84,9 +84,14 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
     is_run_named: bool = False
 
     @property
+    def has_legacy_batch_script(self) -> bool:
+        """Whether release 0.5.0 wrote the job's batch script, which has no supervisor."""
+        return bool(self.notice)
+
+    @property
     def is_supervised(self) -> bool:
         """Whether this is a submitted job, unless release 0.5.0 or older wrote its batch script."""
-        return bool(self.notes) and self.has_variables and not self.notice
+        return bool(self.notes) and self.has_variables and not self.has_legacy_batch_script
 
     @property
     def is_plain_job(self) -> bool:

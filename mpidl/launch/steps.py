@@ -11,6 +11,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from mpidl.patches.untraced import untraced
+from mpidl.usercode.inspection import attributes_of, is_a, loaded, plain_scalar
 
 
 class _ImportListener:
@@ -106,11 +107,19 @@ class StepCounter:
         self._done.add(key)
 
 
+def parameter_groups(optimizer: object) -> list[dict[str, Any]]:
+    """Return the groups of an optimizer; none if a property provides them, as in a wrapper."""
+    groups: list[dict[str, Any]] = attributes_of(optimizer).get("param_groups", [])
+    return groups
+
+
 def host_learning_rate(optimizer: Any) -> float | None:
     """Return the rate of the first parameter group, unless reading it would wait for a GPU."""
-    rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
-    is_on_host = isinstance(rate, int | float) or getattr(rate, "is_cpu", False)
-    return float(rate) if rate is not None and is_on_host else None
+    groups = parameter_groups(optimizer)
+    rate = plain_scalar(groups[0].get("lr")) if groups else None
+    if is_a(rate, int | float) or (is_a(rate, loaded("torch", "Tensor")) and rate.is_cpu):
+        return float(rate)
+    return None
 
 
 def is_mock_step(optimizer: Any) -> bool:

@@ -52,6 +52,9 @@ FORMATS = {
     "launch record": Format(
         "`config.json`, `checkpoints.json` and `ending.json` of a script's run", {1: "0.5.0"}
     ),
+    "sample origins": Format("`origins.bin` of a dataset", {1: "0.7.0"}),
+    "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
+    "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),
     "flight record": Format("the record of one rank in `*.flight`", {2: "0.2.0"}),
     "flight file": Format("`node-*.flight`, with the records of a node", {1: "0.4.0"}),
 }

@@ -9,7 +9,7 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import write_file
-from mpidl.observe.versions import add_version, read_versioned
+from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "verification.json"
 KEPT = 20  # warnings

@@ -6,19 +6,11 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import count
-from operator import length_hint
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from mpidl.patches.replace import FETCH_BATCH, NEXT_BATCH, NEXT_INDICES
-
-
-def known_length(sized: object) -> int:
-    """Return the length of a dataset or sampler, or 0 if it has none."""
-    try:
-        return length_hint(sized)
-    except Exception:  # such as NotImplementedError
-        return 0
+from mpidl.usercode.inspection import attributes_of
 
 
 class LoaderBatch(NamedTuple):
@@ -61,6 +53,9 @@ def observe_loaders(
             in all jobs, the number of the batch in its pass, and the sampler's indices. It is not
             called if the order is a function of the epoch.
     """
+    from mpidl.patches.lengths import known_length, observe_lengths  # imports PyTorch
+
+    observe_lengths()
     next_indices = NEXT_INDICES.current()
     next_batch = NEXT_BATCH.current()
     # By iterator: its pass of the sampler, the indices that workers load ahead, and a counter
@@ -75,10 +70,10 @@ def observe_loaders(
         indices = next_indices(iterator)
         queue = queue_of(iterator)
         if choose_indices is not None:
-            sampler = getattr(iterator._index_sampler, "sampler", iterator._index_sampler)
+            sampler = attributes_of(iterator._index_sampler).get("sampler", iterator._index_sampler)
             name = f"{type(sampler).__name__} {known_length(iterator._dataset)}"
             # Lightning's wrapper has `set_epoch` whether or not the order depends on it.
-            if not hasattr(sampler, "set_epoch") or "Wrapper" in name:
+            if not hasattr(type(sampler), "set_epoch") or "Wrapper" in name:
                 indices = choose_indices(name, next(pending[iterator][2]), indices)
         queue.append(indices)
         return indices

@@ -50,6 +50,7 @@ BatchNormBase = _find("torch.nn.modules.batchnorm._BatchNorm", "recognize batch 
 PARAMETERS_KEY, BUFFERS_KEY, SUBMODULES_KEY = "_parameters", "_buffers", "_modules"
 COMPILED_CALL_KEY = "_compiled_call_impl"  # set by `Module.compile`
 LAST_RATE_KEY = "_last_lr"  # in the `state_dict` of a learning rate scheduler
+DRAWS_KEY = "_num_samples"  # of a `RandomSampler`; None for the length of its dataset
 LOADER_ITERATOR_KEY = "_iterator"  # in which a DataLoader keeps its persistent workers
 HOOK_KEYS = {
     "_forward_pre_hooks": "forward pre-hook",
@@ -98,6 +99,9 @@ no_subclass_function = _find("torch._C.DisableTorchFunctionSubclass", "inspect s
 no_dispatch = _find("torch._C._DisableTorchDispatch", "copy sharded tensors")
 cast_operator = _find("torch.ops.aten._to_copy.default", "recognize the casts of autocast")
 tree_leaves = _find("torch.utils._pytree.tree_leaves", "find tensors in nested values")
+register_script_operator = _find(
+    "torch.jit._builtins._register_builtin", "keep `torch.save` usable in TorchScript"
+)
 tree_map = _find("torch.utils._pytree.tree_map", "replace tensors in nested values")
 reduction_code = _find("torch.nn._reduction.get_enum", "read the reduction of a loss")
 legacy_reduction = _find("torch.nn._reduction.legacy_get_string", "read the reduction of a loss")

@@ -5,6 +5,7 @@ docs/reference/process.md lists them for users.
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -24,10 +25,12 @@ class AttributePatch:
     Args:
         path: The dotted path of the attribute.
         purpose: Completes the sentence "mpidl replaces it to ...".
+        shadows_builtin: The module has no such attribute, and uses the built-in of this name.
     """
 
-    def __init__(self, path: str, purpose: str) -> None:
+    def __init__(self, path: str, purpose: str, *, shadows_builtin: bool = False) -> None:
         self.path, self.purpose = path, purpose
+        self._shadows_builtin = shadows_builtin
         self._original: Any = None
         self._replacements: dict[object, Any] = {}
 
@@ -39,6 +42,8 @@ class AttributePatch:
     def current(self) -> Any:
         """Return the attribute's value; raise PlatformError if this PyTorch does not have it."""
         value = find_name(self.path, self.purpose)
+        if isinstance(value, MissingName) and self._shadows_builtin:
+            return getattr(builtins, self.path.rpartition(".")[2])
         return value() if isinstance(value, MissingName) else value
 
     def replace_permanently(self, replacement: Any) -> None:
@@ -123,6 +128,10 @@ PYTHON_SEED = AttributePatch("random.seed", _SEEDS)
 _ITERATOR = "torch.utils.data.dataloader._BaseDataLoaderIter"
 NEXT_BATCH = AttributePatch(f"{_ITERATOR}.__next__", _RECORD)
 NEXT_INDICES = AttributePatch(f"{_ITERATOR}._next_index", _RECORD)
+SAMPLER_LEN = AttributePatch("torch.utils.data.sampler.len", _RECORD, shadows_builtin=True)
+SHARE_LEN = AttributePatch("torch.utils.data.distributed.len", _RECORD, shadows_builtin=True)
+LOADER_LEN = AttributePatch("torch.utils.data.dataloader.len", _RECORD, shadows_builtin=True)
+LOADER_LENS = SAMPLER_LEN, SHARE_LEN, LOADER_LEN
 FETCH_BATCH = AttributePatch("torch.utils.data._utils.fetch._MapDatasetFetcher.fetch", _RECORD)
 START_WORKERS = AttributePatch(
     "torch.utils.data.dataloader._MultiProcessingDataLoaderIter.__init__",

@@ -21,8 +21,8 @@ from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import DataError, MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
+from mpidl.migrations.stamps import read_versioned
 from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
-from mpidl.observe.versions import read_versioned
 from mpidl.options import full_names
 from mpidl.task import TASKS, is_larger_better
 

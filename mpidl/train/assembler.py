@@ -18,16 +18,20 @@ from typing import Any
 from msgspec.structs import replace
 
 from mpidl.comm.context import Context
+from mpidl.compat.differences import PLATEAU_EVALUATIONS, ROUNDED_MICRO_BATCHES
 from mpidl.config import Config
+from mpidl.config.defaults import apply_defaults, warn_of_difference
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
+from mpidl.step import passes_per_rank
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.former_release import (
+    follow_defaults,
     follow_micro_batches,
     follow_seeds,
     read_kept_settings,
@@ -52,6 +56,7 @@ class Assembler:
         self._micro_batches = config.train.micro_batches  # chosen by `assemble` if it is not set
         self._rounds = rounds_micro_batches(config.train)
         self._legacy_seeds = config.data.legacy_seeds
+        self._defaults = config.defaults
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
         self._has_built = False
@@ -64,7 +69,9 @@ class Assembler:
             config.train, micro_batches=self._micro_batches, round_micro_batches=self._rounds
         )
         data = replace(config.data, legacy_seeds=self._legacy_seeds)
-        config = replace(config, train=train, data=data)
+        config = replace(config, train=train, data=data, defaults=self._defaults)
+        with self._context.fail_together("applying the defaults"):
+            config = apply_defaults(config, self._original)
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, self._saved_micro_batches)
         if not self._has_built:
@@ -75,12 +82,13 @@ class Assembler:
     def revise_for_new_run(self, parts: Parts) -> bool:
         """Drop the settings of the earlier run in the output directory."""
         self._saved_micro_batches = 0
-        return self._revise(parts, self._count_of_new_run(parts), self._original.data.legacy_seeds)
+        return self._revise(parts, self._count_of_new_run(parts), self._original)
 
     def revise_for_resume(self, parts: Parts, file: Path | None) -> bool:
         """Adopt the settings of the checkpoint `file`, or of the newest checkpoint or snapshot."""
         saved = follow_seeds(self._original, self._context, file, in_memory=True)
         saved = follow_micro_batches(saved, self._context, file, in_memory=True)
+        saved = follow_defaults(saved, self._context, file, in_memory=True)
         count = parts.plan.config.train.micro_batches
         if saved.train.sets_micro_batches:
             count = saved.train.micro_batches
@@ -88,7 +96,7 @@ class Assembler:
             logger.info(f"train.micro_batches = {count}, as in the run to resume")
         self._micro_batches = count
         self._rounds = rounds_micro_batches(saved.train)
-        return self._revise(parts, count, saved.data.legacy_seeds)
+        return self._revise(parts, count, saved)
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""
@@ -128,15 +136,32 @@ class Assembler:
     def _count_of_new_run(self, parts: Parts) -> int:
         return 1 if parts.unsplit_reason else self._micro_batches
 
-    def _revise(self, parts: Parts, count: int, legacy_seeds: bool | None) -> bool:
+    def _revise(self, parts: Parts, count: int, wanted: Config) -> bool:
         train = parts.plan.config.train
         is_outdated = (count, self._rounds) != (train.micro_batches, train.round_micro_batches)
-        is_outdated |= legacy_seeds != self._legacy_seeds
-        self._legacy_seeds = legacy_seeds
+        is_outdated |= wanted.data.legacy_seeds != self._legacy_seeds
+        is_outdated |= wanted.defaults != self._defaults
+        self._legacy_seeds = wanted.data.legacy_seeds
+        self._defaults = wanted.defaults
         return is_outdated
 
+    def log_notes(self, parts: Parts) -> None:
+        """Log the notes on the settings, and warn of those that 0.6.0 has applied differently."""
+        _log_setting_notes(parts)
+        if not self._context.is_root:
+            return
+        plan = parts.plan
+        train = plan.config.train
+        has_plateau = parts.has_schedule and plan.config.optim.schedule == "plateau"
+        if has_plateau and plan.count_validations(plan.last_step) > plan.last_step // parts.steps:
+            warn_of_difference(plan.config, PLATEAU_EVALUATIONS, "train.validate_every")
+        is_rounded = plan.passes != passes_per_rank(train.micro_batches, plan.workers)
+        is_implicit = self._original.train.round_micro_batches is None
+        if is_rounded and is_implicit and self._original.train.sets_micro_batches:
+            warn_of_difference(plan.config, ROUNDED_MICRO_BATCHES, "train.micro_batches")
 
-def log_setting_notes(parts: Parts) -> None:
+
+def _log_setting_notes(parts: Parts) -> None:
     """Log the settings that can never apply in the planned run, and unused tensor cores."""
     for text in parts.plan.find_unused(has_schedule=parts.has_schedule):
         logger.info(text)

@@ -22,6 +22,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm.binding import Cores
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig, Config, SyncConfig
+from mpidl.config.defaults import apply_defaults
 from mpidl.data.storage.locations import StageConfig
 from mpidl.errors import CheckpointError, wrap
 from mpidl.log import logger
@@ -135,7 +136,7 @@ def rehearse(config: Config, ranks: int, *, on_gpus: bool) -> Iterator[Parts]:
 
 def _rehearse(config: Config, context: Context, *, on_gpus: bool) -> Iterator[Parts]:
     wanted = replace(config, parallel=config.parallel.over(context.size))
-    wanted = follow_checkpoint(wanted, context, resumes=True)
+    wanted = apply_defaults(follow_checkpoint(wanted, context, resumes=True))
     wanted = plan_for_gpus(wanted) if on_gpus else wanted
     config = replace(wanted, stage=StageConfig(), data=replace(wanted.data, workers=0))
     if config.data.driver.startswith("mpio"):  # check that it applies, but read without it

@@ -40,7 +40,7 @@ from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.storage import Operation, check_open, site_security
 from mpidl.sync import AsynchronousStrategy, StepScalars, SynchronousStrategy
-from mpidl.train.assembler import Assembler, log_setting_notes
+from mpidl.train.assembler import Assembler
 from mpidl.train.final_test import run_final_test, summarize_run
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import NoCallbacks
@@ -83,7 +83,7 @@ class Trainer:
         callbacks: Callback objects, in addition to those listed in `train.callbacks`.
 
     Attributes:
-        config: The configuration, with the chosen `train.micro_batches` if that was not set.
+        config: The configuration, with the values of `defaults` and of `train.micro_batches`.
         parts: The datasets, model, strategy and other components of the run.
         position: The current step and the evaluation results so far.
 
@@ -223,7 +223,7 @@ class Trainer:
         prepare = partial(self._prepare, resume, auto_resume, resume_from, overwrite)
         with self._closing_if_failed():
             self.with_fallback(prepare, prepare)
-            log_setting_notes(self.parts)
+            self._assembler.log_notes(self.parts)
 
     def _prepare(
         self, resume: bool, auto_resume: bool, resume_from: Path | None, overwrite: bool

@@ -87,6 +87,15 @@ def items_of(value: Any) -> Iterator[tuple[Any, Any]]:
     return iter(base.items(value)) if issubclass(base, dict) else enumerate(base.__iter__(value))
 
 
+def leaves_of(value: Any) -> Iterator[Any]:
+    """Iterate over the items of nested dicts and sequences that are no such containers."""
+    if container_base(value) in (None, set, frozenset):
+        yield value
+        return
+    for _, item in items_of(value):
+        yield from leaves_of(item)
+
+
 def _attribute_storage(value: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the `__dict__` of an object, and the descriptors of its slots by name."""
     attributes: Any = None

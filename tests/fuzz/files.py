@@ -20,7 +20,7 @@ from mpidl.data.schema.manifest import IndexLocation
 from mpidl.data.storage.arrays.array_header import ArrayHeader
 from mpidl.data.storage.arrays.shard_index import ShardIndex, read_index
 from mpidl.inference.inputs.prompt_lines import read_prompt_lines
-from mpidl.observe.versions import add_version, read_versioned
+from mpidl.migrations.stamps import add_version, read_versioned
 from tests.fuzz.target import TARGETS, Target, by_file, target
 from tests.support.data.formats import idx
 from tests.support.data.workbooks import write_workbook
@@ -352,7 +352,7 @@ def _prompt_lines(folder):
     return Target([b'id,prompt\n1,"Once, upon"\n', b"Once upon\na time\n"], parse)
 
 
-@target("version of a launch record", "mpidl.observe.versions")
+@target("version of a launch record", "mpidl.migrations.stamps")
 def _launch_version(folder):
     seed = msgspec.json.encode(add_version({"step": 3}))
     return Target([seed], by_file(folder / "a.json", read_versioned))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -230,10 +230,12 @@ def read_samples(pair: Pair, wish: SampleOptions, context: Context) -> tuple[Sou
 
 def _open_file(path: Path, label: Any, wish: SampleOptions) -> tuple[Source, Coding]:
     """Open a raw file as `mpidl shard` does."""
-    names = label if isinstance(label, Sequence | Set) else [label]
-    if label is not None and not all(isinstance(name, str) for name in names):
-        what = f"y must name the label if x is a file, but it is a {type(label).__name__}"
-        raise DataError(what, file=path, remedy='pass y="COLUMN", or pass x as an array too')
+    if label is not None:
+        names = list(label) if np.iterable(label) and not isinstance(label, str) else [label]
+        if not all(isinstance(name, str) for name in names):
+            what = f"y must name the label if x is a file, but it is a {type(label).__name__}"
+            raise DataError(what, file=path, remedy='pass y="COLUMN", or pass x as an array too')
+        label = list(map(str, names))
     real = wish.task == "regression"
     options: Any = {"missing": wish.missing, "known": wish.known or {}, **(wish.reading or {})}
     read = partial(open_source, [path], label, **options)

@@ -47,7 +47,8 @@ from mpidl.launch.steps import count_callers
 from mpidl.launch.verify.fingerprints import numbered_parameters, numbered_state, selection_checksum
 from mpidl.nn.torch.tensors import host_bytes
 from mpidl.patches import private
-from mpidl.patches.loaders import LoaderBatch, known_length, observe_fetches, observe_loaders
+from mpidl.patches.lengths import known_length
+from mpidl.patches.loaders import LoaderBatch, observe_fetches, observe_loaders
 from mpidl.patches.private import has_compiled
 from mpidl.patches.replace import LOAD_STATE, SAVE_OBJECT
 from mpidl.patches.untraced import untraced

@@ -1,6 +1,8 @@
 """Suggests a configuration for a dataset, with the reason for each setting.
 
 The rules are pure functions of `Facts`; `mpidl init` collects those and writes the result.
+`mpidl.fit` trains with the result of `suggest`, which is therefore frozen at the choices of 0.7.0
+(tests/promise/test_fit_choices.py). Better advice for `mpidl init` goes on top of that result.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from mpidl.config.defaults import NEWEST
 from mpidl.config.suggest.data import suggest_augmentation, suggest_data, suggest_loss, suggest_task
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
 from mpidl.config.suggest.model import suggest_model
@@ -30,7 +33,9 @@ def write_toml(blocks: Sequence[Block], header: Sequence[str]) -> str:
     lines = [line for text in header for line in write_comment(text)]
     for block in blocks:
         active = any(setting.active for setting in block.settings)
-        lines += ["", f"{'' if active else '# '}[{block.name}]"]
+        lines.append("")
+        if block.name:
+            lines.append(f"{'' if active else '# '}[{block.name}]")
         for setting in block.settings:
             lines += write_comment(setting.why)
             line = f"{setting.key} = {write_value(setting.value)}"
@@ -39,6 +44,9 @@ def write_toml(blocks: Sequence[Block], header: Sequence[str]) -> str:
 
 
 GLOBAL_BATCH = 32
+NEWEST_DEFAULTS = Block(
+    "", (Setting("defaults", NEWEST, "the recommended defaults of this release of mpidl"),)
+)
 
 
 def suggest_custom(

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
+from msgspec import UNSET, structs
 from numpy.typing import NDArray
 
 from mpidl.config.sections import Split
@@ -85,6 +86,7 @@ class DataWish:
         ranks: Number of ranks; None: any.
         joins: Whether the input fields must have shapes that can be concatenated. Custom code may
             instead take each field separately.
+        uses_axis_names: If False, only the shapes of labeled data count, as in release 0.6.0.
     """
 
     task: str = AUTO
@@ -92,6 +94,7 @@ class DataWish:
     labels: tuple[str, ...] = ()
     ranks: int | None = None
     joins: bool = True
+    uses_axis_names: bool = True
 
 
 @dataclass(frozen=True)
@@ -175,6 +178,10 @@ def read_manifest(
         raise DataError(
             "has no samples", file=where, remedy="shard data that has at least one sample"
         )
+    has_label = any(field.role == "label" for field in manifest.fields.values())
+    if has_label and wish.task != "rollout" and not wish.uses_axis_names:
+        fields = {name: structs.replace(f, axis_names=UNSET) for name, f in manifest.fields.items()}
+        manifest = structs.replace(manifest, fields=fields)
     features = _chosen(manifest, "feature", wish.features, where)
     if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")

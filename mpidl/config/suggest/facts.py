@@ -39,7 +39,7 @@ class Setting:
 
 @dataclass(frozen=True)
 class Block:
-    """One section of a suggested configuration."""
+    """One section of a suggested configuration; without a name, the lines above all sections."""
 
     name: str
     settings: tuple[Setting, ...]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
+from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES
 from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
@@ -33,10 +35,12 @@ from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
+from mpidl.data.tables.folders import ARROW_SUFFIXES
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 from mpidl.files import meant, reading
+from mpidl.log import logger
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -116,9 +120,11 @@ def open_source(
     with together(context, f"opening {where}"):
         current_operation().authorize_data(*filter(Path.exists, paths))
         paths = expand_folders(paths)
-        if "sample_per" not in options:  # that reader lists folders itself
-            paths = [file for path in paths for file in _list_hdf5_folder(path) or [path]]
         labels = (label,) if isinstance(label, str) else tuple(label or ())
+        if "sample_per" not in options:  # that reader lists folders itself
+            names = *features, *labels, *(known or ())
+            wanted = "hdf5" if flags.get("in_place") else format
+            paths = [file for path in paths for file in _list_hdf5_folder(path, names, wanted)]
         format = format or _find_hdf5(paths, (*features, *labels), options | flags)
         importer, given = _choose_importer(paths, format, options)
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
@@ -153,17 +159,53 @@ def open_source(
         return source if known else check_plan_applies(source, roles.plan, where)
 
 
-def _list_hdf5_folder(path: Path) -> list[Path]:
-    """Return the HDF5 files of a folder, unless it is a dataset or has subfolders."""
+def _list_hdf5_folder(path: Path, names: Sequence[str], format: str | None) -> list[Path]:
+    """Return the HDF5 files of a folder, or the path itself if another importer reads it.
+
+    Args:
+        names: The fields that the user or a trained model names.
+    """
     from mpidl.data.formats.hdf5_samples import SUFFIXES, list_hdf5_files
 
     with reading(path):
         entries = list(path.iterdir()) if path.is_dir() else []
     if any(entry.is_dir() or entry.name == "manifest.json" for entry in entries):
-        return []
+        return [path]
     if not any(entry.suffix.lower() in SUFFIXES for entry in entries):
-        return []
-    return list(map(Path, list_hdf5_files([path])))
+        return [path]
+    files = list(map(Path, list_hdf5_files([path])))
+    if format is not None:
+        return files if format in ("hdf5", "hdf5-table", "netcdf", "matlab") else [path]
+    tables = [entry for entry in entries if entry.suffix.lower() in ARROW_SUFFIXES]
+    images = [entry for entry in entries if entry.suffix.lower() in IMAGE_SUFFIXES]
+    if not (tables or images):
+        return files
+    if names:
+        is_hdf5_folder = _has_array(files[0], names)
+    else:  # a few plots may outnumber the files that they show
+        with reading(path):
+            is_hdf5_folder = len(files) > len(tables) and _total_size(files) > _total_size(images)
+    if is_hdf5_folder:
+        return files
+    logger.info(f"{path}: skipped {len(files):,} HDF5 file(s); --format hdf5 reads them instead")
+    return [path]
+
+
+def _total_size(files: Sequence[Path]) -> int:
+    return sum(file.stat().st_size for file in files)
+
+
+def _has_array(path: Path, names: Sequence[str]) -> bool:
+    """Return whether an HDF5 file may have one of the named arrays or columns."""
+    from mpidl.data.formats.hdf5 import needs_slices
+    from mpidl.data.sources.hdf5_discovery import list_variables, match_paths
+
+    if needs_slices([path], names) or IMPORTERS["hdf5-table"].accepts(path):
+        return True
+    with suppress(DataError):
+        stored = [name for group in list_variables(path) for name in group]
+        return any(match_paths(name.strip("/"), stored) for name in names)
+    return False
 
 
 def _find_hdf5(

@@ -241,6 +241,9 @@ def _roles_of_slices(path: Path, roles: Roles) -> Roles | None:
         is_needed = (
             roles.in_place or (any(axes) and bool(roles.labels)) or None in axes[len(named) :]
         )
+        dimensions = [(variables[name].dimensions, find_axis(name)) for name in named]
+        shared = {names[axis] for names, axis in dimensions if names and axis is not None} - {""}
+        is_needed |= any(axis is None and shared & {*names} for names, axis in dimensions)
         return roles if has_scalar or (is_turned and is_needed) else None
     is_whole = roles.in_place and _select_datasets(path, replace(roles, known={}), None).whole
     if not is_whole and all(find_axis(name) is not None for name in labels):

@@ -81,6 +81,11 @@ def open_slices(
     survey = FieldSurvey(files, table, roles, None if per is None else per != "row", context)
     with closing(files):
         fields = {names[given]: survey.survey(names[given], given) for given in arrays}
+        along = next(filter(None, (field.sample_dimension for field in fields.values())), "")
+        for name, field in fields.items():
+            # A name such as "depth" suggests a channel, unless the samples lie along it.
+            if along and field.stored.sample_axis is None and along in field.metadata["dimensions"]:
+                fields[name] = survey.survey(name, field.given, along)
         with together(context, f"opening {name_files(paths)}"):
             return _SlicedFiles(replace(survey, context=None), fields).source(names)
 
@@ -130,6 +135,12 @@ class _SlicedFiles:
         has_rows = self._main.stored.sample_axis is not None
         notes = note_unwritten(text for f in self._fields.values() for text in f.unwritten)
         for name, field in self._fields.items():
+            is_repeated = has_rows and field.stored.sample_axis is None and field.shapes.size
+            if is_repeated and field.given in roles.labels:
+                notes.append(
+                    f"the label {name!r} has no sample axis, so all samples of a file or group get "
+                    f"the same array; --axes {name}=... names its axes"
+                )
             if len(members := field.stored.members) > 1:
                 notes.append(f"the last axis of {name!r} holds {', '.join(members)}")
             elif field.stored.is_complex:

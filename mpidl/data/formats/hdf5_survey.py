@@ -17,7 +17,7 @@ from mpidl.data.schema.field import UNPACKED, FieldMetadata
 from mpidl.data.schema.packing import Packing, StoredPacking
 from mpidl.data.schema.plan import ArrayPlan, Axes
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.axes import SAID, read_axes, sample_axis
+from mpidl.data.sources.axes import SAID, read_axes, sample_axis, with_sample_axis
 from mpidl.data.sources.hdf5_attributes import (
     describe_dimensions,
     packing_attributes,
@@ -46,6 +46,7 @@ class SurveyedField:
         shapes: Shape of a sample in each of `matches`.
         dtype: The dtype after unpacking.
         unwritten: Results of `UnwrittenRows.describe`.
+        sample_dimension: The file's name for the sample axis, or "".
     """
 
     given: str
@@ -57,6 +58,7 @@ class SurveyedField:
     plan: ArrayPlan
     metadata: FieldMetadata
     unwritten: list[str]
+    sample_dimension: str = ""
 
 
 @dataclass
@@ -73,8 +75,12 @@ class FieldSurvey:
     is_whole: bool | None
     context: Context | None
 
-    def survey(self, name: str, given: str) -> SurveyedField:
-        """Return the field `name`, which the option `given` selects. Collective."""
+    def survey(self, name: str, given: str, along: str = "") -> SurveyedField:
+        """Return the field `name`, which the option `given` selects. Collective.
+
+        Args:
+            along: The dimension of another field's samples, whatever its name suggests.
+        """
         activity = f"looking for {given!r}"
         if self.context is None:
             arrays = self.files.find(given, self.table)
@@ -88,7 +94,11 @@ class FieldSurvey:
             with reading(self.files.paths[first.file]):
                 path = arrays.suffix.removesuffix(member).strip("/")
                 stored = self._describe_values(dataset, path, member, given)
-                plan, axis, dimensions = self._find_axes(name, given, dataset, first)
+                plan, axis, dimensions = self._find_axes(name, given, dataset, first, along)
+            sample_dimension = ""
+            if axis is not None and dimensions:
+                sample_dimension = dimensions[axis]
+                dimensions = dimensions[:axis] + dimensions[axis + 1 :]
             stored = msgspec.structs.replace(stored, sample_axis=axis)
             local = self._read_shapes(arrays, given, axis)
         parts = gather_ranks(self.context, local, tuple[list[tuple[int, ...]], list[str]])
@@ -109,7 +119,16 @@ class FieldSurvey:
         unwritten = [text for part in parts for text in part[1]]
         dtype = "O" if stored.dtype == "text" else stored.dtype
         field = SurveyedField(
-            given, arrays.matches, rows, shapes, dtype, stored, plan, known, unwritten
+            given,
+            arrays.matches,
+            rows,
+            shapes,
+            dtype,
+            stored,
+            plan,
+            known,
+            unwritten,
+            sample_dimension,
         )
         with together(self.context, activity):
             if stored.is_numeric and dataset.ndim:
@@ -172,14 +191,16 @@ class FieldSurvey:
         return dtype[member].kind in "biuf" and not (is_label or is_omitted)
 
     def _find_axes(
-        self, name: str, given: str, dataset: Any, first: ArrayMatch
+        self, name: str, given: str, dataset: Any, first: ArrayMatch, along: str
     ) -> tuple[ArrayPlan, int | None, tuple[str, ...]]:
-        """Return the axis names, the sample axis, and the dimension names of a sample."""
+        """Return the axis names, the sample axis, and the dimension names of the array."""
         said = self.roles.plan
         file = self.files.paths[first.file]
         dimensions, named = describe_dimensions(dataset)
         is_listed = self.table is not None and bool(COLUMN.search(given))
         is_whole = first.row is None and (is_listed if self.is_whole is None else self.is_whole)
+        if along and along in dimensions:
+            named = with_sample_axis(named, dimensions.index(along))
         key = given if said.array(given).axes else name
         plan = read_axes(key, dataset.ndim, said, file) or named
         if is_whole and not plan.axes and len(said.axes) == dataset.ndim + 1:
@@ -188,7 +209,7 @@ class FieldSurvey:
         if is_whole or axis is None or not dataset.ndim:
             axes: Axes = ("sample", *plan.axes) if plan.axes else ()
             return ArrayPlan(axes, why=plan.why), None, dimensions
-        return plan, axis, dimensions[:axis] + dimensions[axis + 1 :]
+        return plan, axis, dimensions
 
     def _read_shapes(
         self, arrays: ArrayMatches, given: str, axis: int | None

@@ -24,7 +24,13 @@ from mpidl.data.schema.moments import Moments
 from mpidl.data.schema.plan import ReadingPlan, Role
 from mpidl.data.schema.ragged import join_samples, values_of
 from mpidl.data.schema.ranges import Ranges
-from mpidl.data.sources.hdf5_discovery import PER_SAMPLE, RECORDS, Hdf5Variable, list_variables
+from mpidl.data.sources.hdf5_discovery import (
+    MOST_OBJECTS,
+    PER_SAMPLE,
+    RECORDS,
+    Hdf5Variable,
+    list_variables,
+)
 from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.chunks import ChunkLayout
@@ -223,7 +229,7 @@ def open_parts(
     """Open a dataset folder or raw files, and return their fields grouped by length.
 
     Args:
-        outline: The outline of the first file, whose repeated groups are listed once.
+        outline: The outline of the first file, for the case that it is too large to list.
         options: Arguments for `open_source`.
 
     Raises:
@@ -241,9 +247,8 @@ def open_parts(
     if is_listed and (len(paths) == 1 or has_table):
         return _hdf5(first, labels, outline)
     try:
-        source = (
-            None if is_listed and outline.repeats else open_source(paths, missing=True, **options)
-        )
+        is_large = is_listed and _has_too_many(outline)
+        source = None if is_large else open_source(paths, missing=True, **options)
     except DataError as error:
         if not (is_listed and all(map(is_hdf5, paths))):
             raise
@@ -292,9 +297,31 @@ def _data_set(folder: Path) -> FieldGroup:
     return FieldGroup(manifest.samples, manifest.fields, read, layouts, slow, files, manifest.plan)
 
 
+def _has_too_many(outline: FileOutline) -> bool:
+    return bool(outline.repeats) and sum(array.count for array in outline.arrays) > MOST_OBJECTS
+
+
+def _list_arrays(
+    path: Path, outline: FileOutline
+) -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
+    """Return `list_variables` of a file; if it is too large, only the first of similar objects."""
+    try:
+        if not _has_too_many(outline):
+            return list_variables(path)
+    except DataError:  # its groups count too
+        if not outline.repeats:
+            raise
+    logger.info(
+        f"skipped {len(outline.repeats):,} groups and arrays that resemble another, such as "
+        f"{min(outline.repeats)}, since the file has more than {MOST_OBJECTS:,}; --feature with a "
+        "pattern examines them all"
+    )
+    return list_variables(path, skipped=outline.repeats)
+
+
 def _hdf5(path: Path, labels: Sequence[str], outline: FileOutline) -> list[FieldGroup]:
     """Return the HDF5 datasets of a file, grouped by their number of samples."""
-    variables, left_out = list_variables(path, skipped=outline.repeats)
+    variables, left_out = _list_arrays(path, outline)
     for name, variable in list(variables.items()):
         if max(variable.layout.sample_bytes, variable.layout.read_bytes) > LARGEST_SAMPLE:
             left_out[name] = f"a sample has {variable.layout.sample_bytes:,} bytes"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from mpidl.comm.context import Context, together
+from mpidl.compat.differences import TRAJECTORY_WINDOWS
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.matching import fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
@@ -159,7 +160,21 @@ class _Planner:
         windows = self._windows
         if choice.plan.series and choice.plan.series.order:  # a column orders the rows
             windows = windows._replace(within=False)
+        if windows.within and not self._known and (timed := find_time_axes(source)):
+            if TRAJECTORY_WINDOWS.is_restored:
+                windows = windows._replace(within=False)
+            elif self._may_mean_samples(timed):
+                note = f"warning: --frames: {TRAJECTORY_WINDOWS.message}"
+                source = replace(source, notes=(*source.notes, note))
         return cut_series(source, windows, self.where, labels=labels, selected=choice.rows)
+
+    def _may_mean_samples(self, timed: Collection[str]) -> bool:
+        """Return whether release 0.6.0 accepted these options, and gave windows of samples."""
+        choice = self._choice
+        has_axes = choice.plan.axes or any(choice.plan.array(name).axes for name in timed)
+        has_patterns = any({"*", "{"} & {*name} for name in choice.features)
+        is_new = has_patterns or choice.reading.get("in_place")
+        return bool(has_axes) and not is_new and TRAJECTORY_WINDOWS.needs_warning
 
     def _note_unused(self, source: Source) -> list[str]:
         """Return a note for each option without an effect, and on a guessed time axis."""

@@ -12,11 +12,12 @@ from msgspec import structs
 
 from mpidl.comm.context import together
 from mpidl.data.formats import open_source
+from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, ArrayPlan, FileOption, FilePlan, ReadingPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.samples import pad_ragged, with_variable_axes
 from mpidl.data.sources.selection import narrowed
-from mpidl.data.sources.series_windows import Windows, cut_series
+from mpidl.data.sources.series_windows import Windows, cut_series, past_name
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import DataError
@@ -82,6 +83,8 @@ def open_for_step(
     """Open new files for a module with its own step, which gets the labels if there are any."""
     if plan is None or (files := plan.files) is None:
         return open_source(paths, **said)
+    if (finished := _open_finished_windows(paths, files, said)) is not None:
+        return finished
     arrays = {name: ArrayPlan(kind=a.kind, missing=a.missing) for name, a in plan.arrays.items()}
     given = {
         **said,
@@ -95,6 +98,67 @@ def open_for_step(
         within = bool(plan.series and plan.series.within)
         windows = Windows(*files.windows, 0, within, bool(files.targets))
         return cut_series(narrowed(source), windows, name_files(paths), targets=scored)
+
+
+def with_other_arrays(
+    source: Source, paths: Sequence[Path], plan: ReadingPlan | None, said: Options
+) -> Source:
+    """Return the result of `open_for_step` with the arrays that the training has not selected.
+
+    These are available if the files can also be read without options, as the same rows.
+    """
+    files = plan.files if plan else None
+    if files is None or source.cut is not None:
+        return source
+    if _has_patterns(files) or any(map(sample_axis, files.axes.values())):
+        return source
+    plain = _open_plainly(paths, said)
+    if plain is None or plain.samples != source.samples:
+        return source
+    names = [name for name in plain.fields if name not in source.fields]
+    if not names:
+        return source
+
+    def read(start: int, stop: int) -> Arrays:
+        others = {name: plain.read_field(name, start, stop) for name in names}
+        return source.read(start, stop) | others
+
+    metadata = {name: plain.metadata.get(name, {}) | FieldMetadata(role="other") for name in names}
+    sizes = {name: plain.sizes[name] for name in names if name in plain.sizes}
+    return source.with_metadata(metadata, read=read, column=None, sizes={**source.sizes, **sizes})
+
+
+def _open_finished_windows(paths: Sequence[Path], files: FilePlan, said: Options) -> Source | None:
+    """Return the files as they are if they hold a label's past, which training has cut out."""
+    pasts = [name for name in map(past_name, files.targets) if name in files.shapes]
+    if not (files.windows and pasts) or (source := _open_plainly(paths, said)) is None:
+        return None
+    with together(said.get("context"), "comparing the fields"):
+        axes = {name: len(field.shape) for name, field in source.fields.items()}
+    has_windows = all(axes.get(name) == len(files.shapes[name]) + 1 for name in pasts)
+    return source if has_windows else None
+
+
+def _open_plainly(paths: Sequence[Path], said: Options) -> Source | None:
+    """Return the files without the stored options; None if they need some. Collective."""
+    context = said.get("context")
+    try:
+        return open_source(paths, **said)
+    except DataError as error:
+        if context is not None and context.size > 1 and not error.agreed:
+            raise
+        return None
+
+
+def _defines_samples(files: FilePlan) -> bool:
+    """Return whether, without the stored options, arrays could fit but be the wrong samples."""
+    has_axes = any(sample_axis(axes) != 0 or "time" in axes for axes in files.axes.values())
+    is_grouped = files.options.get("sample_per") == "group" or "table" in files.options
+    return _has_patterns(files) or has_axes or is_grouped
+
+
+def _has_patterns(files: FilePlan) -> bool:
+    return any({"*", "{"} & {*name} for name in files.features)
 
 
 def _recall(files: FilePlan, given: Options, said: Options, *, has_labels: bool) -> dict[str, Any]:
@@ -124,11 +188,7 @@ def _open_fitting(
     has_labels: bool,
 ) -> Source:
     """Return the result of the options that reproduce the planned fields best."""
-    # Without these options, arrays of the right shape could still be the wrong samples.
-    has_patterns = any({"*", "{"} & {*name} for name in files.features)
-    has_axes = any(sample_axis(axes) != 0 or "time" in axes for axes in files.axes.values())
-    is_essential = has_patterns or has_axes or files.options.get("sample_per") == "group"
-    is_essential = is_essential or "table" in files.options or "training" not in plain
+    is_essential = _defines_samples(files) or "training" not in plain
     context = plain.get("context")
     is_same_kind = any(map(is_hdf5, paths[:2]))  # only then do the stored options explain an error
     errors = []
@@ -146,7 +206,7 @@ def _open_fitting(
             continue
         if fit == 2:
             return source
-        if fit or options is not plain or not (has_patterns and is_same_kind):
+        if fit or options is not plain or not (_has_patterns(files) and is_same_kind):
             results.append((fit, options is plain, source))
     if results:
         return max(results, key=lambda result: result[:2])[2]

@@ -11,11 +11,12 @@ import numpy as np
 
 from mpidl.comm.context import Context, together
 from mpidl.data.prepare import split
+from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.array_files import PARTS
 from mpidl.data.sources.layout.places import PLACE_NAMES, TRAJECTORY
 from mpidl.data.sources.selection import subset
-from mpidl.data.sources.source import Source, gather_ranks, rank_range, read_keys
+from mpidl.data.sources.source import Source, gather_ranks, is_place, rank_range, read_keys
 from mpidl.data.storage.described.slices import to_class_name
 from mpidl.errors import ConfigError, DataError
 
@@ -97,7 +98,7 @@ class SplitChoice:
             group is None
             and source.spans is not None
             and series
-            and (series.within or series.by == ("group",))
+            and _has_trajectories(rows, series)
         ):
             key = "row" if "row" in series.by else TRAJECTORY
             if split.read_groups(source, key).max() + 1 >= len(fractions):
@@ -153,6 +154,11 @@ class SplitChoice:
         if self.text is None:
             notes.append(f"the column {name!r} assigns the splits; --split overrides it")
         return _without_leaks(source, parts, keys, notes)
+
+
+def _has_trajectories(rows: Source, series: SeriesPlan) -> bool:
+    """Return whether the series are the samples or the HDF5 groups of the files."""
+    return series.within or (series.by == ("group",) and is_place(rows, "group"))
 
 
 def _read_strata(source: Source, context: Context | None) -> list[Indices]:

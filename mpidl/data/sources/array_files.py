@@ -151,6 +151,11 @@ def source_of_arrays(
     kept, plans = _samples_first(turned, roles, where)
     samples, left = _select_per_sample(kept)
     left += [name for name in before if name not in turned]
+    named = *roles.features, *roles.labels
+    dates = [n for n, array in samples.items() if array.dtype.kind in "mM" and n not in named]
+    if dates and len(dates) < len(samples):
+        notes.append(f"skipped arrays of dates or durations: {list_names(dates)}")
+        samples = {name: array for name, array in samples.items() if name not in dates}
     if left:
         notes.append(f"skipped arrays without a value for each sample: {list_names(left)}")
     source = source_from_arrays(samples or kept, where)

@@ -242,6 +242,11 @@ def sample_axis(axes: Sequence[Axis]) -> int | None:
     return 0 if axes and axes[0] == "other" else None
 
 
+def with_sample_axis(plan: ArrayPlan, place: int) -> ArrayPlan:
+    """Return the axis names of an array that shares the axis `place` with another's samples."""
+    return ArrayPlan((*plan.axes[:place], "sample", *plan.axes[place + 1 :]), why=plan.why)
+
+
 def of_samples(axes: Sequence[Axis]) -> tuple[Axis, ...]:
     """Return the axes without the sample axis, in file order."""
     place = sample_axis(axes)

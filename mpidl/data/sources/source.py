@@ -424,19 +424,30 @@ def read_values(part: Source, name: str) -> NDArray[Any]:
 
 def read_keys(source: Source, name: str) -> NDArray[Any]:
     """Like `read_values`, for a name from the options: also any array, or one of `PLACE_NAMES`."""
-    places = source.places
-    try:
-        return read_values(source, name)
-    except KeyError:
-        if places is None:
-            raise
-    numbers = np.arange(source.samples) if source.numbers is None else source.numbers
-    with suppress(KeyError):
-        if places.column is not None:
-            return places.column(name)[places.rows_of(numbers)]
-    if name not in PLACE_NAMES:
+    if (values := _find_column(source, name)) is not None:
+        return values
+    if source.places is None or name not in PLACE_NAMES:
         raise KeyError(name)
-    return places.codes(name, numbers)
+    return source.places.codes(name, _list_numbers(source))
+
+
+def is_place(source: Source, name: str) -> bool:
+    """Return whether a name means a place in the files. A column of that name comes first."""
+    return name in PLACE_NAMES and _find_column(source, name) is None
+
+
+def _find_column(source: Source, name: str) -> NDArray[Any] | None:
+    with suppress(KeyError):
+        return read_values(source, name)
+    places = source.places
+    with suppress(KeyError):
+        if places is not None and places.column is not None:
+            return places.column(name)[places.rows_of(_list_numbers(source))]
+    return None
+
+
+def _list_numbers(source: Source) -> NDArray[np.int64]:
+    return np.arange(source.samples) if source.numbers is None else source.numbers
 
 
 def source_from_files(

@@ -12,13 +12,13 @@ from typing import Any
 
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
-from mpidl.data.prepare.recall import open_for_step
+from mpidl.data.prepare.recall import open_for_step, with_other_arrays
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.layout.origins import describe_origins
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import ORIGINS, load_origins
 from mpidl.data.storage.hdf5 import is_hdf5
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.samples import (
     RawSamples,
@@ -183,14 +183,27 @@ class WorkChooser:
         source = open_for_step(paths, predictor.spec.plan, options, scored=settings.outputs is None)
         with context.fail_together(PREPARING):
             where, digest = name_files(paths), identify_samples(paths, settings.source)
-            batches = RawBatches(predictor.config, source, where)
-            if settings.outputs is None:
-                plan = plan_evaluation(predictor, "")
-                return StepEvaluationWork(predictor, batches, digest, plan)
+            if (outputs := settings.outputs) is None:
+                batches = RawBatches(predictor.config, source, where)
+                return StepEvaluationWork(
+                    predictor, batches, digest, plan_evaluation(predictor, "")
+                )
             if settings.metrics:
                 what = "requires a stored or custom dataset for this model"
                 raise ConfigError(what, option="--metrics", remedy="use 'mpidl evaluate'")
-            work = StepWork(predictor, batches, digest, where, settings.outputs, batches.ids)
+
+        def make_work(samples: Source) -> StepWork:
+            batches = RawBatches(predictor.config, samples, where)
+            return StepWork(predictor, batches, digest, where, outputs, batches.ids)
+
+        whole = with_other_arrays(source, paths, predictor.spec.plan, options)
+        with context.fail_together(PREPARING):
+            try:
+                work = make_work(whole)
+            except MpidlError:
+                if whole is source:
+                    raise
+                work = make_work(source)  # the module takes only the fields of its training
         _add_origins(work, source)
         return work
 

@@ -15,6 +15,7 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE
 from mpidl.files import sharedfs
+from mpidl.migrations.stamps import add_version, check_version
 
 FOLDER = "file-events"
 SCRATCH_PREFIX = ".mpidl-save-"
@@ -43,7 +44,7 @@ def append_event(job: Path, rank: int, event: FileEvent) -> None:
     with suppress(OSError):  # the file then counts as one of an unseen writer
         folder.mkdir(exist_ok=True)
         with open(folder / f"{job.name}+{rank}", "a") as file:
-            file.write(json.dumps(msgspec.to_builtins(event)) + "\n")
+            file.write(json.dumps(add_version(event)) + "\n")
 
 
 class RunFiles:
@@ -65,11 +66,12 @@ class RunFiles:
         self._offsets: dict[Path, int] = {}
 
     def refresh(self) -> RunFiles:
-        """Read the new events, and return this object."""
+        """Read the new events, and return this object. Raise DataError for a newer format."""
         for path in sorted(self._folder.glob("*")) if sharedfs.exists(self._folder) else ():
             with suppress(OSError), path.open("rb") as file:
                 file.seek(self._offsets.setdefault(path, 0))
                 while (line := file.readline()).endswith(b"\n"):
+                    check_version(line, "file event", path)
                     self._offsets[path] += len(line)
                     with suppress(ValueError, *UNDECODABLE):
                         event = msgspec.convert(json.loads(line), FileEvent)

@@ -30,15 +30,11 @@ from mpidl.launch.files.patterns import (
     make_absolute,
     normal_path,
 )
+from mpidl.launch.files.rules import CheckpointRules
 from mpidl.launch.identity import RunRecord, SavedFile, hash_name
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 
 _NO_FILE = "", "none", "null", "false"
-
-
-def follows_earlier_rules() -> bool:
-    """Return whether the pattern and the file times alone identify checkpoints."""
-    return differences.NEWEST_FILE.is_restored or differences.RUN_RECORDS.is_restored
 
 
 class PatternRuns:
@@ -48,9 +44,9 @@ class PatternRuns:
         has_run_folders: Whether each run may have its own folder.
     """
 
-    def __init__(self, patterns: Sequence[str]) -> None:
+    def __init__(self, patterns: Sequence[str], rules: CheckpointRules) -> None:
         self._patterns = list(map(CheckpointPattern, sorted(patterns)))
-        self.has_run_folders = not follows_earlier_rules() and all(
+        self.has_run_folders = rules.separates_runs and all(
             pattern.has_run_folders for pattern in self._patterns
         )
         root = self._patterns[0].root
@@ -128,28 +124,28 @@ def has_written(path: Path, record: RunRecord, checkpoint: str) -> bool:
     return is_running(record)
 
 
-def lock_folder(settings: ScriptLaunch, run: Path) -> Path:
+def lock_folder(settings: ScriptLaunch, run: Path, rules: CheckpointRules) -> Path:
     """Return the lock of a job. It is outside the script's folder, which may have to be new."""
     patterns = make_absolute(settings.checkpoints)
     key = min(map(os.path.realpath, patterns))
-    if PatternRuns(patterns).has_run_folders:
+    if PatternRuns(patterns, rules).has_run_folders:
         key += str(run) if settings.is_run_named else repr((settings.script, settings.arguments))
     return run.parent / f".checkpoints-{hash_name(key)}.lock"
 
 
-def lock_checkpoints(settings: ScriptLaunch, run: Path) -> None:
+def lock_checkpoints(settings: ScriptLaunch, run: Path, rules: CheckpointRules) -> None:
     """Keep other jobs from writing a script's checkpoints until this process ends.
 
     Raises:
         ConfigError: Another job is running with the same fixed folder, or the same command.
     """
-    if not settings.checkpoints or _has_no_records(settings):
+    if not (settings.checkpoints and rules.guards_files):
         return
     # The next attempt of a submitted job takes the lock over at once, also on another node.
     owner = hash_name(settings.notes) if settings.notes else os.urandom(8).hex()
     try:
         with suppress(OSError):  # only the run directory itself must be writable
-            atexit.register(_unlock, acquire_lock(lock_folder(settings, run), owner))
+            atexit.register(_unlock, acquire_lock(lock_folder(settings, run, rules), owner))
     except RunLockError as error:
         what = f"{min(make_absolute(settings.checkpoints))}: {error.what}"
         raise ConfigError(what, option="--checkpoints", remedy=error.remedy) from error
@@ -159,11 +155,6 @@ def _unlock(lock: LockFile) -> None:
     lock.release()
     with suppress(OSError):  # a killed job may have created the folder
         lock.directory.rmdir()
-
-
-def _has_no_records(settings: ScriptLaunch) -> bool:
-    """Return whether a job follows 0.5.0, whose batch scripts pass a notice."""
-    return bool(settings.notice) or differences.RUN_RECORDS.is_restored
 
 
 def _resume_values(restart_args: str, arguments: Sequence[str]) -> list[str]:
@@ -176,11 +167,11 @@ def _resume_values(restart_args: str, arguments: Sequence[str]) -> list[str]:
     return [v for name, v in pair_up(arguments) if name in names and v.lower() not in _NO_FILE]
 
 
-def has_own_choice(settings: ScriptLaunch, earlier: Sequence[str]) -> bool:
+def has_own_choice(settings: ScriptLaunch, earlier: Sequence[str], rules: CheckpointRules) -> bool:
     """Return whether the user's arguments resume from another file than an earlier command did."""
     values = _resume_values(settings.restart_args, settings.arguments)
     is_new = values != _resume_values(settings.restart_args, earlier)
-    return bool(values) and is_new and not (settings.resume or follows_earlier_rules())
+    return bool(values) and is_new and rules.separates_runs and not settings.resume
 
 
 def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Files) -> RunRecord:
@@ -202,7 +193,7 @@ def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Fil
     return best
 
 
-def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
+def find_earlier_run(settings: ScriptLaunch, rules: CheckpointRules) -> RunRecord:
     """Return the existing checkpoints that a new run of a script continues, and their command.
 
     Raises:
@@ -212,7 +203,7 @@ def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
     files = find_files(patterns)
     if settings.overwrite or not files:
         return RunRecord()
-    runs = PatternRuns(patterns)
+    runs = PatternRuns(patterns, rules)
     names = sorted(files, key=lambda name: (files[name], name))
     folders = {name: runs.folder_of(name) for name in names}
     records = [_with_unlisted(record, folders) for record in runs.read_records().values()]
@@ -224,9 +215,9 @@ def find_earlier_run(settings: ScriptLaunch) -> RunRecord:
         given = {os.path.realpath(word.rpartition("=")[2]) for word in settings.arguments}
         is_chosen = not given.isdisjoint(map(os.path.realpath, names))  # by the user's arguments
         is_chosen = is_chosen and record.command.words[1:] != settings.arguments
-        if is_chosen or has_own_choice(settings, record.command.words):
+        if is_chosen or has_own_choice(settings, record.command.words, rules):
             return RunRecord()
-        if not known and settings.restart_args and not _has_no_records(settings):
+        if not known and settings.restart_args and rules.guards_files:
             raise ConfigError(
                 f"{len(names)} file(s) of an unknown run match, and the script would start over "
                 f"and may overwrite them. The newest is {names[-1]}",

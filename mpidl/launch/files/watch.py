@@ -117,6 +117,8 @@ class FileWatch:
         patch.replace_permanently(observed)
 
     def _wrap_save(self, torch: ModuleType) -> None:
+        from mpidl.patches import private  # imports PyTorch
+
         original = torch.save
 
         @untraced
@@ -138,6 +140,8 @@ class FileWatch:
 
         for patch in TORCH_SAVES:
             patch.replace_permanently(save)
+        if private.register_script_operator:  # TorchScript recognizes the function by its identity
+            private.register_script_operator(save, "aten::save")
 
     def _replace(self, name: str, write: Callable[[str], None]) -> bool:
         def before(scratch: Path) -> None:

@@ -17,9 +17,10 @@ from torch.optim.lr_scheduler import LRScheduler, StepLR
 from torch.utils.data import ConcatDataset, Subset
 
 from mpidl.accelerator.checksums import HostChecksums, dense_tensor, fold_bits
+from mpidl.launch.steps import parameter_groups
 from mpidl.launch.verify.history import OptimizerFingerprint, short_digest
 from mpidl.patches import private
-from mpidl.usercode.inspection import attributes_of, is_a
+from mpidl.usercode.inspection import attributes_of, is_a, leaves_of
 
 # Schedulers that cannot continue from the restored learning rate alone
 _COUNTING = (
@@ -31,16 +32,17 @@ _schedulers: WeakKeyDictionary[Optimizer, list[ref[LRScheduler]]] = WeakKeyDicti
 
 def numbered_parameters(optimizer: Optimizer) -> dict[str, Tensor]:
     """Return the parameters of an optimizer by their position."""
-    parameters = (value for group in optimizer.param_groups for value in group["params"])
+    parameters = (value for group in parameter_groups(optimizer) for value in group["params"])
     return {str(position): value for position, value in enumerate(parameters)}
 
 
 def numbered_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return the state of an optimizer under names such as "3 exp_avg"."""
+    state = attributes_of(optimizer).get("state", {})
     return {
         f"{position} {name}": value
         for position, parameter in numbered_parameters(optimizer).items()
-        for name, value in (optimizer.state.get(parameter) or {}).items()
+        for name, value in (state.get(parameter) or {}).items()
     }
 
 
@@ -50,7 +52,7 @@ class PendingDigest:
     def __init__(self, values: Iterable[object], checksums: HostChecksums | None = None) -> None:
         self._parts: list[bytes | float | Tensor] = []
         for value in values:
-            if isinstance(value, Real):
+            if is_a(value, Real):
                 self._parts.append(float(value))
             elif (tensor := dense_tensor(value)) is None:
                 continue
@@ -82,7 +84,7 @@ def digest_weights(optimizer: Optimizer, checksums: HostChecksums | None = None)
 
 def digest_rates(optimizer: Optimizer) -> PendingDigest:
     """Start to digest the learning rates of an optimizer."""
-    return PendingDigest(group.get("lr") for group in optimizer.param_groups)
+    return PendingDigest(group.get("lr") for group in parameter_groups(optimizer))
 
 
 def take_fingerprint(optimizer: Optimizer, checksums: HostChecksums) -> OptimizerFingerprint:
@@ -94,7 +96,7 @@ def take_fingerprint(optimizer: Optimizer, checksums: HostChecksums) -> Optimize
     return OptimizerFingerprint(
         layout=short_digest((type(optimizer).__name__, layout)),
         weights=digest_weights(optimizer, checksums).read(),
-        state=PendingDigest(private.tree_leaves(state), checksums).read(),
+        state=PendingDigest(leaves_of(state), checksums).read(),
         counts=PendingDigest(counts).read(),
         rates=digest_rates(optimizer).read(OptimizerFingerprint.RATE_DIGITS),
         schedule=_schedule_position(optimizer),
@@ -107,7 +109,8 @@ def find_instances(kind: type) -> list[Any]:
 
 
 def _schedulers_of(optimizer: Optimizer) -> list[LRScheduler]:
-    if "initial_lr" not in optimizer.param_groups[0]:  # which every scheduler adds
+    # Every scheduler adds this key.
+    if not any("initial_lr" in group for group in parameter_groups(optimizer)):
         return []
     if optimizer not in _schedulers:
         instances = find_instances(LRScheduler)
@@ -137,10 +140,11 @@ def has_young_scheduler(optimizer: Optimizer, steps: int) -> bool:
 def holds_weights(value: object, optimizers: Iterable[Optimizer]) -> bool:
     """Return whether the argument of `torch.save` may contain a model, unlike predictions."""
     shapes = {p.shape for each in optimizers for p in numbered_parameters(each).values()}
-    return not isinstance(value, Tensor) and any(
-        leaf.shape in shapes if isinstance(leaf, Tensor) else hasattr(leaf, "__dict__")
-        for leaf in private.tree_leaves(value)
-    )
+    with private.no_subclass_function():
+        return not is_a(value, Tensor) and any(
+            leaf.shape in shapes if is_a(leaf, Tensor) else type(leaf).__dictoffset__
+            for leaf in leaves_of(value)
+        )
 
 
 def selection_checksum(dataset: object, depth: int = 8) -> int:

@@ -2,8 +2,8 @@
 
 Only the batches that are read after a restart's first step are compared with those that were read
 before its checkpoint. That holds for scripts that discard batches to resume, and for those that
-read ahead. Indices and host tensors are used, so no step waits for a GPU. Import this module only
-after PyTorch.
+read ahead. Indices and host tensors are used, so no step waits for a GPU, and no method of a user's
+object is called. Import this module only after PyTorch.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import threading
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 from weakref import WeakKeyDictionary, ref
 
 import numpy as np
@@ -20,7 +21,9 @@ import torch
 from mpidl.accelerator.checksums import dense_tensor
 from mpidl.launch.verify.history import ORDER, SamplePosition
 from mpidl.patches import private
-from mpidl.patches.loaders import LoaderBatch, known_length
+from mpidl.patches.lengths import known_length
+from mpidl.patches.loaders import LoaderBatch
+from mpidl.usercode.inspection import attributes_of, is_a, leaves_of, plain_scalar
 
 HEAD = 8  # batches at the start of a pass whose contents are digested
 SHORT = 20 * HEAD  # batches of a pass for which digesting each head would slow the training
@@ -35,11 +38,14 @@ _PERMUTING = "RandomSampler", "SubsetRandomSampler", "DistributedSampler"
 def digest_batch(batch: object) -> int:
     """Return a checksum of a sample of a batch's host tensors and strings; 0 if it has none."""
     checksum = 0
-    values = getattr(batch, "__dict__", {}).get("data", batch)  # a tokenizer returns a UserDict
-    for leaf in private.tree_leaves(values)[:MAX_TENSORS]:
-        if isinstance(leaf, str):
-            checksum = zlib.crc32(leaf[:MAX_ELEMENTS].encode(errors="replace"), checksum)
-        elif (tensor := dense_tensor(leaf)) is not None and tensor.is_cpu and tensor.numel():
+    values = attributes_of(batch).get("data", batch)  # a tokenizer returns a UserDict
+    for leaf in islice(leaves_of(values), MAX_TENSORS):
+        with private.no_subclass_function():
+            tensor = dense_tensor(leaf)
+        if is_a(leaf, str):
+            text = plain_scalar(leaf)[:MAX_ELEMENTS]
+            checksum = zlib.crc32(text.encode(errors="replace"), checksum)
+        elif tensor is not None and tensor.is_cpu and tensor.numel():
             sample = tensor.reshape(-1)[:: tensor.numel() // MAX_ELEMENTS | 1]
             checksum = zlib.crc32(sample.real.double().numpy().tobytes(), checksum)
     return checksum
@@ -48,11 +54,16 @@ def digest_batch(batch: object) -> int:
 def _permutes(sampler: object) -> bool:
     """Return whether a batch sampler is known to draw each index once, in a random order."""
     for _ in range(8):  # wrappers of Accelerate and Lightning
-        inner = getattr(sampler, "__dict__", {})
+        inner = attributes_of(sampler)
         sampler = inner.get("batch_sampler", inner.get("sampler", sampler))
     name = type(sampler).__name__.removeprefix("Seedable")
-    is_shuffled = getattr(sampler, "shuffle", True) and not getattr(sampler, "replacement", False)
-    return name in _PERMUTING and bool(is_shuffled)
+    inner = attributes_of(sampler)
+    return name in _PERMUTING and bool(inner.get("shuffle", True)) and not inner.get("replacement")
+
+
+def _is_same_loader(first: str, second: str) -> bool:
+    """Compare two `_Pass.loader` names. Release 0.7.0 knew lengths that are now unknown (0)."""
+    return first == second or f"{first.rpartition(' ')[0]} 0" == second
 
 
 @dataclass
@@ -109,8 +120,8 @@ class _Pass:
 
 
 def _list_indices(batch: LoaderBatch) -> list[int]:
-    indices = batch.indices if isinstance(batch.indices, list) else [batch.indices]
-    is_plain = batch.has_exact_indices and all(isinstance(index, int) for index in indices[:1])
+    indices = batch.indices if type(batch.indices) is list else [batch.indices]
+    is_plain = batch.has_exact_indices and all(is_a(index, int) for index in indices[:1])
     return indices if is_plain else []
 
 
@@ -192,7 +203,7 @@ class SampleVerifier:
             return
         self._complete(current, batch)
         comparison = self._comparison
-        if comparison is None or comparison.saved.loader != current.loader:
+        if comparison is None or not _is_same_loader(comparison.saved.loader, current.loader):
             return
         if (result := comparison.add(current, batch)) is not None:
             self._conclude(result)

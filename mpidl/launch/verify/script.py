@@ -24,7 +24,7 @@ from mpidl.files import partial_path
 from mpidl.launch.observer import count_jobs, note_verified_step, report_finding
 from mpidl.launch.steps import after_import, count_callers
 from mpidl.launch.verify.history import CheckpointFingerprint, FingerprintHistory
-from mpidl.observe.versions import add_version, read_versioned
+from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.patches.loaders import LoaderBatch, observe_loaders
 from mpidl.patches.replace import SAVE_OBJECT, SAVE_TENSORS, AttributePatch
 

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from mpidl.accelerator.checksums import HostChecksums
 from mpidl.launch.observer import report_finding
-from mpidl.launch.steps import StepCounter, count_callers, host_learning_rate
+from mpidl.launch.steps import StepCounter, count_callers, host_learning_rate, parameter_groups
 from mpidl.launch.verify import fingerprints
 from mpidl.launch.verify.fingerprints import PendingDigest, digest_weights, take_fingerprint
 from mpidl.launch.verify.history import (
@@ -205,7 +205,8 @@ class RestartVerifier:
             self._open = None
 
     def _add(self, optimizer: Optimizer) -> bool:
-        if optimizer in self._ignored or not self._accepts(optimizer):
+        is_wrapper = not parameter_groups(optimizer)  # whose inner optimizer is followed
+        if optimizer in self._ignored or is_wrapper or not self._accepts(optimizer):
             self._ignored.add(optimizer)
             return False
         self.history.renews_optimizer |= self.is_saving
@@ -260,8 +261,9 @@ def _fingerprint_all(stepping: Optimizer, history: FingerprintHistory) -> Finger
         each.layout != current[0].layout or len(state) > 1 for state in states for each in state
     ):
         for other in fingerprints.find_instances(Optimizer):
-            with suppress(Exception):  # a wrapper may lack the attributes of its base class
-                current += [] if other is stepping else [take_fingerprint(other, checksums)]
+            if other is not stepping and parameter_groups(other):
+                with suppress(Exception):  # a wrapper may lack the attributes of its base class
+                    current.append(take_fingerprint(other, checksums))
     return current
 
 

@@ -154,7 +154,7 @@ class GradientExchange(ABC):
         """Track the parameters of an optimizer, and recommend the recipe if it is Adam."""
         self.tracked.add_optimizer(optimizer)
         if isinstance(optimizer, ADAMS) and self.context.is_root:
-            for text in recommend_recipe(self.settings, self.context.size, in_loop=True):
+            for text in recommend_recipe(self.settings, self.context.size):
                 logger.notice(text)
 
     def _is_outdated(self) -> bool:

@@ -7,10 +7,10 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from mpidl.comm.context import Context
+from mpidl.compat.differences import PLATEAU_EVALUATIONS
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.config.plan import RunPlan
-from mpidl.config.sync import recommend_recipe
 from mpidl.errors import ConfigError, nearest
 from mpidl.log import logger
 from mpidl.modeling.build import build_optimizer
@@ -48,6 +48,7 @@ class Rates:
         optim = plan.config.optim
         self.schedule = _build(plan)
         self.warmup = plan.warmup_steps
+        self._epoch_steps = plan.epoch_steps
         self._optimizer = optimizer
         self._metric = optim.plateau.metric
         self._maximize = task.is_larger_better(self._metric)
@@ -70,6 +71,8 @@ class Rates:
 
     def observe(self, result: Evaluation, step: int) -> None:
         """Pass a scheduled evaluation to the scheduler."""
+        if step % self._epoch_steps and PLATEAU_EVALUATIONS.is_restored:
+            return
         value = {**result.metrics, "loss": result.loss}.get(self._metric, math.nan)
         self.schedule.observe(value, maximize=self._maximize)
 
@@ -152,7 +155,6 @@ def build_rates(
     strategy.replicated = False  # a rank may be lost after some of a step's updates
     position = describe_run(config, steps, strategy.context)
     optimizers = ModuleOptimizers(layer, strategy.context, position, evaluator)
-    optimizers.adam_notes = tuple(recommend_recipe(config.sync, strategy.context.size))
     while evaluator is not None and not config.optim.ema:
         evaluator.weights = optimizers.applied
         evaluator = evaluator.final_test

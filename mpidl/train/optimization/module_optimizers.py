@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from mpidl.backend import Array, StepRate
 from mpidl.checkpoint.file.format import EVALUATION_WEIGHTS
 from mpidl.comm.context import Context
+from mpidl.compat.differences import PLATEAU_EVALUATIONS
 from mpidl.errors import ConfigError, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import logger
 from mpidl.modeling.evaluate import TermSums
@@ -62,11 +63,9 @@ class ModuleOptimizers:
 
     Attributes:
         on_gradients: Called with the phase and its gradients by name before each optimizer step.
-        adam_notes: Logged if one of the optimizers is Adam or AdamW.
     """
 
     warmup = 0
-    adam_notes: tuple[str, ...] = ()
     on_gradients: Callable[[int, Mapping[str, Array | TableRows]], None] | None = None
 
     def __init__(
@@ -105,9 +104,6 @@ class ModuleOptimizers:
             logger.status(
                 f"warning: no optimizer of configure_optimizers trains {list_names(names)}"
             )
-        kinds = {kind.__name__ for each in bound.optimizers for kind in type(each).__mro__}
-        for text in self.adam_notes if kinds & {"Adam", "AdamW"} else ():
-            logger.info(text)
         if any(config.is_suspicious for config in bound.schedulers):
             logger.status(
                 'warning: OneCycleLR steps once per epoch; it may need "interval": "step"'
@@ -181,7 +177,8 @@ class ModuleOptimizers:
     def observe(self, result: Evaluation, step: int) -> None:
         """Record a scheduled evaluation. After an epoch, step the schedulers that monitor it."""
         epochs, index = divmod(step, self._steps)
-        self._metrics["val"] = {**result.metrics, "loss": result.loss}
+        if index == 0 or not PLATEAU_EVALUATIONS.is_restored:
+            self._metrics["val"] = {**result.metrics, "loss": result.loss}
         if index == 0:
             waiting = [c for c in self.bound.schedulers if c.monitor and c.interval == "epoch"]
             self._advance(

@@ -14,7 +14,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
-from mpidl.config.plan import rounds_micro_batches
+from mpidl.config.defaults import read_release
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
@@ -53,6 +53,7 @@ def follow_checkpoint(
         forget_scan(config, context)
     if resumes or file is not None:
         config = follow_seeds(follow_micro_batches(config, context, file), context, file)
+        config = follow_defaults(config, context, file)
     config = _follow_inputs(config, context, resumes=resumes, file=file)
     config = _follow_one_hot(config, context, resumes=resumes, file=file)
     config = _follow_normalization(config, context, resumes=resumes, file=file)
@@ -143,7 +144,7 @@ def follow_micro_batches(
         return 0, False
 
     train = config.train
-    is_decided = train.round_micro_batches is not None or not rounds_micro_batches(train)
+    is_decided = train.round_micro_batches is not None or train.micro_batches <= 2
     if train.sets_micro_batches and is_decided:
         return config
     count, rounds = context.on_root(read, "looking for checkpoints", tuple[int, bool])
@@ -179,6 +180,31 @@ def follow_seeds(
         return config
     logger.info("data.legacy_seeds = true, as in the run to resume")
     return replace(config, data=replace(data, legacy_seeds=True))
+
+
+def follow_defaults(
+    config: Config, context: Context, file: Path | None = None, *, in_memory: bool = False
+) -> Config:
+    """Return `config` with the saved run's value of `defaults`. Collective.
+
+    See `follow_micro_batches` for the arguments.
+    """
+
+    def read() -> str | None:
+        tree = {}
+        with suppress(*_UNREADABLE):
+            tree = dict(_read_resumed(config, file, in_memory=in_memory))
+        if not tree:
+            return config.defaults
+        if tree.get("defaults") is None:
+            return None
+        return read_release(tree["defaults"], str(file or config.train.output))
+
+    release = context.on_root(read, "looking for checkpoints", str | None)
+    if release != config.defaults:
+        kept = f'defaults = "{release}"' if release else "defaults is not applied"
+        logger.info(f"{kept}, as in the run to resume")
+    return replace(config, defaults=release)
 
 
 def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:

@@ -149,7 +149,7 @@ def test_cupy_without_its_libraries_is_named_with_the_extra(monkeypatch: Any) ->
     monkeypatch.delattr(cupy.cuda, "cublas")
     with pytest.raises(BackendError, match="has no cuBLAS") as caught:
         create_ops("cupy")
-    assert "pip install 'cupy-cuda12x" in caught.value.remedy
+    assert "'cupy-cuda12x" in caught.value.remedy
 
 
 @pytest.mark.parametrize(

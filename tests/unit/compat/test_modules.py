@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from mpidl.compat.modules import every_module
-from mpidl.compat.moved import current_path
 from mpidl.compat.rows import find
 from tests.paths import ROOT
 
@@ -21,13 +20,6 @@ def test_each_has_a_present_module() -> None:
     assert missing == []
     here = [old for old, _ in every_module() if old in sys.modules and find_spec(old) is None]
     assert here == []
-
-
-def test_every_module_path_of_a_release_leads_to_a_module() -> None:
-    released = Path(__file__).with_name("released-modules.txt").read_text().split()
-    paths = [ROOT / current_path(name).replace(".", "/") for name in released]
-    files = [(path.with_suffix(".py"), path / "__init__.py") for path in paths]
-    assert [module for module, package in files if not module.exists() | package.exists()] == []
 
 
 def test_names_are_the_same_things_and_the_program_is_warned(

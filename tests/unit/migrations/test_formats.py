@@ -20,7 +20,7 @@ from mpidl.inference.results.journal import JOURNAL_VERSION
 from mpidl.migrations import STEPS
 from mpidl.migrations.opening import FORMATS
 from mpidl.migrations.parameters_1 import rename
-from mpidl.observe.versions import LAUNCH_VERSION
+from mpidl.migrations.stamps import STAMP_VERSION
 from mpidl.security.sealing.format import MAGIC
 
 
@@ -32,7 +32,10 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         "tuning table": TABLE_VERSION,
         "node snapshot": int(node_memory.MAGIC[-1:]),
         "journal": JOURNAL_VERSION,
-        "launch record": LAUNCH_VERSION,
+        "launch record": STAMP_VERSION,
+        "sample origins": STAMP_VERSION,
+        "file event": STAMP_VERSION,
+        "job record": STAMP_VERSION,
         "flight record": int(flight.MAGIC[-1:]),
         "flight file": int(flight.NODE_MAGIC[-1:]),
     }

@@ -12,6 +12,7 @@ from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.manifest import VERSION, Manifest
 from mpidl.errors import DataError
 from mpidl.files import reading
+from mpidl.migrations.stamps import add_version, check_version
 from mpidl.storage import unseal_bytes, write_sealed
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ ORIGINS = "origins.bin"
 
 def save_origins(folder: Path, origins: SampleOrigins, seal: SealingKey | None) -> str:
     """Write the origins into a dataset's folder, and return their SHA-256."""
-    encoded = msgspec.msgpack.encode(origins)
+    encoded = msgspec.msgpack.encode(add_version(origins))
     write_sealed(folder / ORIGINS, encoded, seal)
     return hashlib.sha256(encoded).hexdigest()
 
@@ -46,6 +47,7 @@ def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
     remedy = "copy the file again, or delete it to predict without the source columns"
     if hashlib.sha256(encoded).hexdigest() != manifest.origins:
         raise DataError("does not match the SHA-256 in the manifest", file=path, remedy=remedy)
+    check_version(encoded, "sample origins", path, msgspec.msgpack.decode)
     try:
         origins = msgspec.msgpack.decode(encoded, type=SampleOrigins)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:

@@ -1,0 +1,134 @@
+"""The recommended defaults of each release, which `defaults = "RELEASE"` selects.
+
+A release's defaults are values of ordinary settings, so no other code depends on the release. The
+list in docs/reference/settings.md is generated from `DEFAULTS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from mpidl.config.features import RunFeatures
+from mpidl.config.sync import needs_no_recipe
+from mpidl.errors import ConfigError
+from mpidl.files import write_value
+
+if TYPE_CHECKING:
+    from mpidl.compat.differences import Difference
+    from mpidl.config.load import Config
+
+
+@dataclass(frozen=True)
+class Default:
+    """The recommended value of a setting that is None unless the user sets it.
+
+    Attributes:
+        runs: Completes "applies to runs ...".
+        benefit: Completes "the value ...".
+        is_relevant: Tests the condition in `runs`. It must not depend on the ranks or the device,
+            which may change when a run resumes.
+        min_ranks: A run on fewer ranks gains nothing, and so gets no note.
+    """
+
+    setting: str
+    value: Any
+    runs: str
+    benefit: str
+    is_relevant: Callable[[Config], bool]
+    min_ranks: int = 1
+
+    def is_set(self, config: Config) -> bool:
+        section, _, key = self.setting.partition(".")
+        return getattr(getattr(config, section), key) is not None
+
+    def assign(self, config: Config, value: Any) -> Config:
+        section, _, key = self.setting.partition(".")
+        return replace(config, **{section: replace(getattr(config, section), **{key: value})})
+
+    def describe(self) -> str:
+        return f"{self.setting} = {write_value(self.value)}"
+
+
+def _has_recipe(config: Config) -> bool:
+    if not config.sync._recipe_warmup:
+        return False
+    if needs_no_recipe(config.sync, config.optim.name):
+        return RunFeatures(config).has_module_optimizers()  # which replace [optim]
+    return True
+
+
+# Each release includes the entries of the earlier ones. Never change the entries of a release.
+DEFAULTS: dict[str, tuple[Default, ...]] = {
+    "0.8": (
+        Default(
+            "sync.recipe",
+            True,
+            "with compression, `local_sgd` or `gossip`, if that method has a recipe",
+            "keeps the loss close to that of an exact all-reduce",
+            _has_recipe,
+            min_ranks=2,
+        ),
+    ),
+}
+NEWEST = [*DEFAULTS][-1]
+
+
+def read_release(value: object, where: str) -> str:
+    """Return a value of `defaults` as a key of `DEFAULTS`, or raise ConfigError."""
+    release = str(value) if isinstance(value, float) else value  # a shell removes the quotes
+    if isinstance(release, str) and release in DEFAULTS:
+        return release
+    known = ", ".join(map(write_value, DEFAULTS))
+    raise ConfigError(
+        f"defaults is {value!r}, but the known values are {known}",
+        where=where,
+        setting="defaults",
+        remedy=f'write defaults = "{NEWEST}"; the defaults of a later release need that release',
+    )
+
+
+def _list_entries(release: str | None) -> list[Default]:
+    releases = [*DEFAULTS]
+    included = releases[: releases.index(release) + 1] if release else []
+    return [entry for name in included for entry in DEFAULTS[name]]
+
+
+def apply_defaults(config: Config, written: Config | None = None) -> Config:
+    """Return `config` with the values of its `defaults` in the settings that are not set.
+
+    Args:
+        written: The user's configuration, if `config` may hold the values of another `defaults`.
+    """
+    selected = _list_entries(config.defaults)
+    written = written or config
+    for entry in _list_entries(NEWEST):
+        if not entry.is_set(written):
+            applies = entry in selected and entry.is_relevant(config)
+            config = entry.assign(config, entry.value if applies else None)
+    return config
+
+
+def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
+    """Yield one note if the newest defaults would change a run."""
+    selected = _list_entries(config.defaults)
+    changes = [
+        f"{entry.describe()}, which {entry.benefit}"
+        for entry in _list_entries(NEWEST)
+        if entry not in selected and ranks >= entry.min_ranks
+        if not entry.is_set(config) and entry.is_relevant(config)
+    ]
+    if changes:
+        yield (
+            f'defaults = "{NEWEST}" at the top of the settings would give a new run '
+            f"{'; and '.join(changes)} (docs/reference/settings.md#defaults)"
+        )
+
+
+def warn_of_difference(config: Config, difference: Difference, where: str) -> None:
+    """Log a `Difference`, unless `defaults` shows that the program is newer than all of them."""
+    if config.defaults is None:
+        difference.warn(where)

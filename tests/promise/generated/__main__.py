@@ -1,0 +1,46 @@
+"""Compare this tree with a release on generated programs, and print each difference."""
+
+import argparse
+import sys
+import tempfile
+from collections import Counter
+from contextlib import closing
+from pathlib import Path
+
+from tests.paths import ROOT
+from tests.promise.generated.comparison import COMMITS, LAST_RELEASE, Tree, compare, extract_release
+
+MIN_SUCCEEDED = 0.7
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.promise.generated", description=__doc__)
+    parser.add_argument("first", type=int, help="the first seed")
+    parser.add_argument("stop", type=int, help="the seed after the last one")
+    parser.add_argument("--old", choices=COMMITS, default=LAST_RELEASE)
+    parser.add_argument("--new", choices=COMMITS, help="a release, in place of this tree")
+    parser.add_argument("--keep", type=Path, help="a new folder for the files of all programs")
+    parser.add_argument("--verbose", action="store_true", help="also print why programs fail")
+    options = parser.parse_args()
+    seeds = range(options.first, options.stop)
+    verdicts = Counter()
+    succeeded = 0
+    with (
+        tempfile.TemporaryDirectory(prefix="mpidl-compare-") as scratch,
+        closing(Tree(extract_release(options.old))) as old,
+        closing(Tree(extract_release(options.new) if options.new else ROOT)) as new,
+    ):
+        folder = Path(options.keep or scratch).resolve()
+        for seed in seeds:
+            outcome = compare(seed, old, new, folder / str(seed), options.old)
+            verdicts[outcome.verdict] += 1
+            succeeded += outcome.has_succeeded
+            if outcome.detail and (options.verbose or outcome.verdict != "invalid"):
+                print(f"{seed} {outcome.verdict}: {outcome.detail}", flush=True)
+    print(f"{succeeded} of {len(seeds)} programs succeed with {options.old}: {dict(verdicts)}")
+    has_few = len(seeds) >= 100 and succeeded < MIN_SUCCEEDED * len(seeds)
+    return bool(verdicts["different"] or has_few)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
