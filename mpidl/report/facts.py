@@ -83,7 +83,9 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
     """
     try:
         raw = read_versioned(folder / "config.json")
-        config = msgspec.json.decode(raw, type=dict[str, dict[str, Any]])
+        config = msgspec.json.decode(raw, type=dict[str, Any])
+        sections = {name: value for name, value in config.items() if name != "defaults"}
+        msgspec.convert(sections, dict[str, dict[str, Any]])
     except (OSError, ValueError, RecursionError) as error:  # includes msgspec's errors
         raise _not_a_run(folder, error) from error
     if "options" in config.get("model", {}):

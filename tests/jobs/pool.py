@@ -90,13 +90,19 @@ class Pool:
         )
 
     def run(
-        self, args: tuple[str, ...], *, curves: bool = False, variables: Variables | None = None
+        self,
+        args: tuple[str, ...],
+        *,
+        curves: bool = False,
+        variables: Variables | None = None,
+        folder: Path | None = None,
     ) -> tuple[int, str, str]:
         """Run `mpidl ARGS` on all ranks.
 
         Args:
             curves: Draw training.png at the end of a training run.
             variables: Environment variables for this command only.
+            folder: Its working directory; by default the current one.
 
         Returns:
             Exit status, stdout and stderr.
@@ -106,7 +112,8 @@ class Pool:
         """
         self._count += 1
         request = self.folder / f"{self._count}.json"
-        wanted = {"args": args, "cwd": str(Path.cwd()), "curves": curves, "env": variables or {}}
+        cwd = str(folder or Path.cwd())
+        wanted = {"args": args, "cwd": cwd, "curves": curves, "env": variables or {}}
         request.write_text(json.dumps(wanted))
         for pipe in self._pipes:
             os.write(pipe, f"{request}\n".encode())

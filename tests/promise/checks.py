@@ -6,6 +6,7 @@ A check takes `run` (see `test_releases.py`), and returns at least the recorded 
 import json
 import os
 import re
+import shutil
 import subprocess
 from http.client import HTTPConnection
 from pathlib import Path
@@ -82,6 +83,27 @@ def predict_rows(run, arguments, column="probability"):
     return {"rows": len(rows), "columns": " ".join(rows[0]), "/columns": rows[0], column: values}
 
 
+def predict_sources(run, arguments, column):
+    result = predict_rows(run, f"{arguments} --ids source", column)
+    rows = read_records("predicted.jsonl")
+    for key in (key for key in rows[0] if key.startswith("source_")):
+        result[key] = "|".join(Path(str(row[key])).name for row in rows[1::7])
+    return result | {"rows": str(len(rows))}
+
+
+def predict_maps(run):
+    import xarray
+
+    run("predict runs/maps data/forecast --out maps.nc")
+    with xarray.open_dataset("maps.nc", engine="h5netcdf") as maps:
+        return {
+            "dims": str(maps["value"].dims),
+            "value": weigh_by_position(maps["value"] - 280),
+            "lat": weigh_by_position(maps["lat"]),
+            "last time": str(maps["source_time"].values[-1])[:13],
+        }
+
+
 def predict_table(run, options=""):
     run(f"predict runs/orders raw/orders-new.csv {options} --out predicted.csv")
     header, *rows = Path("predicted.csv").read_text().splitlines()
@@ -117,6 +139,17 @@ def extend(run, name, steps=0, ranks=2):
     return resume(run, name, f"train.epochs=3 train.max_steps={steps}", ranks)
 
 
+def extend_ended(run):
+    """Continue a run whose last step was its best one."""
+    shutil.copytree("runs/ended", "stored")
+    result = {"best": run("evaluate runs/ended")["loss"]}
+    resume(run, "ended", "train.max_steps=10 optim.lr=3", 1)
+    result["best before it"] = run("evaluate runs/ended")["loss"]
+    shutil.rmtree("runs/ended")
+    Path("stored").rename("runs/ended")
+    return result | resume(run, "ended", ranks=1)
+
+
 def extend_fitted(run, *moved):
     paths = " ".join(f"data.{split}={find_fitted_data('fit-arrays', split)}" for split in moved)
     return train(run, "runs/fit-arrays/run.toml --resume", f"train.epochs=3 {paths}", 2)
@@ -137,10 +170,10 @@ def extend_frozen(run):
     }
 
 
-def flip_a_bit(run, name, pattern, field):
+def flip_a_bit(run, name, pattern, field, offset=5000):
     path = max(Path().glob(pattern))
     with open_file(path) as file:
-        offset = file[field].id.get_offset() + 5000
+        offset += file[field].id.get_offset()
     content = bytearray(path.read_bytes())
     content[offset] ^= 1
     mtime = path.stat().st_mtime_ns
@@ -255,6 +288,47 @@ def finish_replies(run, model, template=""):
     }
 
 
+def finish_kept_replies(run):
+    """Finish a job that would need more passes without its kept answers."""
+    options = "--prompts raw/prompts.jsonl --max-tokens 4 --temperature 0 --batch-size 4"
+    line = f"env python programs/count_passes.py 0 generate runs/tuned {options} --out"
+    resumed, whole = (run(f"{line} {out}")["passes"] for out in ("jobs/replies.jsonl", "all.jsonl"))
+    rows = read_records("jobs/replies.jsonl")
+    return {
+        "left over": len(list(Path("jobs").glob("replies.jsonl.*"))),
+        "keeps answers": resumed < 0.8 * whole,
+        "equal": rows == read_records("all.jsonl"),
+        "texts": "|".join(row["text"] for row in rows[::5]),
+    }
+
+
+def finish_maps(run):
+    import xarray
+
+    run("predict own.py:Warmer data/days --batch-size 8 --out jobs/days.nc")
+    maps, days = (xarray.load_dataset(f"{f}/days.nc", engine="h5netcdf") for f in ("jobs", "raw"))
+    return {
+        "left over": len(list(Path("jobs").glob("days.nc.*"))),
+        "correct": np.array_equal(maps["value"], days["t2m"] + 1),
+        "times": np.array_equal(maps["source_time"], days["time"]),
+        "kept rows": str(int(maps["first"].sum())),
+        "dims": str(maps["value"].dims),
+    }
+
+
+def finish_submitted(run):
+    """List a requeued job, run its stored job script, and list it again."""
+
+    def describe(job):
+        return f"{job['job']} {job['state']['phase']} {job['progress']['step']}"
+
+    slurm = "bash programs/with_slurm.sh"
+    (waiting,) = run(f"env JOB_STATE=PENDING {slurm} mpidl jobs --json")["jobs"]
+    result = run(f"env SELF=1 SLURM_RESTART_COUNT=1 {slurm} --job")
+    (ended,) = run(f"env {slurm} mpidl jobs --json")["jobs"]
+    return result | {"/keys": waiting, "waiting": describe(waiting), "ended": describe(ended)}
+
+
 def finish_arrays(run):
     result = run("predict runs/blocks own.py:Many --metrics --out jobs/arrays.h5")
     with open_file(Path("jobs/arrays.h5")) as file:
@@ -267,16 +341,40 @@ def restart(run, line, ranks=1):
     return result | {
         "records": sum(row["kind"] != "step" and "loss" in row for row in metrics),
         "matches": bool(re.search(r"weights[^;\n]* match", result["log"])),
+        "order matches": "order matches" in result["log"],
         "loses state": "NOT restored" in result["log"],
     }
 
 
 LAUNCH = "env mpidl launch --run-dir launched"
 SCRIPT = "--checkpoints script/out/*.pt --restart-args {checkpoint} programs/own_checkpoints.py"
+SWEEP = (
+    "--checkpoints script/out/*/*.pt --restart-args {checkpoint} programs/own_checkpoints.py "
+    "script/out/0.05 0.05"
+)
 ORDERS = "raw/orders.csv --missing mean"
 ADAM = "optim.name=adam optim.lr=0.002"
 # A pattern for the end of "RELEASE: NAME", the function, and its arguments. The first match wins.
 CHECKS = [
+    (r"0.7.0: job of replies", finish_kept_replies),
+    (r"0.7.0: script in .*", restart, f"env mpidl launch --run-dir script/run-0.05 {SWEEP}"),
+    (
+        r"script that repeats .*",
+        restart,
+        f"env REPEAT=1 mpidl launch --run-dir script/run-0.05 {SWEEP}",
+    ),
+    (r"0.7.0: script found .*", restart, f"env mpidl launch --run-dir script/new {SWEEP}"),
+    (r"job of maps", finish_maps),
+    (r"submitted job", finish_submitted),
+    (r"damaged indexed group", flip_a_bit, "policy", "place/episodes.h5", "data/demo_1/obs", 0),
+    (r"origins of an index", predict_sources, "runs/policy place/episodes/validation", "move"),
+    (r"origins of shuffled shards", predict_sources, "runs/table data/table", "probability"),
+    (r"origins with coordinates", predict_maps),
+    (r"options of a run .*", predict_sources, "runs/policy place/episodes.h5", "move"),
+    (r"axes of a run .*", predict_sources, "runs/rollout place/flows.h5", "value"),
+    (r"options of a dataset", shard_again, "policy", "place/episodes.h5 --like data/episodes"),
+    (r"quantized module", command, "evaluate quantized.h5"),
+    (r"best of a run .*", extend_ended),
     (r"0.1.0: data (.+)", look, r"\1"),
     (r"0.1.0: evaluate (.+)", command, r"evaluate \1"),
     (r"predict cnn", predict_labels),
@@ -358,7 +456,7 @@ CHECKS = [
     (r"job of records", finish_records, "csv"),
     (r"job of replies", finish_replies, "runs/alpaca", "{question} a {hint}"),
     (r"job of arrays", finish_arrays),
-    (r"loop (shared|stream|wrapped)", restart, r"programs/loop.py \1", 2),
+    (r"loop (shared|stream|wrapped|sign|local)", restart, r"programs/loop.py \1", 2),
     (r"loop (sampler|shards)", restart, r"programs/loop.py \1"),
     (r"loop ddp", restart, f"{LAUNCH}/ddp programs/loop.py ddp", 2),
     (r"loop fsdp .*", restart, f"{LAUNCH}/fsdp programs/loop.py fsdp"),

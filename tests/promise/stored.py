@@ -18,6 +18,7 @@ from typing import Any
 
 FOLDER = Path(__file__).parent / "releases"
 RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))}
+STORED_IN = "/srv/stored"  # the folder in which the releases wrote these files
 FIRST, SECOND, THIRD, FOURTH = RELEASES = "0.1.0", "0.2.0", "0.3.0", "0.4.0"  # with expected.json
 
 
@@ -33,16 +34,21 @@ def unpack(release: str, folder: Path) -> dict[str, Any]:
 
 def _relocate(folder: Path) -> None:
     """Adjust the absolute paths and file times in indexes and in a script's run directory."""
-    for manifest in folder.glob("place/*/manifest.json"):
-        tree = json.loads(manifest.read_text())
+    for manifest in folder.glob("place/**/manifest.json"):
+        tree = json.loads(manifest.read_text().replace(STORED_IN, str(folder)))
         for shard in tree["shards"]:
             shard["file"] = str(folder / "place" / Path(shard["file"]).name)
             os.utime(shard["file"], ns=(shard["mtime_ns"],) * 2)
         manifest.write_text(json.dumps(tree))
-    for record in folder.glob("script/run/checkpoints.json"):
-        record.write_text(record.read_text().replace("/srv/stored", str(folder)))
-        for name, (mtime, _) in json.loads(record.read_text())["files"].items():
-            os.utime(name, ns=(mtime, mtime))
+    for name in ("script", "submitted"):
+        for file in (folder / name).rglob("*"):
+            if file.is_file() and file.suffix != ".flight":
+                content = file.read_bytes()
+                if STORED_IN.encode() in content:
+                    file.write_bytes(content.replace(STORED_IN.encode(), bytes(folder)))
+        for record in (folder / name).glob("*/checkpoints.json"):
+            for path, (mtime, _) in json.loads(record.read_text())["files"].items():
+                os.utime(path, ns=(mtime, mtime))
 
 
 def read_losses(run: Path) -> dict[str, float]:

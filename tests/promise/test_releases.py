@@ -1,19 +1,25 @@
 """Every file that a release has stored opens, and gives the results of that release."""
 
+import os
 import re
 import shlex
 import subprocess
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.checkpoint.settings import read_stored_config
 from mpidl.cli.main import main
+from mpidl.cluster.records import load_records
 from mpidl.collectives.dispatch import load_table
 from mpidl.config import load_config
 from mpidl.data import Reader
+from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.storage.described.origins_file import load_origins
+from mpidl.launch.files.record import RunFiles
 from mpidl.launch.identity import read_run_record
 from mpidl.models.weights.safetensors import read_tensors
 from mpidl.serving.settings import load_settings
@@ -24,7 +30,8 @@ from tests.promise.stored import RESULTS, unpack
 TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
 READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
 PACKAGES = {
-    "peft": "chat|reviews|replies|template|alpaca|plain|titles",
+    "peft": "chat|reviews|replies|template|alpaca|plain|titles|tuned",
+    "xarray": "coordinates|job of maps",
     "lightning": "lightning",
     "accelerate": "transformers",
     "torch": r"^0\.[3-9]\.0: (?!data|resume blocks|run dir)",
@@ -89,8 +96,15 @@ def open_stored_file(path, run):
     if path.name == "manifest.json":
         with Reader(path.parent) as reader:
             assert reader.read([(0, len(reader))]).keys() == reader.fields.keys()
-    elif re.fullmatch(r"(step-\d+|best|small)\.h5", path.name):
-        checkpoint = read_checkpoint(path, inference=path.stem == "small")  # which is quantized
+    elif path.name == "origins.bin":
+        assert load_origins(path.parent, load_manifest(path.parent))
+    elif path.name == "file-events":
+        assert RunFiles(path.parent).refresh().written
+    elif path.match("submitted/records"):
+        with mock.patch.dict(os.environ, MPIDL_JOBS=str(path)):
+            assert list(load_records())
+    elif re.fullmatch(r"(step-\d+|best|best-scheduled|small|quantized)\.h5", path.name):
+        checkpoint = read_checkpoint(path, inference=path.stem in ("small", "quantized"))
         read_stored_config(checkpoint.meta, path)
     elif path.name == "metrics.jsonl":
         run(f"top {path.parent} --once")
@@ -100,7 +114,7 @@ def open_stored_file(path, run):
         load_config(path)
     elif path.name == "tune.json":
         assert load_table(path)
-    elif path.name.endswith(".mpidl-run.json"):
+    elif path.name.endswith(".mpidl-run.json") or path.parent.name.endswith(".mpidl-run.d"):
         assert read_run_record(path).checkpoints
     elif path.suffix == ".safetensors":
         assert read_tensors(path)

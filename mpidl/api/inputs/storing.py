@@ -340,7 +340,8 @@ def _divide(
     fractions = {TRAIN: 1 - sum(shares.values()), **shares}
     groups = [everything]
     if not coding.real and source.label is not None:
-        labels = source.read_field(LABEL, 0, source.samples)
+        name = LABEL if LABEL in source.fields else source.label
+        labels = source.read_field(name, 0, source.samples)
         groups = by_class(labels) if labels.ndim == 1 else groups
     try:
         return unsplit | divide(groups, fractions, seed)

@@ -40,7 +40,6 @@ from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 from mpidl.files import meant, reading
-from mpidl.log import logger
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -121,10 +120,11 @@ def open_source(
         current_operation().authorize_data(*filter(Path.exists, paths))
         paths = expand_folders(paths)
         labels = (label,) if isinstance(label, str) else tuple(label or ())
+        skipped: list[str] = []
         if "sample_per" not in options:  # that reader lists folders itself
             names = *features, *labels, *(known or ())
             wanted = "hdf5" if flags.get("in_place") else format
-            paths = [file for path in paths for file in _list_hdf5_folder(path, names, wanted)]
+            paths = [file for path in paths for file in _list_folder(path, names, wanted, skipped)]
         format = format or _find_hdf5(paths, (*features, *labels), options | flags)
         importer, given = _choose_importer(paths, format, options)
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
@@ -146,7 +146,11 @@ def open_source(
         source = source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
         source = real_labels(source, roles.plan, where)
         in_table = issubclass(importer, TableImporter)
-        notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
+        notes = (
+            *skipped,
+            *source.notes,
+            *doubtful_words(source.class_names or (), in_table=in_table),
+        )
         source = replace(source, notes=notes, missing=missing)
         source = channels_last(
             source, channels, where, roles.plan, training, in_place=roles.in_place
@@ -159,7 +163,9 @@ def open_source(
         return source if known else check_plan_applies(source, roles.plan, where)
 
 
-def _list_hdf5_folder(path: Path, names: Sequence[str], format: str | None) -> list[Path]:
+def _list_folder(
+    path: Path, names: Sequence[str], format: str | None, notes: list[str]
+) -> list[Path]:
     """Return the HDF5 files of a folder, or the path itself if another importer reads it.
 
     Args:
@@ -187,7 +193,7 @@ def _list_hdf5_folder(path: Path, names: Sequence[str], format: str | None) -> l
             is_hdf5_folder = len(files) > len(tables) and _total_size(files) > _total_size(images)
     if is_hdf5_folder:
         return files
-    logger.info(f"{path}: skipped {len(files):,} HDF5 file(s); --format hdf5 reads them instead")
+    notes.append(f"{path}: skipped {len(files):,} HDF5 file(s); --format hdf5 reads them instead")
     return [path]
 
 

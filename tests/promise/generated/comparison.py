@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import tempfile
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,7 @@ from tests.promise.generated.programs import draw_program
 COMMITS = {"0.6.0": "804e563e", "0.7.0": "43e04d2c"}
 LAST_RELEASE = [*COMMITS][-1]
 CORRECTIONS = Path(__file__).with_name("corrections.toml")
+VERDICTS = "different", "corrected", "invalid"
 TOLERANCE = 1e-3  # relative to the largest value of an array
 # Keys of JSON results that hold messages, suggestions, times or storage details
 IGNORED = re.compile(
@@ -60,8 +62,8 @@ class Tree:
     def run(self, step, folder):
         """Return the job of a step, and its results: its JSON object, and the files it writes."""
         before = set(folder.iterdir())
-        with chdir(folder):
-            job = Job(*self._pools.get(step.ranks, self._environment).run(tuple(step.words)))
+        pool = self._pools.get(step.ranks, self._environment)
+        job = Job(*pool.run(tuple(step.words), folder=folder))
         if job.status:
             return job, {}
         job.out = job.out.replace(str(folder), ".")
@@ -133,8 +135,8 @@ class Outcome(NamedTuple):
     """The result for one seed.
 
     Attributes:
-        verdict: "same", "corrected" or "different"; "invalid" if a step fails with the older tree,
-            and the earlier steps are the same.
+        verdict: The most severe of the `VERDICTS` of its steps, or "same". A step is "invalid" if
+            it fails with the older tree.
         has_succeeded: Whether all steps succeed with the older tree.
     """
 
@@ -149,26 +151,32 @@ def compare(seed, old, new, folder, release=LAST_RELEASE):
     with chdir(folder / "old"):
         steps = draw_program(seed)
     shutil.copytree(folder / "old", folder / "new")
-    detail = ""
-    for step in steps:
-        job, expected = old.run(step, folder / "old")
-        if job.status and not detail:
-            return Outcome("invalid", False, f"{step}: {summarize_error(job)}")
-        if job.status:
-            break
-        if detail:  # later differences would follow from the first one
-            continue
-        new_job, actual = new.run(step, folder / "new")
-        if new_job.status:
-            detail = f"{step}: status {new_job.status}: {summarize_error(new_job)}"
-        elif difference := find_difference(expected, actual):
-            detail = f"{step}:{difference}"
-    if not detail:
-        return Outcome("same", True)
     program = "\n".join(map(str, steps))
-    if reason := find_correction(release, program, detail):
-        return Outcome("corrected", not job.status, f"{detail}\n  {reason}")
-    return Outcome("different", not job.status, detail)
+    details = {}  # the first line of each verdict
+    is_comparable = True
+    for step in steps:
+        with ThreadPoolExecutor(1) as thread:
+            pending = thread.submit(new.run, step, folder / "new") if is_comparable else None
+            job, expected = old.run(step, folder / "old")
+        if job.status:
+            details.setdefault("invalid", f"{step}: {summarize_error(job)}")
+            if step.has_dependents:
+                break
+        elif pending and (difference := describe_change(expected, *pending.result())):
+            detail = f"{step}:{difference}"
+            reason = find_correction(release, program, detail)
+            details.setdefault(
+                "corrected" if reason else "different", f"{detail}\n  {reason}".strip()
+            )
+            is_comparable = not step.has_dependents  # later differences would follow from it
+    verdict = next((name for name in VERDICTS if name in details), "same")
+    return Outcome(verdict, "invalid" not in details, details.get(verdict, ""))
+
+
+def describe_change(expected, job, actual):
+    if job.status:
+        return f" status {job.status}: {summarize_error(job)}"
+    return find_difference(expected, actual)
 
 
 def summarize_error(job):

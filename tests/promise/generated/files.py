@@ -11,6 +11,7 @@ from mpidl.data.sources.axes import NAMES
 from mpidl.data.sources.layout.places import PLACE_NAMES
 from mpidl.data.sources.series_order import CLOCKS
 from mpidl.data.sources.source import LABEL_NAMES
+from tests.promise.generated.rank import save_arrays
 from tests.roundtrip.dialects import Dialect, draw_dialect, write_table
 from tests.roundtrip.truth import draw_truth, weighted
 from tests.support.data.generated_layouts import draw_layout
@@ -38,7 +39,7 @@ class Inputs:
     """Files in the working directory.
 
     Attributes:
-        options: Arguments of `shard`, and of `index` if the files can be indexed.
+        options: Arguments of `index` if `can_index`, and otherwise of `shard`.
         label: The name of the label, if `fit` can read the files without further options.
         axes: The number of axes of the feature in a sample; 0 if it is unknown.
     """
@@ -48,6 +49,7 @@ class Inputs:
     can_index: bool = False
     label: str = ""
     axes: int = 0
+    is_table: bool = False
 
 
 def draw_names(rng, count, taken=()):
@@ -75,7 +77,7 @@ def draw_table(rng):
     if rng.random() < 0.3:
         dialect = draw_dialect(rng, truth)
     paths = []
-    count = rng.choice((1, 3))
+    count = 1 if dialect.above or dialect.below else rng.choice((1, 3))
     for number, stem in enumerate(draw_names(rng, count)):
         rows = np.array_split(np.arange(len(truth.label.values)), count)[number]
         columns = [replace(c, values=c.values[rows[0] : rows[-1] + 1]) for c in truth.columns]
@@ -85,14 +87,15 @@ def draw_table(rng):
     if is_series:
         options += ["--frames", "2", "--ahead", str(rng.randint(0, 1))]
         options += ["--read", f"{truth.key.name}=series"] if truth.key else []
-    return Inputs(paths, options, label="" if is_series or count > 1 else truth.label.name)
+    label = "" if is_series or count > 1 else truth.label.name
+    return Inputs(paths, options, label=label, is_table=True)
 
 
 def draw_hdf5_layout(rng):
     """Write the files of a layout that the tests of `index` generate."""
     arguments = draw_layout(rng.randrange(1 << 30)).arguments
     first = arguments.index("--feature")
-    return Inputs(arguments[:first], arguments[first:], can_index=True)
+    return Inputs(arguments[:first], arguments[first:], can_index=rng.random() < 0.5)
 
 
 def draw_dimensions(rng, axes):
@@ -109,14 +112,15 @@ def draw_arrays(rng):
     values = np.random.default_rng(rng.randrange(1 << 30))
     suffix = rng.choice((".npz", ".h5", ".h5", ".nc", ".nc"))
     axes = [weighted(rng, (4, "sample"), (3, "time"), (2, "other"), (2, "channel"))]
-    axes += [axis for axis in rng.choice(SAMPLE_AXES) if axis != "time" or axes[0] != "time"]
+    inner = rng.choice(SAMPLE_AXES[1:3] if axes[0] == "channel" else SAMPLE_AXES)  # profiles
+    axes += [axis for axis in inner if axis != "time" or axes[0] != "time"]
     dimensions = draw_dimensions(rng, axes)
     count = rng.randint(24, 40)
     shape = [count, *(SIZES[axis] for axis in axes[1:])]
-    feature, label, extra = draw_names(rng, 3, dimensions)
-    is_named = rng.random() < 0.75
-    if not is_named and not {"y", "label"} & {feature, extra, *dimensions}:
-        label = rng.choice(("y", "label"))
+    is_series = rng.random() < 0.3
+    is_named = is_series or rng.random() < 0.75
+    feature, extra = draw_names(rng, 2, [*dimensions, *([] if is_named else LABEL_NAMES)])
+    (label,) = draw_names(rng, 1, [*dimensions, feature, extra]) if is_named else ["label"]
     labels = {"class": np.arange(count) % 3, "real": values.normal(size=count).astype("f4")}
     labels["one-hot"] = np.eye(3, dtype="f4")[labels["class"]]
     kind = rng.choice(("class", "class", "real", "real", "one-hot"))
@@ -128,27 +132,26 @@ def draw_arrays(rng):
         arrays[extra] = dimensions[:1], 100 + values.permutation(count)
     if is_named and rng.random() < 0.2:  # numbered arrays, such as those of many sensors
         arrays |= {f"{extra}{n}": (dimensions[:1], values.normal(size=count)) for n in range(12)}
-    paths = [
-        stem + suffix for stem in draw_names(rng, 1 if suffix == ".npz" else rng.randint(1, 2))
-    ]
+    stems = draw_names(rng, 1 if suffix == ".npz" else rng.choice((1, 1, 2)))
+    paths = [stem + suffix for stem in stems]
     for path in paths:
         write_arrays(path, arrays)
     options = ["--feature", feature, "--label", label] if is_named else []
-    if suffix != ".nc" and len(axes) > 2 and rng.random() < 0.5:
-        options += ["--axes", f"{feature}={','.join(['sample', *axes[1:]])}"]
-    is_series = rng.random() < 0.3
-    if is_series and is_named and rng.random() < 0.5:  # a forecast of the feature
+    if is_series and rng.random() < 0.5:  # a forecast of the feature
         options[3] = feature
     if is_series:
         options += ["--frames", "3", "--ahead", "1"]
-    can_fit = len(paths) == 1 and not is_series
-    return Inputs(paths, options, suffix != ".npz", label * can_fit, len(axes) - 1 + is_series)
+    can_index = suffix != ".npz" and rng.random() < 0.5
+    if suffix != ".nc" and not can_index and (len(axes) > 3 or rng.random() < 0.3):
+        options += ["--axes", f"{feature}={','.join(['sample', *axes[1:]])}"]
+    can_fit = len(paths) == 1 and not is_series and len(axes) < 4
+    return Inputs(paths, options, can_index, label * can_fit, len(axes) - 1 + is_series)
 
 
 def write_arrays(path, arrays):
     """Write arrays that are given with the names of their dimensions."""
     if path.endswith(".npz"):
-        np.savez(path, **{name: values for name, (_, values) in arrays.items()})
+        save_arrays(path, {name: values for name, (_, values) in arrays.items()})
     elif path.endswith(".h5"):
         with h5py.File(path, "w") as file:
             file.update({name: values for name, (_, values) in arrays.items()})

@@ -24,6 +24,10 @@ class Step(NamedTuple):
     words: list
     ranks: int = 1
 
+    @property
+    def has_dependents(self):
+        return self.words[0] in ("shard", "index", "read", "train", "fit")
+
     def __str__(self):
         return f"[{self.ranks}] {' '.join(self.words)}"
 
@@ -32,41 +36,44 @@ def draw_program(seed):
     """Write the inputs of a program into the working directory, and return its steps."""
     rng = Random(seed)
     draw = weighted(
-        rng, (10, files.draw_arrays), (5, files.draw_table), (1, files.draw_hdf5_layout), (4, None)
+        rng, (12, files.draw_arrays), (5, files.draw_table), (1, files.draw_hdf5_layout), (3, None)
     )
     if draw is None:
         return draw_sweep(rng)
     shutil.copy(Path(__file__).with_name("probes.py"), ".")
     inputs = draw(rng)
-    ranks = rng.choice((1, 1, 2, 3))
-    command = "index" if inputs.can_index and rng.random() < 0.5 else "shard"
+    ranks = rng.choice((1, 1, 1, 2, 3))
+    kind = rng.choice([*MODELS])
+    command = "index" if inputs.can_index else "shard"
     options = inputs.options
     if command == "shard" and "--split" not in options and rng.random() < 0.6:
         options = [*options, "--split", "0.7,0.3"]
     train, held_out = ("data/train", "data/test") if "--split" in options else ("data", "data")
     steps = [
-        Step(["look", *inputs.paths]),
+        Step(["look", *inputs.paths[: rng.choice((1, 1, None))]]),
         Step([command, *inputs.paths, *options, "--out", "data"], rng.choice((1, ranks))),
         Step(["read", "data"]),
-        draw_training(rng, inputs, train, held_out)._replace(ranks=ranks),
+        draw_training(rng, kind, inputs, train, held_out)._replace(ranks=ranks),
         Step(["evaluate", "run", "--data", held_out], rng.choice((1, ranks))),
     ]
-    # The last file holds the finished samples of the dataset, as an export from another tool would.
-    sources = [held_out], inputs.paths, [f"read-{Path(held_out).name}.npz"]
+    sources = [[held_out]]
+    if kind != "step" or not inputs.is_table:  # a custom step would get the cells as strings
+        sources.append(inputs.paths)
+    if kind == "step" or "--frames" not in options:  # other models cut windows from any file
+        sources.append([f"read-{Path(held_out).name}.npz"])  # the dataset's finished samples
     for number, paths in enumerate(rng.sample(sources, 2)):
         out = f"predicted{number}{rng.choice(('.npz', '.npz', '.h5', '.jsonl'))}"
         steps.append(Step(["predict", "run", *paths, "--out", out], rng.choice((1, ranks))))
     return steps
 
 
-def draw_training(rng, inputs, train, held_out):
-    kind = rng.choice([*MODELS])
+def draw_training(rng, kind, inputs, train, held_out):
     model = {"name": MODELS[kind]}
     if kind == "module" and inputs.axes > 2 and rng.random() < 0.5:
         model["axes"] = inputs.axes
     settings = {"train": {"epochs": 2, "global_batch": 12}, "optim": {"name": "sgd", "lr": 0.02}}
-    if rng.random() < 0.3:
-        settings["train"]["micro_batches"] = rng.choice((1, 2, 4))
+    if rng.random() < 0.4:
+        settings["train"]["micro_batches"] = rng.choice((1, 2, 4, 4, 8))
     if rng.random() < 0.2:
         settings["train"]["validate_every"] = 1
         settings["optim"] |= {"schedule": "plateau", "plateau": {"patience": 0, "threshold": 0.9}}

@@ -3,6 +3,7 @@
 import json
 import sys
 import traceback
+import zipfile
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +23,14 @@ def fit(arguments):
         print(json.dumps(result))
 
 
+def save_arrays(path, arrays):
+    """Write an .npz file. `numpy.savez` rejects an array with the name "file"."""
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, array in arrays.items():
+            with archive.open(f"{name}.npy", "w") as member:
+                np.save(member, array)
+
+
 def read(folder):
     """Write the samples of each dataset in a folder to NAME.npz, and print the fields."""
     import mpidl
@@ -37,7 +46,7 @@ def read(folder):
             for name, field in reader.fields.items():
                 if field.ragged:
                     arrays[name] = arrays[name].padded(0, field.shape)
-        np.savez(f"read-{manifest.parent.name}", **arrays)
+        save_arrays(f"read-{manifest.parent.name}.npz", arrays)
     print(json.dumps(fields))
 
 

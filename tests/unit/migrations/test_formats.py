@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 
 from mpidl import checkpoint
 from mpidl.checkpoint.stores import node_memory
+from mpidl.cli.main import main
+from mpidl.cluster.records import Submission, load_records, save_script
 from mpidl.collectives.dispatch import TABLE_VERSION, load_table
 from mpidl.data.loading.legacy_sampler import FormerSampler
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.schema import manifest
+from mpidl.data.storage.described.origins_file import load_origins, with_origins
 from mpidl.errors import DataError
 from mpidl.fault import flight
 from mpidl.inference.results.journal import JOURNAL_VERSION
@@ -22,6 +27,7 @@ from mpidl.migrations.opening import FORMATS
 from mpidl.migrations.parameters_1 import rename
 from mpidl.migrations.stamps import STAMP_VERSION
 from mpidl.security.sealing.format import MAGIC
+from tests.support.raising import raises
 
 
 def test_each_released_version_leads_to_the_present_one() -> None:
@@ -87,6 +93,34 @@ def test_a_tuning_table_of_a_later_release_is_left_aside(
     assert load_table(path) == {}
     err = capsys.readouterr().err
     assert all(term in err for term in (str(path), "version 9", "mpidl 0.9.0"))
+
+
+@pytest.mark.parametrize("stamp", [None, {"format": 2, "version": "9.0.0"}])
+def test_origins_without_a_version_open_and_newer_ones_do_not(stamp, tmp_path):
+    np.savez(tmp_path / "a.npz", x=np.ones((4, 2)))
+    assert main(["shard", f"{tmp_path}/a.npz", "--out", f"{tmp_path}/data"]) == 0
+    path = tmp_path / "data/origins.bin"
+    content = msgspec.msgpack.decode(path.read_bytes())
+    assert content.pop("mpidl")["format"] == 1
+    path.write_bytes(msgspec.msgpack.encode(content | ({"mpidl": stamp} if stamp else {})))
+    digest = hashlib.sha256(path.read_bytes()).hexdigest()
+    stored = with_origins(manifest.load_manifest(path.parent), digest)
+    if stamp is None:
+        assert load_origins(path.parent, stored).numbers.length == 4
+    else:
+        with raises(DataError, file=path, match="mpidl 9"):
+            load_origins(path.parent, stored)
+
+
+def test_job_records_without_a_version_open_and_newer_ones_are_named(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("MPIDL_JOBS", str(tmp_path))
+    save_script(Submission("a", "slurm", "a.py", (), 0, ".", f"{tmp_path}/a.sh", 0.0), "")
+    content = json.loads((tmp_path / "a.json").read_text())
+    assert content.pop("mpidl")["format"] == 1
+    (tmp_path / "b.json").write_text(json.dumps(content | {"name": "b"}))
+    (tmp_path / "c.json").write_text(json.dumps({"mpidl": {"format": 2, "version": "9.0.0"}}))
+    assert [record.name for record in load_records()] == ["b", "a"]
+    assert "mpidl 9" in capsys.readouterr().err
 
 
 def test_parameters_have_the_names_of_their_layers() -> None:
