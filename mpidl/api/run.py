@@ -25,6 +25,7 @@ from mpidl.files.paths import expand_path
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot
 from mpidl.report.charts import plot_run
+from mpidl.report.stored import COMPARISON
 from mpidl.storage import Operation
 from mpidl.task.metrics import describe_metrics
 
@@ -75,6 +76,7 @@ class Run:
         self.stopped = stopped
         self._about: About = look_at(path)
         self._records = read_records(path) if records is None else records
+        self._comparison = COMPARISON.read(path)
         self._trained: Trained | None = None
 
     # --- results and inference ---
@@ -110,6 +112,16 @@ class Run:
         record = find_final_test(self._records) or {}
         other = ("kind", "step", "checkpoint", "checkpoint_step")
         return {name: value for name, value in record.items() if name not in other}
+
+    @property
+    def baselines(self) -> dict[str, Any]:
+        """Return how the best checkpoint compares with simple baselines on the validation set.
+
+        "verdict" is "beats", "ties" or "loses", and "warning" is True if the model has not learned.
+        "best" names the best baseline by "metric". "model" has the model's metrics, and "scores"
+        the metrics of each baseline. Empty if the run has not finished, or has no baselines.
+        """
+        return self._comparison.record() if self._comparison else {}
 
     def _load(self) -> Trained:
         """Return the trained model, loading it on first use."""
@@ -324,6 +336,8 @@ class Run:
         if test := self.test_metrics:
             scores = {key: value for key, value in test.items() if key not in ("loss", "samples")}
             lines.append(f"test: {describe_metrics(test.get('loss', math.nan), scores)}")
+        if self._comparison is not None:
+            lines += self._comparison.list_lines()
         if self.stopped:
             lines.append("interrupted: fit() continues it")
         return "\n  ".join([*lines, f"folder: {self.path}"])

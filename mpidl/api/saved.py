@@ -20,6 +20,7 @@ from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, sharedfs, write_file
 from mpidl.files.lock import POLL_SECONDS, RunLockError, acquire_lock
 from mpidl.observe.metrics import read_metrics
+from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import is_sealed, signature_path
 from mpidl.train.observers.metrics import METRICS
 
@@ -55,7 +56,7 @@ def _is_copy(source: Path, target: Path) -> bool:
 
 MARK = "saved.json"  # records the source of a copy
 PATIENCE = 120.0  # seconds that a rank waits for the copy that rank 0 writes
-COPIED = ("config.json", METRICS, "training.png")
+COPIED = ("config.json", METRICS, "training.png", *RESULT_FILES)
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from mpidl.api.inputs.samples import Pair, check_complete, take_column
 from mpidl.comm.context import Context
 from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
 from mpidl.errors import DataError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
@@ -28,10 +29,10 @@ from mpidl.inference.inputs.samples import (
     follow_samples,
     open_samples,
 )
+from mpidl.inference.jobs.arrays import batch_size
+from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
-from mpidl.modeling.evaluate import pass_size
 from mpidl.task import FieldSpec, InputSpec
-from mpidl.task.device import score_outputs
 
 
 def coding_of(spec: InputSpec) -> Coding:
@@ -72,7 +73,7 @@ class Trained:
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
         """Return all predictions of the task by name, as arrays (n, ...)."""
         with closing(self._open(Pair(x, None), scored=False)) as samples:
-            pieces = [self.predictor.predict(arrays) for arrays in self._batches(samples)]
+            pieces = [passed.predictions for passed in self._pass(samples)]
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
     def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:
@@ -101,23 +102,19 @@ class Trained:
             with _collate_of(objects or {}):
                 return evaluate_custom(self.predictor, _choose(pair), self._context).record()
         with closing(self._open(pair, scored=True)) as samples:
-            return self._score(samples)
+            predictor = self.predictor
+            task = predictor.task
+            loss = task.loss_of_evaluation(predictor.build_loss(predictor.scoring_ops))
+            sums = np.zeros(task.sums)
+            for passed in self._pass(samples):
+                for _, scored in passed.score(loss):
+                    task.add(sums, scored)
+            return task.evaluation(sums).record()
 
-    def _score(self, samples: SampleSource) -> dict[str, float]:
-        predictor = self.predictor
-        task, ops = predictor.task, predictor.ops
-        loss = task.loss_of_evaluation(predictor.build_loss(ops))
-        sums = np.zeros(task.sums)
-        for arrays in self._batches(samples):
-            outputs, _ = predictor.through.forward(predictor.inputs.features(arrays))
-            result = loss(outputs, predictor.inputs.targets(arrays), 1)
-            task.add(sums, score_outputs(task, ops, outputs, result, arrays))
-        return task.evaluation(sums).record()
-
-    def _batches(self, samples: SampleSource) -> Iterator[Arrays]:
-        size = pass_size(self.predictor.model, self.predictor.through)
-        for low in range(0, len(samples), size):
-            yield samples.read(low, min(low + size, len(samples)))
+    def _pass(self, samples: SampleSource) -> Iterator[Passed]:
+        """Yield the batches that `mpidl predict` and `mpidl evaluate` would run."""
+        for low, high in split_ranges([(0, len(samples))], batch_size(self.predictor)):
+            yield Passed(self.predictor, samples.read(low, high), first=low)
 
     def _open(self, pair: Pair, *, scored: bool) -> SampleSource:
         """Open the samples in the form that the model expects.

@@ -23,6 +23,7 @@ from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import RunResult
 from mpidl.train.observers.metrics import METRICS
+from mpidl.train.outcome import log_verdict
 from mpidl.train.recovery.job import TrainingJob
 from mpidl.train.state.former_release import follow_checkpoint, using_resumed_base
 from mpidl.train.trainer import Trainer
@@ -118,6 +119,7 @@ def _write_settings(tree: Tree, folder: Path) -> None:
 def _finish(trainer: Trainer, result: RunResult) -> TrainingResult:
     """Close the data, and give all ranks the metrics. Collective."""
     trainer.close()
+    log_verdict(result, trainer.config, trainer.parts)
     path = trainer.output / METRICS
     records = trainer.context.on_root(lambda: read_metrics(path), f"reading {path}", Records)
     asked = any(

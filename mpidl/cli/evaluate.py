@@ -2,11 +2,13 @@
 
 Uses the loss function of the run and the metrics of its task, a module's validation_step, or the
 accuracy or perplexity of a Hugging Face model. The result is exact on any number of ranks. With
---out, repeat the command to resume an interrupted job.
+--out, repeat the command to resume an interrupted job. The baselines of a finished run are scored
+on the same samples.
 """
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -26,9 +28,11 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.cli.model_flags import ModelFlags
 from mpidl.comm.context import Context, init
 from mpidl.errors import ConfigError
+from mpidl.log import print_line
 
 if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
+    from mpidl.observe.chart import Pictures
     from mpidl.task import Evaluation
 
 
@@ -38,7 +42,8 @@ class EvaluateCommand(Command, frozen=True):
     Attributes:
         data: A stored dataset, a raw file or folder, or a custom dataset data.py:NAME (default:
             the run's test set, else its validation set).
-        plot: Plot the confusion matrix to this file (needs matplotlib).
+        plot: Plot predictions beside the truth, or the confusion matrix, to this file (needs
+            matplotlib).
         out: Also write the metrics to this .json file, which makes the job resumable.
     """
 
@@ -71,6 +76,7 @@ class EvaluateCommand(Command, frozen=True):
 
 def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> dict[str, Any]:
     from mpidl.inference.inputs.datasets import DataChoice
+    from mpidl.inference.jobs.assessment import Assessment
     from mpidl.inference.jobs.choice import PredictionSettings
     from mpidl.inference.jobs.job import PredictionJob
 
@@ -92,30 +98,46 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
         split=choice.split,
     )
     job, name = PredictionJob(predictor, settings, context), choice.name
+    assessment = Assessment(predictor, context, draws=args.plot is not None)
+    job.on_open = assessment.follow
     outcome, summary = run_job(args, job, [Path(name)], "evaluating")
     if (result := outcome.evaluation) is None:
         return summary
     args.audit.add("evaluate.result", **result.record())
+    comparison = assessment.compare(result)
     if args.plot:
-        context.on_root(partial(_draw, result, predictor, name, args.plot), "drawing")
+        pictures = assessment.draw(result, comparison)
+        context.on_root(partial(_draw, result, pictures, predictor, name, args.plot), "drawing")
     if context.is_root and not args.json:
         print(f"{result.describe()} on {result.samples:,} samples of {name}{describe_code(job)}")
+        sys.stdout.flush()
+        for line in comparison.list_lines():
+            print_line(line)
+    if comparison.baselines:
+        summary["baselines"] = comparison.record()
     return summary | result.record() | dict(result.details) | {"checkpoint": str(predictor.path)}
 
 
-def _draw(result: Evaluation, predictor: Predictor, folder: str, path: Path) -> None:
-    """Draw the confusion matrix."""
+def _draw(
+    result: Evaluation, pictures: Pictures, predictor: Predictor, folder: str, path: Path
+) -> None:
+    """Draw the pictures and the confusion matrix, as far as the task has them."""
     import numpy as np
 
-    from mpidl.observe.plot import plot_confusion
+    from mpidl.observe.plot import plot_confusion, plot_pictures
 
+    title = f"{result.describe()} on {folder}"
     counts = result.details.get("confusion_matrix")
-    if counts is None:
-        raise ConfigError(
-            f"the task {predictor.spec.task!r} has no confusion matrix for this data",
-            option="--plot",
-            remedy="omit --plot; it requires classification or segmentation with up to 1,000 "
-            "classes",
-        )
     names = predictor.class_names or None
-    plot_confusion(np.array(counts), names, path, f"{result.describe()} on {folder}")
+    if pictures.charts or pictures.maps:
+        confusion = None if counts is None else (np.array(counts), names)
+        plot_pictures(pictures, path, title, confusion)
+    elif counts is not None:
+        plot_confusion(np.array(counts), names, path, title)
+    else:
+        raise ConfigError(
+            f"the task {predictor.spec.task!r} has no confusion matrix or picture for this data",
+            option="--plot",
+            remedy="omit --plot; it requires regression, a rollout, or classification or "
+            "segmentation with up to 1,000 classes",
+        )

@@ -15,6 +15,7 @@ from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
 
 if TYPE_CHECKING:
+    from mpidl.report.comparison import Comparison
     from mpidl.report.facts import TrainingRun
 
 TEXT = 60  # characters of a value
@@ -37,19 +38,16 @@ class RunsCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Print a table with a line for each run."""
         from mpidl.files import check_folder
-        from mpidl.observe.metrics import find_final_test
         from mpidl.observe.plot import check_plot
+        from mpidl.report.comparison import Comparison
         from mpidl.report.facts import differences, read_run
+        from mpidl.report.stored import COMPARISON
 
         as_page = self.plot is not None and self.plot.suffix == ".html"
         if self.plot:
             (check_folder if as_page else check_plot)(self.plot)
         runs = [read_run(folder) for folder in self.folders]
         differing = differences(runs)
-        if not self.json:
-            print_table(
-                [_row(run, settings) for run, settings in zip(runs, differing, strict=True)]
-            )
         if self.plot and as_page:
             from mpidl.report.facts import read_facts
             from mpidl.report.page import write_report
@@ -57,13 +55,23 @@ class RunsCommand(Command, frozen=True):
             write_report([read_facts(folder) for folder in self.folders], self.plot)
         elif self.plot:
             _plot(runs, differing, self.plot)
-        return {
-            "runs": [
-                {"run": str(run.folder), "best": run.best, "settings": settings}
-                | ({"test": test} if (test := find_final_test(run.records)) else {})
-                for run, settings in zip(runs, differing, strict=True)
-            ]
-        }
+        # Only now: decrypting a comparison would make the plot an encrypted file.
+        comparisons = [COMPARISON.read(folder) or Comparison() for folder in self.folders]
+        described = list(zip(runs, differing, comparisons, strict=True))
+        if not self.json:
+            print_table([_row(*run) for run in described])
+        return {"runs": [_record(*run) for run in described]}
+
+
+def _record(run: TrainingRun, settings: dict[str, Any], comparison: Comparison) -> JsonObject:
+    from mpidl.observe.metrics import find_final_test
+
+    record = {"run": str(run.folder), "best": run.best, "settings": settings}
+    if test := find_final_test(run.records):
+        record["test"] = test
+    if comparison.baselines:
+        record["baselines"] = comparison.record()
+    return record
 
 
 def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path: Path) -> None:
@@ -82,7 +90,7 @@ def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path
     plot_charts(list(comparison_charts(facts, labels)), path, "")
 
 
-def _row(run: TrainingRun, settings: dict[str, Any]) -> dict[str, str]:
+def _row(run: TrainingRun, settings: dict[str, Any], comparison: Comparison) -> dict[str, str]:
     """Return a run's table cells by column name."""
     from mpidl.task import format_metric
 
@@ -91,6 +99,8 @@ def _row(run: TrainingRun, settings: dict[str, Any]) -> dict[str, str]:
     if run.settings.get("train.steps"):
         epochs = str(run.best.get("epoch"))
     rest = {"best epoch": epochs, "seconds": f"{run.seconds:,.0f}", "settings": _settings(settings)}
+    if comparison.baselines:
+        rest["baseline"] = printable(comparison.describe_briefly(), TEXT)
     return {"run": str(run.folder)} | metrics | rest
 
 

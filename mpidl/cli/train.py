@@ -139,6 +139,8 @@ class _Run:
 
 def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
     """Close the trainer, log the result and return it for --json. Collective."""
+    from mpidl.train.outcome import log_verdict
+
     trainer.close()
     report = trainer.parts.strategy.report()
     record = result.record() | {"strategy": report, "status": STOPPED if result.stopped else 0}
@@ -150,6 +152,7 @@ def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
     logger.status(_describe_result(result, trainer.output, speed, trainer.config.train.steps))
     if result.checkpoint is not None:
         logger.status(_describe_model(result, Path(result.checkpoint)))
+    log_verdict(result, trainer.config, trainer.parts)
     logger.status(f"next: {_next_command(trainer, result)}")
     return record | ({"samples_per_second": speed} if speed and result.samples_per_second else {})
 

@@ -298,6 +298,10 @@ class TrainConfig(Section, frozen=True):
         round_micro_batches: If the ranks do not divide micro_batches, true rounds it up to a
             multiple, and false runs one pass per rank. By default true if micro_batches is set; a
             resumed run keeps its value unless micro_batches changes.
+        baselines: Compare the finished model with simple baselines on the validation set, and warn
+            if it does not beat them (docs/how-to/not-learning.md).
+        report_samples: Show predictions and targets of validation samples in report.html. Runs with
+            encryption or differential privacy never show them.
     """
 
     epochs: Positive = 1
@@ -315,6 +319,8 @@ class TrainConfig(Section, frozen=True):
     validate_every: NotNegative = 0
     steps: NotNegative = 0
     round_micro_batches: bool | None = None
+    baselines: bool = True
+    report_samples: bool = True
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
@@ -346,6 +352,8 @@ class TrainConfig(Section, frozen=True):
         is_set = {"callbacks": bool(self.callbacks), "micro_batches": self.sets_micro_batches}
         is_set["validate_every"] = bool(self.validate_every)
         is_set["steps"] = bool(self.steps)
+        is_set["baselines"] = not self.baselines
+        is_set["report_samples"] = not self.report_samples
         return {key: value for key, value in super().to_tree().items() if is_set.get(key, True)}
 
     def check(self, place: Place) -> None:

@@ -14,7 +14,10 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns
+from mpidl.modeling.evaluate import EVALUATION, preserving_key
+from mpidl.nn import Loss
 from mpidl.registry import Registry
+from mpidl.task import Scored
 from mpidl.task.classification import softmax
 
 if TYPE_CHECKING:
@@ -31,19 +34,35 @@ class Passed:
         arrays: The fields of the samples, (n, *field shape).
         batch: Samples per forward pass; None for all. Postprocessing is not batched, because for a
             small model its per-batch overhead would exceed the forward pass.
+        first: The index of the first sample in its dataset. Each batch then draws the random
+            numbers that a validation during training would. With None, the caller seeds the model.
     """
 
-    def __init__(self, predictor: Predictor, arrays: Arrays, batch: int | None = None) -> None:
+    def __init__(
+        self,
+        predictor: Predictor,
+        arrays: Arrays,
+        batch: int | None = None,
+        first: int | None = None,
+    ) -> None:
         self.predictor = predictor
         self.arrays = arrays
         self._count = len(next(iter(arrays.values())))
         self._batch = batch or self._count
+        self._first = first
 
     def batches(self) -> Iterator[tuple[slice, Arrays]]:
-        """Yield the row slice and the fields of each batch."""
+        """Yield the row slice and the fields of each batch, with the model seeded for it."""
+        runtime = self.predictor.model.runtime
         for low in range(0, self._count, self._batch):
             rows = slice(low, min(low + self._batch, self._count))
-            yield rows, {name: array[rows] for name, array in self.arrays.items()}
+            arrays = {name: array[rows] for name, array in self.arrays.items()}
+            if self._first is None:
+                yield rows, arrays
+                continue
+            with preserving_key(runtime):
+                runtime.key = 0, EVALUATION, self._first + low
+                yield rows, arrays
 
     @cached_property
     def outputs(self) -> NDArray[np.float32]:
@@ -57,6 +76,17 @@ class Passed:
         """Return the output of a layer, with shape (n, ...)."""
         parts = [self.predictor.activations(arrays, layer) for _, arrays in self.batches()]
         return np.concatenate(parts)
+
+    def score(self, loss: Loss) -> Iterator[tuple[int, Scored]]:
+        """Yield the first row of each batch, and its outputs beside its targets."""
+        predictor = self.predictor
+        task, ops = predictor.task, predictor.scoring_ops
+        loss.runtime = predictor.model.runtime
+        known = vars(self).get("outputs")  # an evaluation alone keeps only one batch of them
+        for rows, arrays in self.batches():
+            outputs = predictor.outputs(arrays) if known is None else known[rows]
+            result = loss(ops.to_device(outputs), ops.to_device(task.targets(arrays)), 1)
+            yield rows.start, task.scored(outputs, result, arrays)
 
     @cached_property
     def predictions(self) -> Columns:

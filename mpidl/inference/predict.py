@@ -29,6 +29,7 @@ from mpidl.inference.loaded import LoadedModel, Replicated, open_loaded_model
 from mpidl.inference.source import ModelOptions
 from mpidl.modeling.build import build_loss
 from mpidl.modeling.datasets import open_collate
+from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Forward, Loss, Model
 from mpidl.pretrained.processor import Processor
@@ -398,7 +399,10 @@ class Predictor:
         """
         if not self.is_custom:
             parts = {name: [item.inputs[name] for item in records] for name in records[0].inputs}
-            return dict(self.predict({name: np.concatenate(parts[name]) for name in parts}))
+            with preserving_key(self.model.runtime):
+                if samples is not None:
+                    self.model.runtime.key = 0, EVALUATION, samples[0]
+                return dict(self.predict({name: np.concatenate(parts[name]) for name in parts}))
         samples = range(len(records)) if samples is None else samples
         batch, position = self.collate(records, samples), self._position_of(samples)
         if self.__loaded.pretrained is not None:

@@ -116,7 +116,7 @@ def parameter_groups(optimizer: object) -> list[dict[str, Any]]:
 def host_learning_rate(optimizer: Any) -> float | None:
     """Return the rate of the first parameter group, unless reading it would wait for a GPU."""
     groups = parameter_groups(optimizer)
-    rate = plain_scalar(groups[0].get("lr")) if groups else None
+    rate: Any = plain_scalar(groups[0].get("lr")) if groups else None
     if is_a(rate, int | float) or (is_a(rate, loaded("torch", "Tensor")) and rate.is_cpu):
         return float(rate)
     return None

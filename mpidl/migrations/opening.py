@@ -55,6 +55,9 @@ FORMATS = {
     "sample origins": Format("`origins.bin` of a dataset", {1: "0.7.0"}),
     "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
     "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),
+    "run outcome": Format(
+        "`comparison.bin`, `baselines.bin` and `pictures.bin` of a run", {1: "0.8.0"}
+    ),
     "flight record": Format("the record of one rank in `*.flight`", {2: "0.2.0"}),
     "flight file": Format("`node-*.flight`, with the records of a node", {1: "0.4.0"}),
 }

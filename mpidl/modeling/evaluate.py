@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import starmap
@@ -32,12 +32,13 @@ from mpidl.nn.model import release_activations
 from mpidl.optim import RunState
 from mpidl.options import Rate
 from mpidl.step import EPOCH_MEAN
-from mpidl.task import Evaluation, Task
+from mpidl.task import Evaluation, Scored, Task
 from mpidl.task.device import score_outputs
 from mpidl.task.metrics import Sums
 
 EVALUATION = -1  # in place of the step, in the key of random numbers
 TermSums = Mapping[str, tuple[float, float]]  # the sum and the count of each term
+OnBatch = Callable[[int, Scored], None]  # receives the index of a batch's first sample
 
 
 class CheckedSamples(Protocol):
@@ -52,10 +53,12 @@ class CheckedSamples(Protocol):
 class CheckedReader:
     """Reads samples from a dataset and validates their values."""
 
-    def __init__(self, reader: Reader, missing: Mapping[str, Sequence[float]]) -> None:
+    def __init__(
+        self, reader: Reader, missing: Mapping[str, Sequence[float]], context: Context | None = None
+    ) -> None:
         self._reader = reader
         self._missing = missing
-        self._threads = count_read_threads(reader.context)
+        self._threads = count_read_threads(context or reader.context)
 
     def __len__(self) -> int:
         return len(self._reader)
@@ -157,16 +160,17 @@ def pass_size(model: Model, through: Forward) -> int:
 
 
 @contextmanager
-def _preserving_key(runtime: Runtime, loss: Loss) -> Iterator[None]:
-    """Restore the training RNG key on exit, because evaluation overwrites it."""
-    key, loss.runtime = runtime.key, runtime
+def preserving_key(runtime: Runtime) -> Iterator[None]:
+    """Restore the RNG key on exit, because evaluation and inference overwrite it."""
+    key = runtime.key
     try:
         yield
     finally:
         runtime.key = key
 
 
-def _read_pieces(samples: CheckedSamples, pieces: Ranges) -> Iterator[Arrays]:
+def read_pieces(samples: CheckedSamples, pieces: Ranges) -> Iterator[Arrays]:
+    """Yield the samples of each range, with prefetching if the source allows it."""
     if isinstance(samples, CheckedReader):
         return samples.read_all(pieces)
     return starmap(samples.read, pieces)
@@ -188,6 +192,7 @@ class _EvaluationPasses:
     inputs: Inputs
     max_samples: int
     may_split: bool
+    on_batch: OnBatch | None = None
 
     def add(self, sums: Sums, arrays: Arrays, start: int, stop: int) -> None:
         """Add the samples [start, stop) of the dataset, which `arrays` holds, to `sums`."""
@@ -215,7 +220,10 @@ class _EvaluationPasses:
         with padded_logits(self.through, self.loss, targets, overwrite=False):
             outputs, _ = self.through.forward(features)
             result = self.loss(outputs, targets, 1)
-        task.add(sums, score_outputs(task, self.model.ops, outputs, result, arrays))
+        scored = score_outputs(task, self.model.ops, outputs, result, arrays)
+        task.add(sums, scored)
+        if self.on_batch is not None:
+            self.on_batch(start, scored)
         return sums
 
     def release_memory(self) -> None:
@@ -234,6 +242,7 @@ def evaluate(
     through: Forward | None = None,
     *,
     only: int | None = None,
+    on_batch: OnBatch | None = None,
 ) -> Evaluation:
     """Evaluate `model` on all samples, which are partitioned over the ranks. Collective.
 
@@ -243,6 +252,7 @@ def evaluate(
         context: The ranks over which the dataset is partitioned.
         through: The model-parallel forward pass, if `model` is only this rank's part.
         only: For a trial, the index of the one batch that every rank runs. Its metrics are omitted.
+        on_batch: Called with the outputs and targets of each of this rank's batches.
     """
     task, rows = inputs.task, inputs.rows
     through = through or task.through_samples(model)
@@ -261,14 +271,15 @@ def evaluate(
     )
     is_lockstep = model.parameters.gathers_in_passes or model.always_collective
     may_split = bool(model.ops.memory) and division is None and not is_lockstep
-    passes = _EvaluationPasses(model, through, loss, inputs, batch, may_split)
+    passes = _EvaluationPasses(model, through, loss, inputs, batch, may_split, on_batch)
     allocations = model.ops.allocations
     serving = model.parameters.storage.serving("evaluating")
-    with context.fail_together("evaluating"), serving, _preserving_key(model.runtime, loss):
+    loss.runtime = model.runtime
+    with context.fail_together("evaluating"), serving, preserving_key(model.runtime):
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         if only is not None:
             pieces = [list(contiguous_batches(len(samples), 0, 1, batch))[only]]
-        for piece, arrays in zip(pieces, _read_pieces(samples, pieces), strict=True):
+        for piece, arrays in zip(pieces, read_pieces(samples, pieces), strict=True):
             passes.add(sums, arrays, *piece)
         if is_lockstep:
             # The passes contain collectives, so ranks with fewer batches run dummy passes.

@@ -15,6 +15,8 @@ from mpidl.config import Config, DataConfig
 from mpidl.data.schema.field import Arrays, Field, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
+from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
 from mpidl.modeling.normalization import may_take_pretrained
@@ -23,6 +25,7 @@ from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import as_grid, channel_shape, misplaced_axes, normalization, one_hot_columns
+from mpidl.task.variables import with_level_names
 from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
@@ -31,13 +34,14 @@ if TYPE_CHECKING:
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 
 
-def choose_task(manifest: Manifest, config: Config) -> Task:
+def choose_task(manifest: Manifest, config: Config, reader: Reader | None = None) -> Task:
     """Determine the task of a run: its features, labels, layout and normalization.
 
     Args:
         manifest: The manifest of the training data. It supplies what `config` leaves unset.
         config: The run configuration. Its model decides whether a 2-D field is an image or a time
             series.
+        reader: The training data, whose coordinates name the levels of the targets.
 
     Raises:
         DataError: The dataset lacks a field that the run needs.
@@ -92,7 +96,7 @@ def choose_task(manifest: Manifest, config: Config) -> Task:
     if spec.apart and not data.legacy_inputs:
         typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
         spec = replace(spec, features=tuple(typed))
-    task = TASKS[name](options, spec)
+    task = TASKS[name](options, _name_targets(spec, manifest, reader))
     task.maximized = config.task.maximize
     task.note_absent_classes(labels, logger.info)
     if data.layout in SIZES and all(len(field.shape) != 2 for field in features.values()):
@@ -100,6 +104,23 @@ def choose_task(manifest: Manifest, config: Config) -> Task:
         logger.info(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
     _check_dimensions(task, config.model.name, takes, where)
     return task
+
+
+def _name_targets(spec: InputSpec, manifest: Manifest, reader: Reader | None) -> InputSpec:
+    """Add the names that metrics and pictures need to targets with several fields or axes."""
+    targets = spec.features if spec.task == "rollout" else spec.target.fields
+    is_single = len(targets) == 1 and math.prod(targets[0].shape) == 1
+    if is_single or spec.task not in ("regression", "segmentation", "rollout"):
+        return spec
+    has_levels = any("channel" in (manifest.fields[f.name].axis_names or ()) for f in targets)
+    origins = find_origins(reader) if has_levels and reader is not None else None
+    named = tuple(
+        with_level_names(field, manifest.fields[field.name], manifest.plan, origins)
+        for field in targets
+    )
+    if spec.task == "rollout":
+        return replace(spec, features=named)
+    return replace(spec, target=replace(spec.target, fields=named))
 
 
 def _takes_maps(config: Config) -> bool:

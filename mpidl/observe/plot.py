@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from numpy.typing import NDArray
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.files import check_folder
-from mpidl.observe.chart import Chart, Line
+from mpidl.observe.chart import Chart, Line, MapAxis, Maps, Pictures
 from mpidl.observe.metrics import name_split
 from mpidl.storage import open_output
 
@@ -33,12 +34,17 @@ def plot_confusion(
         names: The class names, or None to show indices.
         path: The output file; its suffix selects the format.
     """
+    side = min(max(4.0, 0.62 * len(counts)), 13.0)
+    figure, ((axis,),) = subplots(1, size=(side + 1.2, side))
+    _draw_confusion(axis, counts, names)
+    finish(figure, path, textwrap.fill(title, int(10 * (side + 1))))
+
+
+def _draw_confusion(axis: Any, counts: NDArray[np.int64], names: Sequence[str] | None) -> None:
     classes = len(counts)
     shares = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1)
-    side = min(max(4.0, 0.62 * classes), 13.0)
-    figure, ((axis,),) = subplots(1, size=(side + 1.2, side))
     image = axis.imshow(100 * shares, cmap="Blues", vmin=0, vmax=100)
-    figure.colorbar(image, ax=axis, label="share of the true class (%)", shrink=0.8)
+    axis.figure.colorbar(image, ax=axis, label="share of the true class (%)", shrink=0.8)
     axis.set(xlabel="predicted class", ylabel="true class")
     if classes <= NAMED:
         labels = [name[:20] for name in names or map(str, range(classes))]
@@ -53,7 +59,6 @@ def plot_confusion(
             color = "white" if shares[row, column] > 0.55 else "black"
             text = f"{count:,}" if count < 1_000_000 else f"{count / 1e6:.3g}M"
             axis.text(column, row, text, ha="center", va="center", color=color, fontsize=8)
-    finish(figure, path, textwrap.fill(title, int(10 * (side + 1))))
 
 
 def plot_charts(charts: Sequence[Chart], path: Path, title: str) -> None:
@@ -69,27 +74,83 @@ def _draw_charts(charts: Sequence[Chart], *, height: float = 5, width: float = 6
     size = width * columns, height * rows + 0.2 * len(labels) * is_outside
     figure, axes = subplots(columns, rows, size)
     for axis, chart in zip(axes.flat, charts, strict=True):
-        lines = [line for line in chart.lines if line.x]
-        for line in lines:
-            axis.plot(
-                line.x,
-                line.y,
-                label=line.name,
-                color="0.75" if line.color is None else f"C{line.color}",
-                linestyle=DASHES[line.dash],
-                linewidth=1.5 if line.marked else 1,
-                marker="o" if line.marked or len(line.x) == 1 else "",
-                markersize=4,
-            )
-        axis.set(xlabel=chart.x_label, ylabel=chart.y_label)
-        axis.grid(alpha=0.3)
-        if chart.log and lines:
-            set_log(axis.yaxis)
-        if not is_outside and any(line.name for line in lines):
-            axis.legend(fontsize=8)
+        _draw_chart(axis, chart, has_legend=not is_outside)
     if is_outside:
         figure.legend(*axes[0, 0].get_legend_handles_labels(), loc="outside lower left", fontsize=8)
     return figure
+
+
+def _draw_chart(axis: Any, chart: Chart, *, has_legend: bool) -> None:
+    lines = [line for line in chart.lines if line.x]
+    for line in lines:
+        has_markers = line.marked or len(line.x) == 1 or not line.is_joined
+        axis.plot(
+            line.x,
+            line.y,
+            label=line.name,
+            color="0.75" if line.color is None else f"C{line.color}",
+            linestyle=DASHES[line.dash] if line.is_joined else "",
+            linewidth=1.5 if line.marked else 1,
+            marker="o" if has_markers else "",
+            markersize=4 if line.is_joined else 2,
+        )
+    axis.set_xlabel(chart.x_label, parse_math=False)
+    axis.set_ylabel(chart.y_label, parse_math=False)
+    axis.grid(alpha=0.3)
+    if chart.log and lines:
+        set_log(axis.yaxis)
+    if has_legend and any(line.name for line in lines):
+        axis.legend(fontsize=8)
+
+
+def plot_pictures(
+    pictures: Pictures,
+    path: Path,
+    title: str,
+    confusion: tuple[NDArray[np.int64], Sequence[str] | None] | None = None,
+) -> None:
+    """Plot the charts in rows of up to three, and then a row for each sample's maps.
+
+    Args:
+        confusion: The counts and class names of a confusion matrix, which comes first.
+    """
+    maps = pictures.maps
+    cells = [partial(_draw_chart, chart=chart, has_legend=True) for chart in pictures.charts]
+    if confusion is not None:
+        cells.insert(0, partial(_draw_confusion, counts=confusion[0], names=confusion[1]))
+    columns = 3 if maps else min(3, len(cells))
+    chart_rows = -(-len(cells) // columns)
+    rows = chart_rows + len(maps)
+    figure, axes = subplots(columns, rows, (max(4.6 * columns, 6), 3.6 * rows + 0.5))
+    for index, axis in enumerate(axes[:chart_rows].flat):
+        if index < len(cells):
+            cells[index](axis)
+        else:
+            axis.axis("off")
+    for row, sample in zip(axes[chart_rows:], maps, strict=True):
+        _draw_maps(row, sample)
+    finish(figure, path, textwrap.fill(title, max(45 * columns, 60)))
+
+
+def _draw_maps(axes: Sequence[Any], maps: Maps) -> None:
+    colors = load_extra("matplotlib.colors", "drawing plots")
+    for axis, panel in zip(axes, maps.panels(), strict=True):
+        palette = colors.ListedColormap(panel.colors(len(panel.classes) or 256) / 255)
+        limits = {"vmin": panel.low, "vmax": panel.high}
+        image = axis.imshow(panel.values, palette, aspect="auto", interpolation="nearest", **limits)
+        bar = axis.figure.colorbar(image, ax=axis)
+        if 0 < len(panel.classes) <= NUMBERED:
+            bar.set_ticks(range(len(panel.classes)), labels=panel.classes, parse_math=False)
+        axis.set_title(f"{panel.name}\n{maps.title[:60]}", fontsize=9, parse_math=False)
+        axis.set_facecolor("0.67")
+        _label_map_axis(axis.xaxis, maps.x)
+        _label_map_axis(axis.yaxis, maps.y)
+
+
+def _label_map_axis(axis: Any, described: MapAxis) -> None:
+    cells = described.choose_ticks()
+    axis.set_ticks(cells, [f"{described.values[cell]:.4g}" for cell in cells])
+    axis.set_label_text(described.label, parse_math=False)
 
 
 def _columns(rows: Sequence[Mapping[str, Any]], x: str, y: str) -> tuple[list[Any], list[Any]]:

@@ -24,6 +24,8 @@ from mpidl.fault.flight import Flight
 from mpidl.migrations.stamps import read_versioned
 from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
+from mpidl.report.comparison import Comparison
+from mpidl.report.stored import COMPARISON
 from mpidl.task import TASKS, is_larger_better
 
 Record = dict[str, Any]
@@ -298,6 +300,7 @@ class RunFacts:
         exchanges: The most recent collectives of rank 0.
         meta: Metadata of the newest readable checkpoint, or None.
         data: Manifests of the accessible datasets, by setting name.
+        comparison: The model beside its baselines, if a job has finished the run.
     """
 
     folder: Path
@@ -314,6 +317,7 @@ class RunFacts:
     exchanges: Sequence[flight.Collective] = ()
     meta: Meta | None = None
     data: Mapping[str, Manifest] = field(default_factory=dict)
+    comparison: Comparison | None = None
     # The results of `of_kind`; a run may have 100,000 records
     _cache: dict[Any, list[Record]] = field(default_factory=dict, init=False, compare=False)
 
@@ -443,6 +447,7 @@ def read_facts(folder: Path, how: str = "") -> RunFacts:
         exchanges=newest.collectives if newest else (),
         meta=_read_meta(folder),
         data=_read_manifests(settings),
+        comparison=COMPARISON.read(folder),
     )
 
 

@@ -40,6 +40,7 @@ from mpidl.report.facts import (
     newest_speed,
     total_seconds,
 )
+from mpidl.report.result import describe_result, draw_pictures
 from mpidl.report.svg import draw_bars, draw_chart
 from mpidl.storage import write_output
 from mpidl.task import format_metric
@@ -184,7 +185,10 @@ def describe_exchanges(facts: RunFacts) -> str:
 
 FILE = "report.html"
 STYLE = Path(__file__).with_name("style.css")
-POLICY = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
+POLICY = (
+    "default-src 'none'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; "
+    "form-action 'none'"
+)
 STATES = {  # end state -> label and CSS class
     "finished": ("finished", "good"),
     "stopped": ("stopped by a signal", "wait"),
@@ -232,7 +236,7 @@ def render(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) -> str:
 def _single_run(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
     """Yield the HTML of the report of one run."""
     yield f"<header><h1>{escape(facts.folder.name)}</h1>{_status(facts)}</header><main>"
-    yield from _body(facts, advice)
+    yield from _body(facts, advice, draw_pictures(facts))
     yield "</main>"
 
 
@@ -242,11 +246,13 @@ def _status(facts: RunFacts) -> str:
     return f'<span class="pill {color}">{word}</span><small>{escape(_describe(facts))}</small>'
 
 
-def _body(facts: RunFacts, advice: Sequence[Advice]) -> Iterator[str]:
+def _body(facts: RunFacts, advice: Sequence[Advice], pictures: str = "") -> Iterator[str]:
+    yield _card("Result", describe_result(facts))
+    yield pictures
+    yield _card("Confusion matrix", _confusion(facts))
     yield _card("Recommendations", _advice_list(advice, begun=facts.last_step > 0))
     yield f'<section class="figures">{"".join(_figures(facts))}</section>'
     yield f'<section class="charts">{"".join(map(draw_chart, run_charts(facts)))}</section>'
-    yield _card("Confusion matrix", _confusion(facts))
     yield _card("Time breakdown", describe_parts(facts))
     yield _card("Communication", describe_exchanges(facts))
     yield _card("Interruptions", _interruptions(facts))
@@ -439,7 +445,10 @@ def _result(facts: RunFacts) -> dict[str, str]:
     """Return the best validation metrics of a run."""
     best = facts.best or {}
     names = dict.fromkeys((facts.metric, "loss"))
-    return {name: format_metric(name, best[name]) if name in best else "-" for name in names}
+    cells = {name: format_metric(name, best[name]) if name in best else "-" for name in names}
+    if facts.comparison is not None and facts.comparison.baselines:
+        cells["baseline"] = facts.comparison.describe_briefly()
+    return cells
 
 
 def _card(title: str, text: str) -> str:

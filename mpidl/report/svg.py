@@ -82,7 +82,7 @@ def draw_chart(chart: Chart) -> str:
     if mark is not None:
         bottom, top = (bottom - ROOM, top) if mark.below else (bottom, top + ROOM)
     up = _Scale(low, high, bottom, top, log=chart.log and low > 0 and high > 8 * low)
-    parts = [*_draw_axes(across, up, chart.x_label)]
+    parts = [*_draw_axes(across, up, chart.x_label, is_whole=bool((steps % 1 == 0).all()))]
     for line in lines:
         parts += _draw_line(line, across, up)
     if mark is not None:
@@ -97,14 +97,14 @@ def draw_chart(chart: Chart) -> str:
     )
 
 
-def _draw_axes(across: _Scale, up: _Scale, label: str) -> Iterator[str]:
+def _draw_axes(across: _Scale, up: _Scale, label: str, *, is_whole: bool) -> Iterator[str]:
     bottom = HEIGHT - BOTTOM
     for number in up.ticks():
         y = f"{float(up(number)):.1f}"
         yield f'<path class="grid" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
         yield f'<text x="{LEFT - 6}" y="{y}" dy=".35em" text-anchor="end">{shorten(number)}</text>'
     for number in across.ticks():
-        if number == round(number):
+        if number == round(number) or not is_whole:
             x = float(across(number))
             anchor = "end" if x > WIDTH - RIGHT - 14 else "middle"
             place = f'x="{x:.1f}" y="{bottom + 15}" text-anchor="{anchor}"'
@@ -115,6 +115,11 @@ def _draw_axes(across: _Scale, up: _Scale, label: str) -> Iterator[str]:
 
 
 def _draw_line(line: Line, across: _Scale, up: _Scale) -> Iterator[str]:
+    if not line.is_joined:
+        points = zip(across(np.array(line.x)), up(np.array(line.y)), strict=True)
+        circles = (f'<circle cx="{x:.1f}" cy="{y:.1f}" r="2.2"/>' for x, y in points)
+        yield f'<g class="band dots {_style(line)}">{"".join(circles)}</g>'
+        return
     steps, middle, low, high = thin(np.array(line.x, float), np.array(line.y, float))
     x, y = across(steps), up(middle)
     if len(line.x) > len(steps):

@@ -31,6 +31,7 @@ from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
 from mpidl.task.metrics import Scored as Scored
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
+from mpidl.task.variables import Variable
 
 
 @dataclass(frozen=True)
@@ -275,6 +276,10 @@ class Task(ABC):
     # --- results ---
     def make_metrics(self) -> list[Metric]:
         """Create the metrics for evaluation."""
+        return []
+
+    def locate_variables(self) -> list[Variable]:
+        """Return the place of each target field in the outputs, if they have its shape."""
         return []
 
     @property

@@ -185,6 +185,10 @@ class Metric(ABC):
         """Return the fraction of targets that are not missing or ignored."""
         return 1.0
 
+    def _expect_by_chance(self, sums: Sums) -> dict[str, float]:
+        """Return the expected metrics of classes that are drawn with their true frequencies."""
+        return {}
+
 
 def ratio(numerator: Any, denominator: Any) -> Any:
     """Divide elementwise, with 0 as the result of a division by 0."""
@@ -267,6 +271,23 @@ class ConfusionMatrix(Metric):
             }
         return {"macro_f1": float(ratio(2 * hits, true + predicted)[present].mean())}
 
+    def values_of_guess(self, true: NDArray[Any], frequencies: NDArray[Any]) -> dict[str, float]:
+        """Return the expected metrics of predictions that ignore the inputs.
+
+        Args:
+            true: (classes,) the number of targets of each class.
+            frequencies: (classes,) the probability with which each class is predicted.
+        """
+        counts = np.outer(true, frequencies).astype(np.float64)
+        values = self.values(np.append(counts, counts.sum()))
+        if self.regions:
+            return values
+        return {"accuracy": float(ratio(counts.trace(), counts.sum())), **values}
+
+    def _expect_by_chance(self, sums: Sums) -> dict[str, float]:
+        true = sums[:-1].reshape(self.classes, self.classes).sum(axis=1)
+        return self.values_of_guess(true, ratio(true, true.sum()))
+
     def details(self, sums: Sums) -> dict[str, Any]:
         counts = sums[:-1].reshape(self.classes, self.classes)
         hits, true, predicted = counts.diagonal(), counts.sum(axis=1), counts.sum(axis=0)
@@ -309,6 +330,12 @@ class MultilabelF1(Metric):
             "micro_f1": float(ratio(2 * both.sum(), predicted.sum() + true.sum())),
             "exact_match": float(sums[-2] / sums[-1]),
         }
+
+    def _expect_by_chance(self, sums: Sums) -> dict[str, float]:
+        true, samples = sums[:-2].reshape(3, self.labels)[2], sums[-1]
+        values = self.values(np.concatenate([true * true / samples, true, true, [0, samples]]))
+        del values["exact_match"]  # it depends on which labels occur together
+        return values
 
 
 class RegressionErrors(Metric):

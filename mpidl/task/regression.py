@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from copy import copy
 from functools import cached_property
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,7 @@ from mpidl.options import Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.classification import is_real
 from mpidl.task.distill import SoftValues
-from mpidl.task.metrics import Metric, RegressionErrors
+from mpidl.task.metrics import LISTED, Metric, RegressionErrors
 from mpidl.task.spec import (
     OTHER_DATA,
     FieldSpec,
@@ -33,6 +34,7 @@ from mpidl.task.spec import (
     join_shapes,
     normalization,
 )
+from mpidl.task.variables import Variable, VariableErrors
 
 
 class Regression(Task):
@@ -156,13 +158,23 @@ class Regression(Task):
             self._by_channel([field.std for field in fields]),
         )
 
+    def _count_channels(self) -> list[int]:
+        """Return how many of the target channels belong to each label field."""
+        fields = self.spec.target.fields
+        if len(fields) == 1:
+            return [self.channels]
+        return [channel_shape(field.model_shape, self.spec.layout)[-1] for field in fields]
+
     def _by_channel(self, numbers: Sequence[Sequence[float]]) -> NDArray[np.float64]:
         """Expand a statistic of each label field to one value per target channel."""
-        fields = self.spec.target.fields
-        widths = [self.channels]
-        if len(fields) > 1:
-            widths = [channel_shape(field.model_shape, self.spec.layout)[-1] for field in fields]
-        return np.concatenate(list(map(np.resize, numbers, widths)))
+        return np.concatenate(list(map(np.resize, numbers, self._count_channels())))
+
+    def locate_variables(self) -> list[Variable]:
+        fields, widths = self.spec.target.fields, self._count_channels()
+        if len(fields) == 1:
+            return [Variable.of_label(fields[0])]
+        parts = zip(fields, widths, accumulate(widths), strict=True)
+        return [Variable.of_label(field, slice(end - width, end)) for field, width, end in parts]
 
     def _stored(self, arrays: Arrays, dtype: Any) -> NDArray[Any]:
         """Return the unnormalized targets, (n, *shape)."""
@@ -195,7 +207,9 @@ class Regression(Task):
         fields = self.spec.target.fields
         if len(fields) == self.channels:
             names = [field.name for field in fields]
-        return [RegressionErrors(self.channels, center, names)]
+        metrics: list[Metric] = [RegressionErrors(self.channels, center, names)]
+        by_name = VariableErrors(self.locate_variables(), names if self.channels <= LISTED else ())
+        return [*metrics, by_name] if by_name.size else metrics
 
     def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
         return self._stored(arrays, np.float64)

@@ -26,6 +26,7 @@ from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
 from mpidl.task.metrics import Metric, Sums, ratio, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
+from mpidl.task.variables import Variable, VariableErrors
 
 AUTO = -1
 Kind = Literal["variable", "static", "forcing"]
@@ -501,7 +502,20 @@ class Rollout(Task):
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:
-        return [RolloutErrors(self.ahead, self._channels)]
+        metrics: list[Metric] = [RolloutErrors(self.ahead, self._channels)]
+        by_name = VariableErrors(self.locate_variables(), self._channels)
+        return [*metrics, by_name] if by_name.size else metrics
+
+    def locate_variables(self) -> list[Variable]:
+        return [
+            Variable(v.spec, self._channels[v.spec.name], (self.ahead, *v.spec.shape[1:]), v.order)
+            for v in self._variables
+        ]
+
+    def repeat_last_frame(self, arrays: Arrays) -> NDArray[Any]:
+        """Return the last input frame as (n, 1, *frame), which is the persistence forecast."""
+        history = self.options.history
+        return self._frames(self._variables, arrays, slice(history - 1, history))
 
     def _restore_outputs(self, outputs: Any) -> Any:
         mean, std = map(array_module(outputs).asarray, self.scales)

@@ -50,6 +50,8 @@ class FieldSpec(msgspec.Struct, frozen=True):
             one input or is from mpidl 0.3.0, which normalized all fields.
         axes: The names of the stored axes, if the task rearranges them. Spatial axes then come
             first, and the others are merged into the channels.
+        axis_names: For a target, the names of its stored axes. Only metrics and pictures use them.
+        levels: For a target, the name of each level or table column, which gets its own error.
     """
 
     name: str
@@ -64,6 +66,8 @@ class FieldSpec(msgspec.Struct, frozen=True):
     present: float = 1.0
     dtype: Literal["", "float", "int64", "mask", "bool"] = ""
     axes: AxisNames | UnsetType = UNSET
+    axis_names: AxisNames | UnsetType = UNSET
+    levels: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def order(self) -> tuple[int, ...]:
@@ -269,6 +273,7 @@ def _field_named_as(field: FieldSpec, other: FieldSpec) -> FieldSpec:
     reference = field.reference
     if other.reference:  # later releases record more metadata for the same data
         reference = {**other.reference, **(field.reference or {})}
+    field = msgspec.structs.replace(field, axis_names=other.axis_names, levels=other.levels)
     return msgspec.structs.replace(field, columns=columns, shape=shape, reference=reference)
 
 

@@ -373,7 +373,7 @@ def _build_standard_model(
     ops: Ops,
     loss: LossConfig | None,
 ) -> tuple[Task, Model]:
-    task = choose_task(reader.manifest, config)
+    task = choose_task(reader.manifest, config, readers_of(reader)[0])
     if division is not None:
         from mpidl.train.step.divided import check_divisible
 

@@ -17,7 +17,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ShapeError
 from mpidl.log import logger
-from mpidl.modeling.evaluate import evaluate, pass_size
+from mpidl.modeling.evaluate import OnBatch, evaluate, pass_size
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Forward, Loss, Model
 from mpidl.task import Evaluation, Task, regrid
@@ -44,6 +44,7 @@ class Evaluator:
             each metric. `try_out` checks them.
         afterwards: Called after each evaluation, whose passes may have changed a module's state.
         weights: Returns a context manager that swaps in the weights to evaluate, such as the EMA.
+        on_batch: Called with the outputs and targets of each batch.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Evaluator:
         self.needed: dict[str, str] = {}
         self.afterwards: Callable[[], None] = lambda: None
         self.weights: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.on_batch: OnBatch | None = None
         self._loss = loss
         self._ranks = ranks
         self._division = division
@@ -77,8 +79,8 @@ class Evaluator:
         return result
 
     def _evaluate(self, step: int) -> Evaluation:
-        model, inputs = self.inputs.model, self.inputs
-        return evaluate(model, self._loss, inputs, self.reader, self._ranks, self._through)
+        arguments = self.inputs.model, self._loss, self.inputs, self.reader, self._ranks
+        return evaluate(*arguments, self._through, on_batch=self.on_batch)
 
     def has_untried_last_batch(self) -> bool:
         """Return whether the last batch is incomplete and `try_out` omits it. Collective."""

@@ -72,7 +72,7 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
     phases.enter("checkpoint")
     try:
         best, best_step = context.on_root(
-            lambda: _find_best(last, step), "finding the best checkpoint", tuple[Path, int]
+            lambda: find_best(last, step), "finding the best checkpoint", tuple[Path, int]
         )
         if best_step != step:
             _load(best, saver)
@@ -93,7 +93,7 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
     return FinalTest(quality, str(best), best_step)
 
 
-def _find_best(last: Path, last_step: int) -> tuple[Path, int]:
+def find_best(last: Path, last_step: int) -> tuple[Path, int]:
     """Return best.h5 and its step, or the last checkpoint if no epoch was completed."""
     best = last.with_name(ckpt.BEST)
     if not best.is_file():

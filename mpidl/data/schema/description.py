@@ -20,6 +20,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray, PackedColumn, to_utf8
 
 MAX_BLOCKS = 1 << 26
+GREGORIAN = ("standard", "gregorian", "proleptic_gregorian")  # CF calendars of ordinary dates
 _Axis = Annotated[int, Meta(ge=0, le=32)]
 
 

@@ -49,3 +49,20 @@ def list_indices(ranges: Ranges | Indices) -> Indices:
     """Return the concatenated indices of (start, stop) pairs."""
     pairs = np.asarray(ranges, np.int64).reshape(-1, 2)
     return expand_ranges(pairs[:, 0], pairs[:, 1] - pairs[:, 0])
+
+
+def spread_ranges(length: int, most: int, pieces: int) -> list[tuple[int, int]]:
+    """Return at most `pieces` evenly spaced ranges below `length`, with at most `most` indices."""
+    if length <= most:
+        return [(0, length)]
+    pieces = min(pieces, most)
+    size = most // pieces
+    starts = np.linspace(0, length - size, pieces).astype(int).tolist()
+    return [(start, start + size) for start in starts]
+
+
+def split_ranges(ranges: Ranges, size: int) -> Iterator[tuple[int, int]]:
+    """Yield the parts of the ranges, each with at most `size` indices."""
+    for start, stop in ranges:
+        for low in range(start, stop, size):
+            yield low, min(low + size, stop)

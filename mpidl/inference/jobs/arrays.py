@@ -31,7 +31,7 @@ from mpidl.inference.jobs.work import (
 from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.layout import PredictionLayout
-from mpidl.modeling.evaluate import EVALUATION, pass_size
+from mpidl.modeling.evaluate import OnBatch, pass_size
 from mpidl.nn import Loss
 
 CHUNK_BYTES = 16 << 20  # limit on the inputs and outputs of a chunk with several batches
@@ -66,7 +66,12 @@ class ArrayWork(ChunkWork):
         outputs: What to write for each sample; none for an evaluation.
         loss: The run's loss function, or None if metrics are not requested.
         where: The name of the data in messages.
+
+    Attributes:
+        on_batch: Called with the outputs and targets of each batch, if metrics are requested.
     """
+
+    on_batch: OnBatch | None = None
 
     def __init__(
         self,
@@ -136,7 +141,7 @@ class ArrayWork(ChunkWork):
                     yield outcome
 
     def _predict(self, rows: range, arrays: Arrays) -> Computed:
-        passed = Passed(self.predictor, arrays, self._batch)
+        passed = Passed(self.predictor, arrays, self._batch, rows.start)
         columns = compute(self._outputs, passed)
         ids = self._samples.ids(rows.start, arrays) if columns else {}
         sums = None if self._loss is None else self._score(passed, self._loss, rows)
@@ -144,15 +149,10 @@ class ArrayWork(ChunkWork):
 
     def _score(self, passed: Passed, loss: Loss, rows: range) -> NDArray[np.float64]:
         """Return the metric sums of each chunk, with shape (chunks, sums)."""
-        predictor = self.predictor
-        task, ops, runtime = predictor.task, predictor.scoring_ops, predictor.model.runtime
+        task = self.predictor.task
         sums = np.zeros((-(-len(rows) // self._chunk), task.sums))
-        for batch, arrays in passed.batches():
-            if self._outputs:
-                outputs = passed.outputs[batch]
-            else:  # draw the random numbers of a validation during training
-                runtime.key, loss.runtime = (0, EVALUATION, rows[batch.start]), runtime
-                outputs = predictor.outputs(arrays)
-            result = loss(ops.to_device(outputs), ops.to_device(task.targets(arrays)), 1)
-            task.add(sums[batch.start // self._chunk], task.scored(outputs, result, arrays))
+        for row, scored in passed.score(loss):
+            task.add(sums[row // self._chunk], scored)
+            if self.on_batch is not None:
+                self.on_batch(rows[row], scored)
         return sums

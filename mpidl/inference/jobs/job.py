@@ -89,12 +89,14 @@ class PredictionJob:
 
     Attributes:
         memory: The results of the last job that had no output file, also after an error.
+        on_open: Called on all ranks with the work, before its first chunk.
 
     Raises:
         ConfigError: The model has no such output.
     """
 
     memory: MemoryStore | None = None
+    on_open: Callable[[ChunkWork], None] | None = None
 
     def __init__(
         self,
@@ -154,6 +156,8 @@ class PredictionJob:
                 with context.fail_together("showing the first example"):
                     if context.is_root and (preview := work.preview()):
                         logger.notice(preview)
+            if self.on_open is not None:
+                self.on_open(work)
             progress = begin(layout, store.done)
             new = self._loop.run(work, store, stop, progress)
             result = PredictionResult(layout.samples, resumed + new, layout.chunks, new)

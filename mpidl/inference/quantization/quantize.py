@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -18,17 +17,15 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.format import EXTERNAL, ExternalFile
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
-from mpidl.data.admission import open_signed
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
 from mpidl.inference.inputs.datasets import DataChoice
-from mpidl.inference.inputs.samples import SampleSource, is_dataset, open_raw, open_samples
+from mpidl.inference.inputs.samples import is_dataset, open_raw
 from mpidl.inference.jobs.choice import PredictionSettings
 from mpidl.inference.jobs.job import PredictionJob
 from mpidl.inference.predict import Predictor
 from mpidl.inference.quantization.fold import fold
 from mpidl.inference.quantization.quantized import matrices, prune, quantize_buffers
-from mpidl.modeling.evaluate import evaluate
 from mpidl.modeling.python_state import python_state_of
 from mpidl.models.custom import is_in_pytorch
 from mpidl.task import Evaluation
@@ -88,34 +85,13 @@ def quantize(
     return about
 
 
-def score(predictor: Predictor, folder: str, context: Context) -> Evaluation:
-    """Return loss and metrics on a dataset or a raw file. Collective."""
-    if predictor.is_custom:
-        return _score_steps(predictor, folder, context)
-    path = Path(folder)
-    data: Reader | SampleSource
-    if path.exists() and not is_dataset([path]):
-        data = open_samples([path], predictor.task, context, scored=True)
-    else:
-        data = open_signed(folder, context, driver="posix")
-    with closing(data):
-        with context.fail_together("checking the data"):
-            if isinstance(data, Reader):
-                predictor.task.check(data.manifest, folder)
-                data.select([*predictor.spec.field_names, *predictor.task.extra_fields])
-        loss = predictor.build_loss(predictor.ops)
-        return evaluate(predictor.model, loss, predictor.inputs, data, context)
-
-
-def _score_steps(predictor: Predictor, name: str, context: Context) -> Evaluation:
-    """Evaluate a module with `training_step` as `mpidl evaluate` does. Collective."""
-    data = predictor.config.data
-    is_held_out = name == next(iter(data.held_out.values()), None)
-    choice = (
-        DataChoice.held_out(data, str(predictor.path))
-        if is_held_out
-        else DataChoice.typed(name, {})
-    )
+def score(predictor: Predictor, name: str, context: Context) -> Evaluation:
+    """Return loss and metrics on a dataset or a raw file, as `mpidl evaluate` does. Collective."""
+    choice = DataChoice.typed(name, {})
+    for split, place in predictor.config.data.held_out.items():
+        if place == name:
+            choice = DataChoice(name, split=split)
+            break
     settings = PredictionSettings(
         outputs=None, metrics=True, arguments=choice.arguments, split=choice.split
     )

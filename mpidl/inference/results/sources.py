@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm import phases
-from mpidl.data.schema.description import GridCoordinate, SampleOrigins
+from mpidl.data.schema.description import GREGORIAN, GridCoordinate, SampleOrigins
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import to_utf8
@@ -23,7 +23,6 @@ PREFIX = "source_"
 TIME = PREFIX + "time"
 EPOCH = "seconds since 1970-01-01"
 BLOCK_ROWS = 1 << 16
-_GREGORIAN = ("standard", "gregorian", "proleptic_gregorian")
 # Marks a dimension without values (NetCDF-4 Format Specification, "Dimensions with HDF5 Scales")
 _NO_VARIABLE = "This is a netCDF dimension but not a netCDF variable."
 
@@ -151,7 +150,7 @@ class SourceColumns:
         if TIME not in columns or not (calendar and self.origins.times):
             return columns
         seconds = columns[TIME]
-        if calendar in _GREGORIAN:
+        if calendar in GREGORIAN:
             dates = (
                 seconds.astype("M8[s]")
                 if seconds.dtype.kind == "i"

@@ -49,7 +49,7 @@ def numbered_state(optimizer: Optimizer) -> dict[str, Any]:
 class PendingDigest:
     """The digest of some tensors and numbers. Only `read` waits for a GPU."""
 
-    def __init__(self, values: Iterable[object], checksums: HostChecksums | None = None) -> None:
+    def __init__(self, values: Iterable[Any], checksums: HostChecksums | None = None) -> None:
         self._parts: list[bytes | float | Tensor] = []
         for value in values:
             if is_a(value, Real):

@@ -23,8 +23,10 @@ from mpidl.data.custom.names import names_dataset
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.ranges import spread_ranges
 from mpidl.errors import MpidlError
 from mpidl.fault.flight import SAMPLE
+from mpidl.report.comparison import list_causes
 from mpidl.report.facts import STEP, Rank, RunFacts
 
 
@@ -78,7 +80,7 @@ def _leaking_columns(manifest: Manifest, folder: Path) -> list[str]:
     if label.shape not in ((), (1,)) or label.ragged:
         return []
     reader = Reader(folder, verify=False, fields=[*tables, *labels])
-    arrays = reader.read(spread(manifest.samples, SAMPLES))
+    arrays = reader.read(spread_ranges(manifest.samples, SAMPLES, PIECES))
     targets, is_class = arrays[labels[0]].reshape(-1), label.classes is not None
     shares: dict[str, float] = {}
     for name, spec in tables.items():
@@ -101,14 +103,6 @@ def _file_columns(
         else:
             columns[column] = x[:, place]
     return columns
-
-
-def spread(samples: int, most: int) -> list[tuple[int, int]]:
-    """Return index ranges of at most `most` samples in total, spread evenly over a dataset."""
-    if samples <= most:
-        return [(0, samples)]
-    starts = np.linspace(0, samples - most // PIECES, PIECES).astype(int)
-    return [(int(start), int(start) + most // PIECES) for start in starts]
 
 
 def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[float]:
@@ -179,7 +173,8 @@ def _digests(manifest: Manifest, folder: Path) -> list[bytes]:
     most = min(MOST_SAMPLES, MOST_BYTES // max(size, 1))
     if not names or most < LEAST or manifest.samples < LEAST:
         return [b""]
-    arrays = Reader(folder, verify=False, fields=names).read(spread(manifest.samples, most))
+    pieces = spread_ranges(manifest.samples, most, PIECES)
+    arrays = Reader(folder, verify=False, fields=names).read(pieces)
     return [
         hashlib.blake2b(b"".join(value.tobytes() for value in sample)).digest()
         for sample in zip(*arrays.values(), strict=True)
@@ -232,6 +227,13 @@ STRETCHES = 24  # the loss curve is smoothed by averaging over this many equal w
 FEW = 8  # minimum number of windows to judge a trend
 SUSTAINED_RISE, SUDDEN_RISE = 4, 16  # in units of the noise: about 1 % false alarms
 LEAST_TESTED = 100  # minimum number of evaluated samples for reliable metrics
+
+
+def loses_to_baseline(facts: RunFacts) -> Advice | None:
+    """Report a model that loses to a baseline, or only ties a naive one."""
+    if facts.comparison is None or not facts.comparison.has_failed:
+        return None
+    return Advice(facts.comparison.describe(), list_causes(facts.last_step, _rate(facts)))
 
 
 def diverges(facts: RunFacts) -> Advice | None:
@@ -529,6 +531,7 @@ COST_RULES: Sequence[Rule] = (
 # the later rules of a group would describe symptoms of the same cause.
 GROUPS: Sequence[Sequence[Rule]] = (
     (crashed,),
+    (loses_to_baseline,),
     DATA_RULES,
     LEARNING_RULES,
     *((rule,) for rule in COST_RULES),

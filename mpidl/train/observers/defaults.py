@@ -8,6 +8,7 @@ import shutil
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from mpidl.checkpoint.lock.job import RunLock
@@ -38,6 +39,7 @@ from mpidl.train.observers.events import (
     SavedRecord,
 )
 from mpidl.train.observers.metrics import CurvesObserver, MetricsObserver, ProgressObserver
+from mpidl.train.outcome import OutcomeObserver
 
 LAUNCHERS = {"mpirun", "mpiexec", "orterun", "prterun", "prun"}
 
@@ -208,6 +210,8 @@ class ReportObserver(Observer):
 
         try:
             facts = read_facts(self._folder, "stopped" if result.stopped else "finished")
+            if result.comparison is not None:  # a job may lack the key for its own files
+                facts = replace(facts, comparison=result.comparison)
             self._save_confusion(result, (facts.best or {}).get("step", 0))
             write_report([facts], self._folder / FILE)
         except (OSError, MpidlError) as error:
@@ -220,14 +224,14 @@ CALLBACK_STATE = "callbacks"  # section of the state of a run
 def default_observers(
     config: Config, context: Context, say: object = None, *, quiet: bool = False
 ) -> list[Observer]:
-    """Return the default observers: signal handling on all ranks, and output on rank 0.
+    """Return the default observers: signals and baselines on all ranks, output on rank 0.
 
     Args:
         say: Ignored: observers log their messages, which `Trainer` passes to its own `say`.
         quiet: Omit the progress bar.
     """
     output = Path(config.train.output)
-    observers: list[Observer] = [FlightObserver(output, context)]
+    observers: list[Observer] = [FlightObserver(output, context), OutcomeObserver(context)]
     if not context.is_root:
         observers.append(StopObserver())
     else:

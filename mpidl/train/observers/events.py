@@ -19,6 +19,7 @@ from mpidl.task import Evaluation
 
 if TYPE_CHECKING:
     from mpidl.privacy.steps import PrivateSteps
+    from mpidl.report.comparison import Comparison
 
 
 @dataclass(frozen=True)
@@ -193,6 +194,7 @@ class RunResult:
         epsilon: Privacy budget spent; None if the run has no differential privacy guarantee.
         delta: The probability with which that guarantee may fail.
         test: The final test, if the run finished and has both a validation and a test set.
+        comparison: The best checkpoint beside the baselines, if the run finished.
     """
 
     quality: Evaluation
@@ -208,11 +210,18 @@ class RunResult:
     epsilon: float | None = None
     delta: float | None = None
     test: FinalTest | None = None
+    comparison: Comparison | None = None
 
     def record(self) -> dict[str, Any]:
         """Return the result as plain values, for --json."""
-        plain = {key: value for key, value in vars(self).items() if key not in ("quality", "test")}
-        return self.quality.record() | plain | ({"test": self.test.record()} if self.test else {})
+        nested = ("quality", "test", "comparison")
+        record = self.quality.record()
+        record |= {key: value for key, value in vars(self).items() if key not in nested}
+        if self.test is not None:
+            record["test"] = self.test.record()
+        if self.comparison is not None and self.comparison.baselines:
+            record.setdefault("baselines", self.comparison.record())
+        return record
 
 
 class Observer:

@@ -44,6 +44,7 @@ from mpidl.modeling.python_state import (
     load_python_state,
 )
 from mpidl.optim import RunState, Stateful
+from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
 from mpidl.task.spec import CUSTOM
@@ -90,7 +91,8 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         )
     patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS)
     old = (path for pattern in patterns for path in folder.glob(pattern))
-    for path in (*existing, *old, output / METRICS):
+    results = (output / name for name in (METRICS, *RESULT_FILES))
+    for path in (*existing, *old, *results):
         path.unlink(missing_ok=True)
     if existing:  # a new run, also for the trackers
         shutil.rmtree(output / "trackers", ignore_errors=True)

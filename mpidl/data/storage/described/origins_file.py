@@ -10,12 +10,13 @@ import msgspec
 
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.manifest import VERSION, Manifest
-from mpidl.errors import DataError
+from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
 from mpidl.migrations.stamps import add_version, check_version
 from mpidl.storage import unseal_bytes, write_sealed
 
 if TYPE_CHECKING:
+    from mpidl.data.storage.reader import Reader
     from mpidl.storage import SealingKey
 
 ORIGINS = "origins.bin"
@@ -55,3 +56,13 @@ def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
     if origins.numbers.length != manifest.samples:
         raise DataError("does not have the dataset's number of samples", file=path, remedy=remedy)
     return origins
+
+
+def find_origins(reader: Reader) -> SampleOrigins | None:
+    """Return the origins of an open dataset for labels and names; None if they are unusable."""
+    try:
+        return (
+            load_origins(Path(reader.place), reader.manifest) if reader.manifest.origins else None
+        )
+    except (MpidlError, OSError):
+        return None

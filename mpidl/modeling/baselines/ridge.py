@@ -1,0 +1,80 @@
+"""Ridge regression on standardized inputs, with the penalty chosen by leave-one-out error."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+PENALTIES = tuple(10.0**power for power in range(-3, 4))
+Matrix = NDArray[np.float64]
+
+
+class LinearModel(msgspec.Struct, frozen=True):
+    """The map (x - center) @ weights + bias.
+
+    Attributes:
+        center: (inputs,).
+        weights: (inputs, outputs).
+        bias: (outputs,).
+    """
+
+    center: np.ndarray
+    weights: np.ndarray
+    bias: np.ndarray
+
+    def predict(self, x: Matrix) -> Matrix:
+        """Return the outputs (n, outputs) for the inputs (n, inputs)."""
+        return np.asarray((x - self.center) @ self.weights + self.bias)
+
+
+def group_by_mask(y: Matrix) -> list[tuple[NDArray[np.bool_], list[int]]]:
+    """Return each distinct mask of the rows that are not NaN, with the columns that have it."""
+    groups: dict[bytes, tuple[NDArray[np.bool_], list[int]]] = {}
+    for column, is_known in enumerate(~np.isnan(y.T)):
+        groups.setdefault(is_known.tobytes(), (is_known, []))[1].append(column)
+    return list(groups.values())
+
+
+def fit_ridge(x: Matrix, y: Matrix, *, shares_penalty: bool) -> LinearModel:
+    """Fit each column of `y` on the rows in which it is not NaN.
+
+    The result is that of scikit-learn's `StandardScaler` followed by `RidgeCV(PENALTIES)`.
+
+    Args:
+        x: (n, inputs).
+        y: (n, outputs).
+        shares_penalty: Choose one penalty for all outputs, which then must have the same scale.
+    """
+    center = x.mean(axis=0)
+    scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), np.inf)  # drops constant columns
+    standard = (x - center) / scale
+    weights, bias = np.zeros((x.shape[1], y.shape[1])), np.zeros(y.shape[1])
+    for rows, columns in group_by_mask(y):
+        if not rows.any():
+            continue
+        inputs, targets = standard[rows], y[rows][:, columns]
+        input_means, target_means = inputs.mean(axis=0), targets.mean(axis=0)
+        if len(inputs) > 1:
+            inputs -= input_means
+            weights[:, columns] = _solve(inputs, targets - target_means, shares_penalty)
+        bias[columns] = target_means - input_means @ weights[:, columns]
+    return LinearModel(center, weights / scale[:, None], bias)
+
+
+def _solve(x: Matrix, y: Matrix, shares_penalty: bool) -> Any:
+    """Return the weights for centered `x` and `y`. One eigendecomposition serves all penalties."""
+    eigenvalues, basis = np.linalg.eigh(x.T @ x)
+    rotated = x @ basis
+    squares, products = rotated * rotated, rotated.T @ y
+    inverses = 1 / (np.maximum(eigenvalues, 0)[:, None] + PENALTIES)  # (inputs, penalties)
+    leverages = squares @ inverses + 1 / len(x)  # the last term is that of the intercept
+    errors = np.empty((len(PENALTIES), y.shape[1]))
+    for index, (inverse, leverage) in enumerate(zip(inverses.T, leverages.T, strict=True)):
+        residuals = y - rotated @ (inverse[:, None] * products)
+        errors[index] = np.square(residuals / (1 - leverage[:, None])).sum(axis=0)
+    if shares_penalty:
+        errors[:] = errors.sum(axis=1, keepdims=True)
+    return basis @ (inverses[:, errors.argmin(axis=0)] * products)

@@ -1,0 +1,231 @@
+"""Scores the baselines on a dataset, with the metric code that scores the model."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.comm.context import Context
+from mpidl.data.loading.sampler import contiguous_batches
+from mpidl.data.schema.field import Arrays
+from mpidl.errors import DataError, wrap
+from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features
+from mpidl.modeling.baselines.persistence import Forecast, find_persistence
+from mpidl.modeling.baselines.ridge import LinearModel
+from mpidl.modeling.evaluate import CheckedSamples, read_pieces
+from mpidl.nn import LossResult
+from mpidl.task import Evaluation, Scored, Task
+from mpidl.task.classification import Classification, ClassTask, Multilabel
+from mpidl.task.metrics import ConfusionMatrix, Sums
+from mpidl.task.regression import Regression
+from mpidl.task.rollout import Rollout
+
+BATCH_VALUES = 1 << 19
+CERTAIN = 100.0  # a logit beyond any `task.threshold`
+DIGITS = 10  # the order of sums, and thus the number of ranks, changes later digits
+LINEAR = "linear"
+TITLES = {
+    "majority": "the majority class",
+    "random": "random guessing",
+    "mean": "the training mean",
+    "persistence": "persistence",
+    LINEAR: "a linear model",
+    "held_out_majority": "the majority class of these samples",
+    "held_out_mean": "the mean of these samples",
+}
+
+
+class Baseline(msgspec.Struct, frozen=True):
+    """The scores of one baseline.
+
+    Attributes:
+        name: A key of `TITLES`.
+        curves: For a rollout, the errors by lead time.
+    """
+
+    name: str
+    metrics: dict[str, float]
+    curves: dict[str, list[float]] = {}
+
+    @staticmethod
+    def of(name: str, metrics: Mapping[str, float], details: Mapping[str, Any] = {}) -> Baseline:
+        """Return the baseline with the finite values among `metrics`."""
+        finite = {key: value for key, value in metrics.items() if math.isfinite(value)}
+        rounded = {key: float(f"{value:.{DIGITS}g}") for key, value in finite.items()}
+        curves = {
+            key: values
+            for key, values in details.items()
+            if key.startswith("rmse_by_frame") and all(map(math.isfinite, values))
+        }
+        return Baseline(name, rounded, curves)
+
+    @property
+    def title(self) -> str:
+        return TITLES.get(self.name, self.name)
+
+
+@contextmanager
+def failing_together(context: Context, activity: str) -> Iterator[None]:
+    """Turn any rank's exception into a `DataError` on all ranks, without a traceback."""
+    with context.fail_together(activity), np.errstate(all="ignore"):
+        try:
+            yield
+        except Exception as error:
+            cause = wrap(error, activity)
+            raise DataError(cause.what, where=cause.where, file=cause.file) from None
+
+
+class BaselineScorer:
+    """Accumulates the metrics of all baselines over this rank's batches.
+
+    Attributes:
+        problem: The first failure, which only `finish` raises.
+    """
+
+    def __init__(self, task: Task, fitted: FittedBaselines) -> None:
+        self._task = task
+        self._predictors: dict[str, Forecast] = {}
+        self.problem: Exception | None = None
+        with self.noting_failure():
+            self._predictors = _list_predictors(task, fitted)
+        self._sums = np.zeros((len(self._predictors), task.sums))
+
+    @contextmanager
+    def noting_failure(self) -> Iterator[None]:
+        """Store an exception of the block in `problem`, instead of raising it."""
+        try:
+            with np.errstate(all="ignore"):
+                yield
+        except Exception as error:
+            self.problem = self.problem or error
+
+    def add(self, arrays: Arrays) -> None:
+        """Add a batch."""
+        task = self._task
+        if self.problem or not self._predictors:
+            return
+        with self.noting_failure():
+            targets = task._metric_targets(arrays)
+            for sums, predict in zip(self._sums, self._predictors.values(), strict=True):
+                task.add(sums, _pair(task, predict(arrays), targets, arrays))
+
+    def add_all(
+        self, samples: CheckedSamples, context: Context, should_stop: Callable[[], bool]
+    ) -> None:
+        """Read and add this rank's share of the samples."""
+        spec = self._task.spec
+        logits = spec.target.classes or 1
+        size = sum(math.prod(field.shape) for field in spec.features)
+        size += logits * sum(math.prod(field.shape) for field in spec.target.fields)
+        batch = max(1, BATCH_VALUES // size)
+        pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
+        with self.noting_failure():
+            for arrays in read_pieces(samples, pieces if self._predictors else []):
+                if should_stop():
+                    raise DataError("the job was asked to stop")
+                self.add(arrays)
+                if self.problem:
+                    return
+
+    def finish(self, context: Context, samples: int) -> list[Baseline]:
+        """Return the scores over all ranks. Collective.
+
+        Raises:
+            DataError: A rank has failed, or the ranks have not added exactly `samples` samples.
+        """
+        with failing_together(context, "scoring the baselines"):
+            if self.problem:
+                raise self.problem
+        totals = np.empty_like(self._sums)
+        context.comm.Allreduce(self._sums, totals)
+        baselines = []
+        with failing_together(context, "scoring the baselines"):
+            for name, sums in zip(self._predictors, totals, strict=True):
+                if sums[1] != samples:
+                    raise DataError("this job has resumed or repeated a part of the samples")
+                result = self._task.evaluation(sums)
+                baselines.append(Baseline.of(name, result.metrics, result.details))
+                if name == "majority" and (expected := _guess(self._task, sums)):
+                    baselines.append(Baseline.of("random", expected))
+        return baselines
+
+
+def derive_baselines(task: Task, result: Evaluation) -> list[Baseline]:
+    """Return the baselines that follow from a model's own evaluation, without reading samples."""
+    if isinstance(task, Regression):
+        return [Baseline.of("held_out_mean", {"r2": 0.0})] if "r2" in result.record() else []
+    matrix = next((metric for metric in task.metrics if isinstance(metric, ConfusionMatrix)), None)
+    if matrix is None:
+        return []
+    true = np.sum(result.details["confusion_matrix"], axis=1)
+    is_largest = np.arange(len(true)) == true.argmax()
+    return [
+        Baseline.of("held_out_majority", matrix.values_of_guess(true, is_largest)),
+        Baseline.of("random", matrix.values_of_guess(true, true / true.sum())),
+    ]
+
+
+def _guess(task: Task, sums: Sums) -> dict[str, float]:
+    expected: dict[str, float] = {}
+    for metric, metric_sums in task._split_sums(sums):
+        expected |= metric._expect_by_chance(metric_sums)
+    return expected
+
+
+def _list_predictors(task: Task, fitted: FittedBaselines) -> dict[str, Forecast]:
+    """Return functions that give a batch's outputs, or the outputs that all samples share."""
+    predictors: dict[str, Forecast] = {}
+    constant = fitted.constant
+    if constant is not None and isinstance(task, Multilabel):
+        predictors["majority"] = lambda arrays: np.where(constant > 0.5, CERTAIN, -CERTAIN)
+    elif constant is not None and isinstance(task, ClassTask):
+        predictors["majority"] = lambda arrays: constant
+    elif constant is not None:
+        mean = _fit_to_grid(task, constant)
+        predictors["mean"] = lambda arrays: mean
+    if persistence := find_persistence(task):
+        predictors["persistence"] = persistence
+    inputs = sum(math.prod(field.shape) for field in task.spec.features)
+    if fitted.linear is not None and len(fitted.linear.center) == inputs:
+        predictors[LINEAR] = partial(_predict_linear, task, fitted.linear)
+    return predictors
+
+
+def _fit_to_grid(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the mean at each point; for data on another grid, the mean of each channel."""
+    assert isinstance(task, Regression | Rollout)
+    if mean.shape == (task.frame if isinstance(task, Rollout) else task.shape):
+        return mean
+    channels = task.frame[-1] if isinstance(task, Rollout) else task.channels
+    return np.asarray(mean.reshape(-1, channels).mean(axis=0))
+
+
+def _predict_linear(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[Any]:
+    outputs = model.predict(flatten_features(task, arrays))
+    if isinstance(task, Multilabel):
+        return np.where(outputs > 0, CERTAIN, -CERTAIN)
+    if isinstance(task, Regression):
+        return outputs.reshape(len(outputs), *task.shape)
+    return outputs
+
+
+def _pair(task: Task, outputs: NDArray[Any], targets: NDArray[Any], arrays: Arrays) -> Scored:
+    """Return the input of the metrics. The loss may be the user's code, so it is left at 0."""
+    count, correct = len(targets), None
+    if isinstance(task, Classification):
+        outputs = np.broadcast_to(outputs.reshape(-1, task.classes), (count, task.classes))
+        correct = outputs.argmax(axis=1) == targets.reshape(-1)
+    elif isinstance(task, ClassTask):
+        outputs = np.broadcast_to(outputs, (*targets.shape, task.classes))
+    else:
+        outputs = np.broadcast_to(outputs, targets.shape)
+    nothing: Any = np.zeros(1)
+    mask: Any = correct
+    return Scored(outputs, targets, LossResult(nothing, count, nothing, 1, mask), arrays)

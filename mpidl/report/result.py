@@ -1,0 +1,96 @@
+"""The first sections of a run's report: the model beside its baselines, and the pictures."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from html import escape
+
+from mpidl.report.comparison import Comparison
+from mpidl.report.facts import RunFacts
+from mpidl.report.pictures.maps import draw_maps
+from mpidl.report.stored import PICTURES
+from mpidl.report.svg import draw_chart
+from mpidl.task import format_metric, is_larger_better
+
+MAX_NAME = 80  # characters
+
+
+def describe_result(facts: RunFacts) -> str:
+    """Return the verdict and the table of scores as HTML, or why there are no baselines."""
+    comparison = facts.comparison
+    if facts.is_script:
+        return ""
+    if comparison is None:
+        return "<p>There is no baseline yet: they are computed when a run finishes.</p>"
+    text = ""
+    if comparison.baselines:
+        style = "bad" if comparison.has_failed else "good"
+        if not comparison.has_failed and comparison.judge(comparison.rival) == "ties":
+            style = "wait"
+        text = f'<p class="verdict {style}">T{escape(comparison.describe()[1:])}.</p>'
+    if comparison.model:
+        text += (
+            f'<div class="scroll"><table class="scores">{"".join(_list_rows(comparison))}</table>'
+            f"</div><p><small>On {comparison.samples:,} {escape(comparison.split)} samples, after "
+            f"step {comparison.step:,}. The best value of each row is bold.</small></p>"
+        )
+    if comparison.reason:
+        start = "Some baselines are missing" if comparison.baselines else "There is no baseline"
+        text += f"<p>{start}: {escape(comparison.reason)}.</p>"
+    return text
+
+
+def _list_rows(comparison: Comparison) -> Iterator[str]:
+    baselines = comparison.ranked
+    names = ["metric", "model", *(baseline.title for baseline in baselines)]
+    yield f"<tr>{''.join(f'<th>{escape(name)}</th>' for name in names)}</tr>"
+    columns = [comparison.model, *(baseline.metrics for baseline in baselines)]
+    for key, label in _label_metrics(comparison).items():
+        if key in comparison.model:
+            yield f"<tr><th>{escape(label[:MAX_NAME])}</th>{_format_cells(key, columns)}</tr>"
+
+
+def _label_metrics(comparison: Comparison) -> dict[str, str]:
+    """Return the label of each row by the key of its metric, with the deciding rows first."""
+    labels = {}
+    quantities = comparison.quantities
+    for quantity in quantities if len(quantities) > 1 else ():
+        units = f" ({quantity.units})" if quantity.units else ""
+        labels[quantity.key] = f"rmse of {quantity.name}{units}"
+    overall = [name for name in comparison.model if "[" not in name]
+    for name in dict.fromkeys((comparison.metric, *overall)):
+        if name not in ("rmse", "mae"):
+            labels.setdefault(name, name.replace("_", " "))
+        elif not comparison.pools_units:
+            units = quantities[0].units if quantities else ""
+            labels[name] = f"{name} ({units})" if units else name
+    return labels
+
+
+def _format_cells(key: str, columns: list[dict[str, float]]) -> str:
+    known = [metrics[key] for metrics in columns if key in metrics]
+    best = max(known) if is_larger_better(key) else min(known)
+    cells = []
+    for metrics in columns:
+        text = format_metric(key, metrics[key]) if key in metrics else "-"
+        is_best = len(known) > 1 and metrics.get(key) == best
+        cells.append(f"<td><b>{text}</b></td>" if is_best else f"<td>{text}</td>")
+    return "".join(cells)
+
+
+def draw_pictures(facts: RunFacts) -> str:
+    """Return the stored pictures as HTML."""
+    pictures = PICTURES.read(facts.folder)
+    if pictures is None:
+        return ""
+    notes = [pictures.note] if pictures.note else []
+    try:
+        charts = "".join(map(draw_chart, pictures.charts))
+        text = f'<section class="charts">{charts}</section>' if charts else ""
+        text += "".join(map(draw_maps, pictures.maps))
+    except (ArithmeticError, LookupError, StopIteration, TypeError, ValueError) as error:
+        text = ""
+        notes.append(f"The pictures cannot be drawn: {error}.")
+    if text:
+        notes.insert(0, f"From the {facts.split} data, after step {pictures.step:,}.")
+    return f"{text}<p><small>{escape(' '.join(notes))}</small></p>" if notes else ""

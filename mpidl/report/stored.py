@@ -1,0 +1,50 @@
+"""The optional files of a run directory that hold its baselines and pictures.
+
+They are encrypted like all results. A reader treats a file that it cannot use as absent.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from mpidl.comm.codec import pack, unpack
+from mpidl.errors import MpidlError
+from mpidl.modeling.baselines.fitting import FittedBaselines
+from mpidl.observe.chart import Pictures
+from mpidl.report.comparison import Comparison
+from mpidl.storage import read_bytes, write_output
+
+T = TypeVar("T")
+VERSION = 1
+
+
+@dataclass(frozen=True)
+class RunFile(Generic[T]):
+    """A MessagePack file with the format version and a value of type `kind`."""
+
+    name: str
+    kind: type[T]
+
+    def write(self, folder: Path, content: T | None) -> None:
+        """Write the file, or delete it if `content` is None; raise OSError or MpidlError."""
+        if content is None:
+            (folder / self.name).unlink(missing_ok=True)
+        else:
+            write_output(folder / self.name, pack((VERSION, content)))
+
+    def read(self, folder: Path) -> T | None:
+        """Return the content; None if it is absent, damaged, newer, or encrypted for others."""
+        kind: Any = self.kind
+        try:
+            version, content = unpack(read_bytes(folder / self.name), tuple[int, kind])
+        except (OSError, MpidlError):
+            return None
+        return content if version == VERSION else None
+
+
+COMPARISON = RunFile("comparison.bin", Comparison)
+FITTED = RunFile("baselines.bin", FittedBaselines)
+PICTURES = RunFile("pictures.bin", Pictures)
+RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name)

@@ -1,0 +1,248 @@
+"""Checks the outcome of a finished run: compares it with baselines, and stores its pictures."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from mpidl.comm import objects
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.data.admission import readers_of
+from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.errors import DataError, MpidlError
+from mpidl.log import logger
+from mpidl.modeling.baselines.fitting import FittedBaselines, fit_baselines, has_baselines
+from mpidl.modeling.baselines.scoring import (
+    Baseline,
+    BaselineScorer,
+    derive_baselines,
+    failing_together,
+)
+from mpidl.modeling.evaluate import CheckedReader
+from mpidl.observe.chart import Pictures
+from mpidl.observe.metrics import read_metrics
+from mpidl.report.comparison import Comparison, list_causes
+from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
+from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
+from mpidl.report.stored import COMPARISON, FITTED, PICTURES
+from mpidl.storage import current_operation
+from mpidl.task import Evaluation, Task
+from mpidl.task.spec import CUSTOM
+from mpidl.train.assemble import Parts
+from mpidl.train.final_test import find_best
+from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, SavedRecord
+from mpidl.train.observers.metrics import METRICS
+
+
+class _Evaluated(NamedTuple):
+    """An evaluation of this job, with the values that this rank has kept for pictures."""
+
+    step: int
+    result: Evaluation
+    rows: list[KeptRows]
+
+
+class OutcomeObserver(Observer):
+    """Follows the evaluations on every rank, and judges the model when the run has finished.
+
+    It runs neither the model nor a user's dataset. Any failure ends in one note.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._keeper: SampleKeeper | None = None
+        self._omission = ""  # why the pictures show no samples
+        self._unsaved: list[_Evaluated] = []  # checkpoints are written in the background
+        self._best: _Evaluated | None = None
+        self._latest: _Evaluated | None = None
+
+    def follow(self, config: Config, parts: Parts) -> None:
+        """Begin to keep samples of the evaluations of these components."""
+        self._config = config
+        self._parts = parts
+        self._folder = Path(config.train.output)
+        evaluator = parts.evaluator
+        if evaluator is None or not has_baselines(parts.task):
+            return
+        if not config.train.report_samples:
+            self._omission = "train.report_samples is false"
+        elif config.privacy.is_on:
+            self._omission = "the run is differentially private"
+        elif current_operation().encrypted_inputs or config.security.seal_for:
+            self._omission = "the data or the results are encrypted"
+        elif evaluator.inputs.rows is not None:
+            self._omission = "no rank has a whole sample"
+        else:
+            self._keeper = SampleKeeper(evaluator.inputs.task, len(evaluator.reader))
+            evaluator.on_batch = self._keeper.add
+
+    def evaluated(self, record: EvaluationRecord) -> None:
+        rows = self._keeper.take() if self._keeper else []
+        self._latest = _Evaluated(record.step, record.result, rows)
+        self._unsaved.append(self._latest)
+
+    def saved(self, record: SavedRecord) -> None:
+        if record.best:
+            self._best = next((e for e in self._unsaved if e.step == record.step), self._best)
+        self._unsaved = [each for each in self._unsaved if each.step > record.step]
+
+    def judge(self, result: RunResult, should_stop: Callable[[], bool]) -> Comparison | None:
+        """Compare the best checkpoint with the baselines, and store the results. Collective."""
+        context = self._context
+        if objects.largest(context.comm, int(should_stop())):
+            return None
+        comparison = Comparison(reason=self._find_obstacle())
+        problem = ""
+        try:
+            if not comparison.reason:
+                comparison = self._compare(result, should_stop)
+        except DataError as error:
+            problem = str(error.what)
+            comparison = Comparison(reason=problem)
+        try:
+            with failing_together(context, f"writing {COMPARISON.name}"):
+                if context.is_root:
+                    COMPARISON.write(self._folder, comparison)
+                    if not comparison.source:
+                        FITTED.write(self._folder, None)
+            self._store_pictures(comparison)
+        except DataError as error:
+            logger.info(f"the report lacks baselines or pictures: {problem or error.what}")
+            return comparison
+        if problem:
+            logger.info(f"there is no baseline: {problem}")
+        return comparison
+
+    def _find_obstacle(self) -> str:
+        if not self._config.train.baselines:
+            return "train.baselines is false"
+        if self._parts.task.spec.task == CUSTOM:
+            return "a module with its own training_step defines its own targets and metrics"
+        if not has_baselines(self._parts.task):
+            return f"none is defined for the task {self._parts.task.spec.task!r}"
+        if self._parts.evaluator is None:
+            return "the run has no validation data (data.validation)"
+        return ""
+
+    @property
+    def _task(self) -> Task:
+        """The task for whole validation samples, whose grid may differ from that of training."""
+        evaluator = self._parts.evaluator
+        if evaluator is None or evaluator.inputs.rows is not None:
+            return self._parts.task
+        return evaluator.inputs.task
+
+    def _compare(self, result: RunResult, should_stop: Callable[[], bool]) -> Comparison:
+        context, data = self._context, self._config.data
+        reason = ""
+        if self._config.privacy.is_on:
+            reason = "differential privacy rules out those that read training data"
+        elif "train" in data.custom_splits:
+            reason = "the training data come from your code, which gets no extra call"
+        source = ""
+        if data.selection_split in data.custom_splits:
+            reason = "the held-out data come from your code, which gets no extra call"
+            baselines = []
+        else:
+            source = self._identify(reason)
+            baselines = self._score(source, should_stop, reads_training=not reason)
+        comparison = None
+        with failing_together(context, "comparing the model with the baselines"):
+            if context.is_root:
+                comparison = self._describe(result, baselines, reason)
+                comparison = msgspec.structs.replace(comparison, source=source)
+        return context.bcast_object(comparison, Comparison)
+
+    def _identify(self, reason: str) -> str:
+        assert self._parts.evaluator is not None
+        readers = (*readers_of(self._parts.data.train), self._parts.evaluator.reader)
+        about = [[reader.digest for reader in readers], self._task.spec, self._task.options, reason]
+        return hashlib.sha256(msgspec.json.encode(about)).hexdigest()
+
+    def _score(
+        self, source: str, should_stop: Callable[[], bool], *, reads_training: bool
+    ) -> list[Baseline]:
+        """Return the scores of the baselines, which an earlier job of the run may have stored."""
+        context, task = self._context, self._task
+        stored = COMPARISON.read(self._folder) if context.is_root else None
+        known = stored.baselines if stored and stored.source == source else []
+        if known := context.bcast_object(known, list[Baseline]):
+            return known
+        fitted = FittedBaselines()
+        with failing_together(context, "fitting the baselines"):
+            if context.is_root:
+                if reads_training:
+                    fitted = fit_baselines(self._parts.task, self._parts.data.train)
+                FITTED.write(self._folder, fitted)
+        fitted = context.bcast_object(fitted, FittedBaselines)
+        assert self._parts.evaluator is not None
+        held_out, scorer = self._parts.evaluator.reader, BaselineScorer(task, fitted)
+        with scorer.noting_failure(), closing(held_out.reopen(task.spec.field_names)) as reader:
+            samples = CheckedReader(reader, task.missing_in(reader.fields), context)
+            scorer.add_all(samples, context, should_stop)
+        return scorer.finish(context, len(held_out))
+
+    def _describe(self, result: RunResult, baselines: list[Baseline], reason: str) -> Comparison:
+        """Put the scores of the checkpoint that `mpidl predict` loads beside the baselines."""
+        step, quality = result.steps, result.quality
+        with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
+            best = find_best(Path(result.checkpoint or ""), step)[1]
+            for record in read_metrics(self._folder / METRICS):
+                if record["kind"] == "evaluation" and record["step"] == best != result.steps:
+                    metrics = {name: record.get(name, math.nan) for name in quality.metrics}
+                    step, quality = best, replace(quality, metrics=metrics)
+        task = self._task
+        if not (baselines or self._config.privacy.is_on):
+            if self._latest is not None:
+                baselines = derive_baselines(task, self._latest.result)
+            elif stored := COMPARISON.read(self._folder):  # this job had nothing left to do
+                baselines = stored.baselines
+        comparison = Comparison.of(task, quality, baselines, self._config.loss.name, result.metric)
+        split = self._config.data.selection_split
+        return msgspec.structs.replace(comparison, split=split, step=step, reason=reason)
+
+    def _store_pictures(self, comparison: Comparison) -> None:
+        """Write the pictures of this job's best evaluation. Collective."""
+        context, shown = self._context, self._best or self._latest
+        if self._latest is not None and self._latest.step == comparison.step:
+            shown = self._latest
+        if not has_baselines(self._parts.task):
+            return
+        kept = objects.gather_to_root(context.comm, shown.rows if shown else [], list[KeptRows])
+        with failing_together(context, "drawing the pictures"):
+            if self._keeper is not None and self._keeper.problem:
+                raise DataError(self._keeper.problem)
+            if context.is_root and shown is not None:
+                rows = [part for rank_rows in kept for part in rank_rows]
+                PICTURES.write(self._folder, self._draw(shown, rows, comparison))
+            elif context.is_root and self._omission:
+                PICTURES.write(self._folder, None)
+
+    def _draw(self, shown: _Evaluated, rows: list[KeptRows], judged: Comparison) -> Pictures | None:
+        task = self._task
+        if not task.locate_variables():
+            return None
+        pictures = Pictures(note=f"No samples are shown, because {self._omission}.")
+        if self._keeper is not None:
+            assert self._parts.evaluator is not None
+            origins = find_origins(self._parts.evaluator.reader)
+            pictures = compose_pictures(task, self._keeper.views, rows, origins)
+        lead_times = draw_lead_times(task, shown.result.details, judged.ranked)
+        return replace(pictures, step=shown.step, charts=[*lead_times, *pictures.charts])
+
+
+def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
+    """Log how the model compares with the baselines."""
+    if result.comparison is None:
+        return
+    rate = f"optim.lr ({config.optim.lr})" if parts.has_schedule else "in configure_optimizers"
+    for line in result.comparison.list_lines(list_causes(result.steps, rate)):
+        logger.status(line)
