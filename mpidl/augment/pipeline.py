@@ -16,6 +16,7 @@ from mpidl.augment.transforms import Crop, Patch, Rotate
 from mpidl.backend import Array, Ops
 from mpidl.backend.contract.augment import Drawn
 from mpidl.backend.kernels import structs
+from mpidl.backend.plain.augment import draw_shifts
 from mpidl.options import Section
 
 
@@ -60,6 +61,18 @@ class Pipeline:
         self._vectors = self._pairs(turned[0].vectors if turned else ())
         self._target_vectors = self._pairs(turned[0].target_vectors if turned else ())
         self._records: dict[tuple[int, int], Any] = {}
+
+    @property
+    def stays_in_patch(self) -> bool:
+        """Whether the results depend only on the values within each sample's patch."""
+        names = {each.name for each in self._moving}
+        is_inside = "patch" in names and names <= {"patch", "flip", "rotate"}
+        return is_inside and self._boxes is None and self.mixing is None
+
+    def locate_patches(self, samples: Any, seed: int, epoch: int) -> Any:
+        """Return the corner (n, spatial axes) of the patch that each of these samples gets."""
+        shifts = draw_shifts(self._record(1, self.samples.channels), samples, seed, epoch)
+        return shifts[:, -len(self.samples.space) :]
 
     def _pairs(self, pairs: tuple[tuple[int, int], ...]) -> Array | None:
         return self.ops.to_device(np.array(pairs, np.int64)) if pairs else None

@@ -9,6 +9,8 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from mpidl.cli.command import NOTHING, Command, Duty, JsonObject
 from mpidl.comm import launcher
 from mpidl.environment import SECURITY
@@ -32,6 +34,7 @@ def perform(name: str, command: Command) -> JsonObject | None:
     Raises:
         MpidlError: The policy denies it, the audit log cannot be written, or the command fails.
     """
+    command = _with_expanded_patterns(command)
     duty = command.ACCESS
     if not (duty.ranks or SECURITY.value or hasattr(command, "plaintext")):
         return command.run()  # starts faster without the storage interface
@@ -43,6 +46,18 @@ def perform(name: str, command: Command) -> JsonObject | None:
         raise ConfigError(what, option="--plaintext", remedy="remove one of the two", agreed=True)
     with Operation(seal_for=seal_for, plaintext=plaintext, managed=duty != NOTHING):
         return _perform(name, command)
+
+
+def _with_expanded_patterns(command: Command) -> Command:
+    """Return the command with the quoted patterns among its lists of input files expanded."""
+    for field in command.ACCESS.data:
+        paths = getattr(command, field)
+        if isinstance(paths, tuple) and any({*"*?["} & {*str(path)} for path in paths):
+            from mpidl.data.sources.file_order import expand_patterns
+
+            if (expanded := expand_patterns(paths)) != paths:
+                command = replace(command, **{field: expanded})
+    return command
 
 
 def _perform(name: str, command: Command) -> JsonObject | None:

@@ -29,8 +29,8 @@ class SampleFlags(OptionGroup, frozen=True):
     """Which samples a dataset has.
 
     Attributes:
-        split: Split the samples into separate datasets with these fractions, as in 0.9,0.1; or by
-            the column of this name.
+        split: Split the samples into separate datasets with these fractions, as in 0.9,0.1; at
+            these dates, as in 2018,2019-07; or by the column of this name.
         split_names: Folder names of the splits under --out (default: train,test; for three
             fractions train,validation,test).
         stratify: With --split: preserve the class proportions in each split.
@@ -48,6 +48,14 @@ class SampleFlags(OptionGroup, frozen=True):
         like: Read the files like this existing dataset, so that both can be trained on together:
             same columns and column order, categories, classes, windows and --missing mean.
         pad: Pad ragged fields with this value to their longest sample, for built-in tasks.
+        sel: Select by coordinate, as xarray's sel does: level=500,850, lat=60:30,
+            time=1990:2015-06, or z:level=500 for one field. May be repeated.
+        isel: Select by position, as xarray's isel does: channel=0,3 or y=0:720. May be repeated.
+        skip_gaps: With --frames: skip the windows that span missing steps of a regular series.
+        skip_empty: Skip the samples, or the time steps and their windows, in which a feature or a
+            label has no value at all.
+        label_files: Take the labels from these files, which pair up with the others in order. A
+            label with the name of a feature becomes NAME_label.
     """
 
     split: Annotated[str | None, Flag(metavar="F,F")] = None
@@ -63,18 +71,26 @@ class SampleFlags(OptionGroup, frozen=True):
     skip_unlabeled: bool = False
     like: Annotated[Path | None, Flag(metavar="DATA")] = None
     pad: Annotated[float | None, Flag(metavar="VALUE")] = None
+    sel: Annotated[tuple[str, ...], Flag(metavar="AXIS=VALUES")] = ()
+    isel: Annotated[tuple[str, ...], Flag(metavar="AXIS=POSITIONS")] = ()
+    skip_gaps: bool = False
+    skip_empty: bool = False
+    label_files: Annotated[tuple[Path, ...], Flag(metavar="PATTERN")] = ()
 
     def choose(self, reading: ReadingOptions, *, shuffle: bool = False) -> SampleChoice:
         """Return the options of the planner."""
         from mpidl.data.prepare.planning import SampleChoice
         from mpidl.data.prepare.split_choice import SplitChoice
-        from mpidl.data.schema.plan import OPEN
+        from mpidl.data.schema.plan import OPEN, ReadingPlan
+        from mpidl.data.schema.plan_options import read_picks
+        from mpidl.data.sources.file_order import expand_patterns
 
         given = reading.for_source()
+        selection = ReadingPlan(picks=read_picks(self.sel, self.isel), skips_gaps=self.skip_gaps)
         return SampleChoice(
             features=given.pop("features", ()),
             labels=given.pop("label", ()),
-            plan=given.pop("plan", OPEN),
+            plan=given.pop("plan", OPEN).with_words(selection),
             reading=given,
             rows=self.rows,
             missing=self.missing == "mean",
@@ -84,6 +100,8 @@ class SampleFlags(OptionGroup, frozen=True):
             pad=self.pad,
             skip_unlabeled=self.skip_unlabeled,
             like=self.like,
+            skip_empty=self.skip_empty,
+            label_files=expand_patterns(self.label_files),
             split=SplitChoice(
                 self.split, self.split_names, self.stratify, self.group, self.seed, shuffle
             ),

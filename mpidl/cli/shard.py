@@ -93,7 +93,8 @@ class ShardCommand(Command, frozen=True):
         shards = self.shards or context.on_root(
             lambda: _default_shards(parts, context.size), "reading the first sample", int
         )
-        replaced = self.overwrite, tuple(self.seal_for), tuple(self.source)
+        inputs = (*self.source, *self.samples.label_files)
+        replaced = self.overwrite, tuple(self.seal_for), inputs
         options = WriteOptions(shards, self.shared, self.compress, *replaced)
         total = sum(part.samples for part in parts.values())
         progress = Progress(

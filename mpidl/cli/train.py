@@ -134,7 +134,13 @@ class _Run:
             resume_from=self._args.resume_from,
             overwrite=self._args.overwrite,
         )
-        logger.status(trainer.parts.plan.describe(has_schedule=trainer.parts.has_schedule))
+        parts = trainer.parts
+        if parts.task.spec.task != "custom":
+            from mpidl.modeling.matching import describe_shapes
+
+            if shapes := describe_shapes(parts.task, parts.model, parts.data.train.manifest.fields):
+                logger.status(shapes)
+        logger.status(parts.plan.describe(has_schedule=parts.has_schedule))
 
 
 def _finish(trainer: Trainer, result: RunResult) -> dict[str, Any]:
@@ -283,7 +289,8 @@ def _next_command(trainer: Trainer, result: RunResult) -> str:
         is_tokenized = task.gives_tokens and task.spec.target.classes != 256  # else bytes
         return f"mpidl generate {run} --prompt TEXT{' --tokenizer NAME' if is_tokenized else ''}"
     may_vary_in_size = is_custom and trainer.config.model.name not in (CLASSIFIER, IMAGE_CLASSIFIER)
-    suffix = "h5" if may_vary_in_size else "csv"
+    is_field = not is_custom and sum(size > 1 for size in trainer.parts.model.ends.output_shape) > 1
+    suffix = "h5" if may_vary_in_size or is_field else "csv"
     return f"mpidl predict {run} NEW_DATA --out predictions.{suffix}"
 
 

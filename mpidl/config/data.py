@@ -16,6 +16,9 @@ from mpidl.usercode.allowed import DATA_CODE_KEYS, find_code, is_agreed
 from mpidl.usercode.code import Code
 
 Split = Literal["validation", "test"]
+# `check` tests the strings: a pattern in these unions corrupts the memory of msgspec 0.22.
+Means = float | Annotated[tuple[float, ...], Meta(min_length=1)] | str
+Deviations = Rate | Annotated[tuple[Rate, ...], Meta(min_length=1)] | str
 MAX_WORKERS = 1024
 WINDOW_BYTES = 1 << 30
 READ_BYTES = 9 << 20  # the mean is over 4 MiB even with a small read of labels for each large read
@@ -57,8 +60,21 @@ class DataConfig(Section, frozen=True):
             "auto" normalizes floats per channel and bytes per field, but 8-bit RGB images as a
             pretrained model from timm or transformers expects.
         mean: Mean for input normalization, (x - mean) / std, in the units of the stored values:
-            one number, or a list with one per channel. Default: see data.normalize.
-        std: Standard deviation for input normalization: one number, or one per channel.
+            one number, a list with one per channel or level, or a .npy file with such a list. A
+            table gives one of these for each input or target by name, as in {z = "z.npy", t = 280}.
+            Default: see data.normalize.
+        std: Standard deviation for input normalization, in the forms of data.mean.
+        share_scales: Normalize a forecast's target like its past values in the inputs.
+        named_axes: Arrange all fields by the names of their axes: channels and levels become the
+            model's channels, each with its own statistics, and a field without them gets one
+            channel. By default, only inputs and labels that would be transposed against each other
+            are corrected; false omits that too.
+        spatial_weights: Weights over space for the loss and the metrics of a regression or a
+            rollout: "latitude" for its cosine, or a .npy file that broadcasts against the grid.
+        tile: Spatial size of the overlapping tiles in which validation and prediction run the
+            model, such as [128, 128, 128]. Default: whole samples.
+        tile_margin: Points at each inner edge of a tile whose outputs are discarded. Results equal
+            those of whole samples if it covers the model's reach. Default: an eighth of a tile.
         exact: Input fields that are not normalized, for a model with several inputs. By default
             these are masks, and integer fields that the model accepts as integers, except 8-bit
             images.
@@ -121,8 +137,8 @@ class DataConfig(Section, frozen=True):
     label: str | tuple[str, ...] | None = None
     layout: Literal["auto", "image", "series", "axes"] = "auto"
     normalize: Literal["auto", "channel", "field"] = "auto"
-    mean: float | Annotated[tuple[float, ...], Meta(min_length=1)] | None = None
-    std: Rate | Annotated[tuple[Rate, ...], Meta(min_length=1)] | None = None
+    mean: Means | dict[str, Means] | None = None
+    std: Deviations | dict[str, Deviations] | None = None
     shuffle: bool = True
     window_bytes: Positive = WINDOW_BYTES
     driver: Literal["auto", "posix", "mpio", "mpio-collective"] = "auto"
@@ -147,6 +163,11 @@ class DataConfig(Section, frozen=True):
     generated: tuple[Split, ...] | None = None
     legacy_seeds: bool | None = None
     standardize_one_hot: bool | None = None
+    share_scales: bool | None = None
+    named_axes: bool | None = None
+    spatial_weights: str | None = None
+    tile: Annotated[tuple[Positive, ...], Meta(min_length=1, max_length=3)] | None = None
+    tile_margin: Annotated[int, Meta(ge=0)] | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:
@@ -259,6 +280,7 @@ class DataConfig(Section, frozen=True):
                 remedy="list each dataset once",
             )
         self._check_custom(place)
+        self._check_files(place)
         is_stored = "train" not in self.custom_splits
         if is_stored and self.weights is not None and len(self.weights) != len(folders):
             raise place.error(
@@ -276,6 +298,17 @@ class DataConfig(Section, frozen=True):
                 remedy=f"set data.shuffle = true, or remove data.{drawn[0]}",
             )
 
+    def _check_files(self, place: Place) -> None:
+        """Reject strings that should name .npy files, but do not."""
+        for key in ("mean", "std", "spatial_weights"):
+            value = getattr(self, key)
+            words = ["latitude"] if key == "spatial_weights" else []
+            for text in value.values() if isinstance(value, dict) else [value]:
+                if isinstance(text, str) and not text.endswith(".npy") and text not in words:
+                    other = '"latitude"' if words else "a number, a list of numbers,"
+                    what = f"data.{key} is {text!r}, but must be {other} or a .npy file"
+                    raise place.error(what, key, remedy="correct the value")
+
     def _check_custom(self, place: Place) -> None:
         """Reject settings that conflict with a dataset defined in Python, or that require one."""
         if len(self.folders) > 1 and any(map(is_custom_dataset, self.folders)):
@@ -289,5 +322,7 @@ class DataConfig(Section, frozen=True):
             if getattr(self, f"{key}_args") and key not in self.code_names:
                 what = f"data.{key}_args is set, but data.{key} does not name a class or function"
                 raise place.error(what, f"{key}_args", remedy=f"remove data.{key}_args")
+        if self.tile_margin is not None and not self.tile:
+            place.note("data.tile_margin has no effect without data.tile")
         if self.workers and not (self.custom_splits or self.source):
             place.note("data.workers has no effect: threads read stored datasets")

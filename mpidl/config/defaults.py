@@ -32,6 +32,8 @@ class Default:
         is_relevant: Tests the condition in `runs`. It must not depend on the ranks or the device,
             which may change when a run resumes.
         min_ranks: A run on fewer ranks gains nothing, and so gets no note.
+        depends_on_data: Whether only the dataset shows if the value matters. The code that reads
+            the setting then logs the note.
     """
 
     setting: str
@@ -40,6 +42,7 @@ class Default:
     benefit: str
     is_relevant: Callable[[Config], bool]
     min_ranks: int = 1
+    depends_on_data: bool = False
 
     def is_set(self, config: Config) -> bool:
         section, _, key = self.setting.partition(".")
@@ -61,6 +64,10 @@ def _has_recipe(config: Config) -> bool:
     return True
 
 
+def _has_stored_data(config: Config) -> bool:
+    return "train" not in config.data.custom_splits
+
+
 # Each release includes the entries of the earlier ones. Never change the entries of a release.
 DEFAULTS: dict[str, tuple[Default, ...]] = {
     "0.8": (
@@ -71,6 +78,22 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             "keeps the loss close to that of an exact all-reduce",
             _has_recipe,
             min_ranks=2,
+        ),
+        Default(
+            "data.named_axes",
+            True,
+            "on fields with named axes, without a custom step",
+            "makes levels the model's channels, each with its own statistics",
+            _has_stored_data,
+            depends_on_data=True,
+        ),
+        Default(
+            "data.share_scales",
+            True,
+            "that forecast a variable of their inputs",
+            "gives the variable one scale as input and as target",
+            _has_stored_data,
+            depends_on_data=True,
         ),
     ),
 }
@@ -118,7 +141,7 @@ def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
     changes = [
         f"{entry.describe()}, which {entry.benefit}"
         for entry in _list_entries(NEWEST)
-        if entry not in selected and ranks >= entry.min_ranks
+        if entry not in selected and ranks >= entry.min_ranks and not entry.depends_on_data
         if not entry.is_set(config) and entry.is_relevant(config)
     ]
     if changes:

@@ -1,32 +1,34 @@
-"""Reads only the time steps of each trajectory that a training step uses."""
+"""Reads only the part of each sample that a training step uses: some time steps, or a patch."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
 from mpidl.data.admission import readers_of
-from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 
-MIN_BYTES = 4096  # smaller trajectories share their pages, so they are read whole
+MIN_BYTES = 4096  # smaller samples share their pages, so they are read whole
 
 
 @dataclass(frozen=True)
 class FrameChoice:
-    """A window of consecutive time steps in each sample.
+    """A box within each sample, such as a window of consecutive time steps.
 
     Attributes:
-        axes: The time axis of each field that has one. Other fields are read whole.
-        starts: Returns the first step of some samples, given (epoch, step) and the seed.
+        axes: The axes of each field along which the box is cut. Other fields are read whole.
+        lengths: The size of the box along each of these axes.
+        starts: Returns the corner (n, axes) of some samples' boxes, given (epoch, step) and seed.
     """
 
-    axes: Mapping[str, int]
-    length: int
+    axes: Mapping[str, tuple[int, ...]]
+    lengths: tuple[int, ...]
     starts: Callable[[Indices, tuple[int, int], int], Indices]
 
     def saves_reading(self, source: Reader | Mixture, samples: Indices) -> bool:
@@ -39,15 +41,30 @@ class FrameChoice:
         for reader, _, local in _by_reader(source, samples):
             if not reader.manifest.shards or (table := reader.table) is None:
                 return False
-            for name, axis in self.axes.items():
-                if (windows := reader.manifest.windows) is not None:
-                    is_cheaper = axis == 0 and name in windows.features
-                else:
-                    number = int(table.numbers.take(local[:1])[0])
-                    is_cheaper = reader.open_slices(name).saves_reading(number, axis, self.length)
-                if not is_cheaper:
+            windows = reader.manifest.windows
+            for name, axes in self.axes.items():
+                is_windowed = windows is not None and name in windows.features
+                if is_windowed and axes == (0,):
+                    continue
+                if (is_windowed and 0 in axes) or name in table.columns:
+                    return False
+                row = local[:1] if windows is None else windows.starts.take(local[:1])
+                lengths = dict(zip(np.subtract(axes, is_windowed), self.lengths, strict=True))
+                slices = reader.open_slices(reader.manifest.copies.get(name, name))
+                if not slices.saves_reading(int(table.numbers.take(row)[0]), lengths):
                     return False
         return True
+
+    def count_bytes(self, source: Reader | Mixture) -> int:
+        """Return the size of what `read` returns for one sample."""
+        return sum(
+            math.prod(self._cut_shape(name, field)) * np.dtype(field.dtype).itemsize
+            for name, field in source.fields.items()
+        )
+
+    def _cut_shape(self, name: str, field: Field) -> list[int]:
+        lengths = dict(zip(self.axes.get(name, ()), self.lengths, strict=False))
+        return [lengths.get(axis, size) for axis, size in enumerate(field.shape)]
 
     def read(
         self, source: Reader | Mixture, samples: Indices, starts: Indices, threads: int
@@ -65,20 +82,23 @@ class FrameChoice:
         assert reader.table is not None
         arrays = {}
         for name, field in reader.fields.items():
-            axis = self.axes.get(name)
-            shape = [self.length if n == axis else size for n, size in enumerate(field.shape)]
+            axes, shape = self.axes.get(name, ()), self._cut_shape(name, field)
             out = arrays[name] = np.empty((len(samples), *shape), field.dtype)
-            if windows is not None:
-                rows = windows.starts.take(samples)[:, None] + np.array(windows.offsets(name))
-                rows = rows if axis is None else rows[:, : self.length] + starts[:, None]
-                steps = out.reshape(rows.size, *shape[name in windows.features :])
-                origin = reader.manifest.copies.get(name, name)
-                reader.take_rows(origin, rows.ravel(), steps, threads=threads)
-            elif axis is None:
-                reader.take_rows(name, samples, out, threads=threads)
+            rows, corners = samples, starts
+            if windows is not None:  # the files hold the time steps
+                steps = windows.starts.take(samples)[:, None] + np.array(windows.offsets(name))
+                is_windowed = name in windows.features
+                if is_windowed and axes == (0,):
+                    steps, axes = steps[:, : self.lengths[0]] + starts, ()
+                rows, corners = steps.ravel(), np.repeat(starts, steps.shape[1], axis=0)
+                axes = tuple(axis - is_windowed for axis in axes)
+                out = out.reshape(len(rows), *shape[is_windowed:])
+            origin = reader.manifest.copies.get(name, name)
+            if axes:
+                numbers = reader.table.numbers.take(rows)
+                reader.open_slices(origin, threads).read_boxes(numbers, axes, corners, out)
             else:
-                numbers = reader.table.numbers.take(samples)
-                reader.open_slices(name, threads).read_frames(numbers, axis, starts, out)
+                reader.take_rows(origin, rows, out, threads=threads)
         return arrays
 
 

@@ -228,6 +228,8 @@ class LoadedRun(LoadedModel):
         with context.fail_together(activity), using_stored(meta.pretrained):
             self.config = choose_config(meta, path, code, announce=context.is_root)
             self.spec = read_trained_spec(meta, path)
+            if tiles := self.options.tiles:
+                self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
             self.task = self.config.task.create(self.spec)
             with as_saved(meta), _sparing_memory(bool(meta.pretrained)):
                 self.model = placement.build_model(self.config, self.task, self.ops)

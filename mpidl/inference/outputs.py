@@ -51,6 +51,10 @@ class Passed:
         self._batch = batch or self._count
         self._first = first
 
+    def with_arrays(self, arrays: Arrays) -> Passed:
+        """Return the results for other values of the same samples."""
+        return Passed(self.predictor, arrays, self._batch, self._first)
+
     def batches(self) -> Iterator[tuple[slice, Arrays]]:
         """Yield the row slice and the fields of each batch, with the model seeded for it."""
         runtime = self.predictor.model.runtime
@@ -100,9 +104,16 @@ class Output(ABC):
     Args:
         argument: The ARGUMENT of NAME:ARGUMENT, or "".
 
+    Attributes:
+        needs_masks: Whether it uses the masks of imputed inputs.
+        steps: The length of the step axis that its arrays have after the samples; 0 for none.
+
     Raises:
         ConfigError: The model or its task has no such output.
     """
+
+    needs_masks = False
+    steps = 0
 
     def __init__(self, name: str, argument: str, predictor: Predictor) -> None:
         self.name = name
@@ -230,6 +241,8 @@ OUTPUTS: Registry[type[Output]] = Registry(
         "embedding": "mpidl.inference.outputs:LayerOutput",
         "log_likelihood": "mpidl.inference.outputs:LogLikelihood",
         "raw": "mpidl.inference.outputs:Raw",
+        "variables": "mpidl.inference.variables:Variables",
+        "forecast": "mpidl.inference.variables:Forecast",
     },
 )
 
@@ -252,6 +265,8 @@ def choose_outputs(wanted: Sequence[str], predictor: Predictor) -> list[Output]:
             raise output.error(
                 "is given twice, and both would write the same arrays", "give one number of classes"
             )
+        if output.needs_masks and any(other.needs_masks for other in outputs):
+            raise output.error("would write the same arrays as another output", "give one of them")
         outputs.append(output)
     return outputs
 

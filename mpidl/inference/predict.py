@@ -282,7 +282,7 @@ class Predictor:
     def about(self) -> dict[str, str]:
         """The model, the code that runs, and the options that affect the outputs."""
         about = self.__loaded.describe()
-        for key in ("weights", "model_arg", "tokenizer", "modality", "dtype", "truncate"):
+        for key in ("weights", "model_arg", "tokenizer", "modality", "dtype", "truncate", "tile"):
             about |= {key: str(value)} if (value := getattr(self.options, key)) else {}
         return about
 

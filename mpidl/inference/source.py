@@ -5,12 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
+from msgspec import Meta
 from msgspec.structs import asdict, replace
 
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.options import NotNegative, Section
+from mpidl.task.spec import Tiles
 
 if TYPE_CHECKING:
     from mpidl.pretrained.folder import ModelFolder
@@ -55,6 +57,8 @@ class ModelOptions(Section, frozen=True):
         allow_pickle: Load pickled weights (.bin, .pt), with PyTorch's restricted unpickler.
         engine: How a transformers model generates: "auto" uses continuous batching with a paged KV
             cache if the model supports it; "transformers" always calls the model's `generate`.
+        tile: For a run on fields: predict in overlapping tiles of this size, as in 128,128,128, or
+            128,128,128:16 with a margin (default: the run's data.tile).
     """
 
     weights: str = ""
@@ -70,6 +74,15 @@ class ModelOptions(Section, frozen=True):
     trust_remote_code: bool = False
     allow_pickle: bool = False
     engine: Literal["auto", "transformers"] = "auto"
+    tile: Annotated[str, Meta(pattern=r"^([1-9]\d{0,8}(,[1-9]\d{0,8}){0,2}(:\d{1,9})?)?$")] = ""
+
+    @property
+    def tiles(self) -> Tiles | None:
+        """The value of `tile`."""
+        sizes, _, margin = self.tile.partition(":")
+        if not sizes:
+            return None
+        return Tiles(tuple(map(int, sizes.split(","))), int(margin) if margin else None)
 
 
 @dataclass(frozen=True)

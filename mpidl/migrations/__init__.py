@@ -25,6 +25,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 4): 5,
     ("checkpoint", 5): 6,
     ("checkpoint", 6): 7,
+    ("checkpoint", 7): 8,
 }
 
 

@@ -161,6 +161,7 @@ def build_for_data(
     Raises:
         ConfigError: The output shape does not match the targets, or a model option is invalid.
     """
+    task = task.for_model()
     for outputs in task.output_sizes:
         fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
         layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
@@ -376,8 +377,24 @@ def try_loss(
     numbers = np.arange(len(next(iter(arrays.values()))))
     targets = task.targets(task.draw(arrays, numbers, (0, 0), 0))  # a window of a trajectory
     outputs = np.random.default_rng(0).random((len(targets), *output_shape)).astype(task.dtype)
+    has_gaps = task.leaves_out and any(field.present < 1 for field in task.spec.target.fields)
+    if has_gaps:
+        targets.flat[0] = np.nan  # the samples may happen to be complete
     pair = loss.ops.to_device(outputs), loss.ops.to_device(targets)
-    loss.try_on(lambda trial: task.loss_of_sample(trial)(*pair, len(targets)))
+
+    def call(trial: Loss) -> None:
+        result = task.loss_of_sample(trial)(*pair, len(targets))
+        is_finite = np.isfinite(trial.ops.to_host(result.gradient)).all()
+        if has_gaps and not (is_finite and math.isfinite(result.total)):
+            raise ConfigError(
+                f"{task.spec.target.names!r} has missing values, which this loss cannot mask out: "
+                "its value or its gradient is NaN",
+                setting="loss.name",
+                remedy="multiply the errors of targets.nan_to_num() by ~targets.isnan(), or choose "
+                "mse, mae or huber",
+            )
+
+    loss.try_on(call)
 
 
 def check_same_model(model: Model, context: Context) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import starmap
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 import numpy as np
@@ -18,6 +18,7 @@ from mpidl.data.loading.read_ahead import count_read_threads, read_ahead
 from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.missing import find_missing, mask_name
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError, is_out_of_memory
@@ -51,10 +52,16 @@ class CheckedSamples(Protocol):
 
 
 class CheckedReader:
-    """Reads samples from a dataset and validates their values."""
+    """Reads samples from a dataset and validates their values.
+
+    Attributes:
+        masked: The fields whose missing values a batch also marks, under their `mask_name`.
+    """
+
+    masked: Sequence[str] = ()
 
     def __init__(
-        self, reader: Reader, missing: Mapping[str, Sequence[float]], context: Context | None = None
+        self, reader: Reader, missing: Mapping[str, Sequence[Any]], context: Context | None = None
     ) -> None:
         self._reader = reader
         self._missing = missing
@@ -65,8 +72,10 @@ class CheckedReader:
 
     def read(self, low: int, high: int) -> Arrays:
         arrays = self._reader.read([(low, high)], threads=self._threads)
+        fields = self._reader.fields
+        masks = {mask_name(n): find_missing(arrays[n], fields[n].fill) for n in self.masked}
         check_values(self._reader, arrays, [(low, high)], missing=self._missing)
-        return arrays
+        return arrays | masks
 
     def read_all(self, pieces: Ranges) -> Iterator[Arrays]:
         """Yield the samples of each range, with prefetching."""

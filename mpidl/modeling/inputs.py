@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -12,19 +13,23 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
-from mpidl.data.schema.field import Arrays, Field, is_cut
+from mpidl.data.schema.axes import FieldAxes, channel_shape
+from mpidl.data.schema.field import Arrays, Field, Statistics, is_cut
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
+from mpidl.modeling.arrangement import Arrangement, arrange_fields, takes_maps
+from mpidl.modeling.given_scales import KEYS, read_given, scale_targets
 from mpidl.modeling.normalization import may_take_pretrained
+from mpidl.modeling.spatial_weights import with_spatial_weights
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
-from mpidl.task.spec import as_grid, channel_shape, misplaced_axes, normalization, one_hot_columns
+from mpidl.task.spec import Tiles, normalization, one_hot_columns
 from mpidl.task.variables import with_level_names
 from mpidl.usercode.code import is_code
 
@@ -34,23 +39,15 @@ if TYPE_CHECKING:
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 
 
-def choose_task(manifest: Manifest, config: Config, reader: Reader | None = None) -> Task:
-    """Determine the task of a run: its features, labels, layout and normalization.
-
-    Args:
-        manifest: The manifest of the training data. It supplies what `config` leaves unset.
-        config: The run configuration. Its model decides whether a 2-D field is an image or a time
-            series.
-        reader: The training data, whose coordinates name the levels of the targets.
+def choose_fields(manifest: Manifest, config: Config) -> tuple[dict[str, Field], dict[str, Field]]:
+    """Return the features and the labels of a run, by name.
 
     Raises:
         DataError: The dataset lacks a field that the run needs.
-        ConfigError: The model, the task or the loss does not fit the data.
     """
-    data = config.data
-    where = ", ".join(data.folders)
+    where = ", ".join(config.data.folders)
     arguments: FieldArguments | None = getattr(config.model.chosen, "arguments", None)
-    wanted = data.feature
+    wanted = config.data.feature
     if config.task.name != AUTO:
         wanted = TASKS[config.task.name].choose_features(config.task.options, manifest, wanted)
     if arguments is not None:
@@ -62,48 +59,95 @@ def choose_task(manifest: Manifest, config: Config, reader: Reader | None = None
         what = f"{both[0]!r} cannot be both the feature and the label: a model would only copy it"
         remedy = "set data.feature and data.label to different fields"
         raise DataError(what, where=where, setting="data.label", column=both[0], remedy=remedy)
-    refuse_gaps(manifest, [*features, *labels], where)
-    is_gridded = _takes_maps(config) and config.task.name != "rollout" and bool(labels)
-    if is_gridded:
-        features, labels = ({n: as_grid(f) for n, f in part.items()} for part in (features, labels))
-    elif config.augment.entries:
+    return features, labels
+
+
+def choose_task(
+    manifest: Manifest,
+    config: Config,
+    reader: Reader | None = None,
+    *,
+    levels: Mapping[str, Statistics] | None = None,
+    volumes: bool = False,
+) -> Task:
+    """Determine the task of a run: its features, labels, layout and normalization.
+
+    Args:
+        manifest: The manifest of the training data. It supplies what `config` leaves unset.
+        config: The run configuration. Its model decides whether a 2-D field is an image or a time
+            series.
+        reader: The training data, whose coordinates name the levels of the targets.
+        levels: See `Arrangement`. Without them, such levels share their statistics.
+        volumes: See `arrange_fields`.
+
+    Raises:
+        DataError: The dataset lacks a field that the run needs.
+        ConfigError: The model, the task or the loss does not fit the data.
+    """
+    data = config.data
+    where = ", ".join(data.folders)
+    stored = choose_fields(manifest, config)
+    refuse_gaps(manifest, [*stored[0], *stored[1]], where)
+    arrangement = Arrangement(arrange_fields(config, *stored, volumes=volumes), levels or {})
+    features, labels = map(arrangement.view, stored)
+    if config.augment.entries:
         _note_misplaced(features)
     name, options = config.task.decide(config.loss.name, features, labels)
     check_loss(name, config.loss.name)
-    takes = config.model.chosen.samples
-    flat = [field for field in features.values() if len(field.shape) == 2]
-    steps = takes == "any" and len(flat) == len(features) and all(map(is_cut, flat))
-    if is_code(config.model.name) and flat and takes == "any" and not steps:
-        from mpidl.config.suggest.facts import choose_layout
-
-        steps = choose_layout(flat[0], labels) == "series"  # custom models declare no layout
-    series = ("series" in (data.layout, takes) or steps) and data.layout != "image"
-    layout: Literal["image", "series"] = "series" if series else "image"
+    layout = _choose_layout(config, features, labels, arrangement)
     specs = tuple(
-        FieldSpec.of(feature, field, *_normalization(field, feature, data, layout))
+        _describe_feature(feature, field, data, layout, arrangement.axes.get(feature))
         for feature, field in features.items()
     )
-    target = TASKS[name].describe_targets(options, TaskData(features, labels, layout, where))
-    spec = InputSpec(name, specs, target, layout, arguments is not None, manifest.plan)
+    described = stored[0] if name == "rollout" else features  # a rollout arranges its own frames
+    target = TASKS[name].describe_targets(options, TaskData(described, labels, layout, where))
+    is_apart = getattr(config.model.chosen, "arguments", None) is not None
+    spec = InputSpec(name, specs, target, layout, is_apart, manifest.plan)
+    if data.tile:
+        spec = replace(spec, tiles=Tiles(data.tile, data.tile_margin))
+    spec = arrangement.apply(spec, manifest.fields)
     if name == "rollout":
         from mpidl.task.rollout import Rollout
 
-        spec = Rollout.with_axes(options, spec, features, moves_channels=_takes_maps(config))
-    elif is_gridded:
-        spec = _with_stored_axes(spec, manifest)
+        spec = Rollout.with_axes(options, spec, stored[0], moves_channels=takes_maps(config))
+    spec = scale_targets(spec, data, are_normalized=name == "regression" and options.normalize)
     spec = _as_learned(spec, config)
     _check_exact(data, spec, where)
     if spec.apart and not data.legacy_inputs:
         typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
         spec = replace(spec, features=tuple(typed))
     task = TASKS[name](options, _name_targets(spec, manifest, reader))
+    if data.spatial_weights and reader is not None:
+        task = with_spatial_weights(task, data.spatial_weights, reader)
     task.maximized = config.task.maximize
     task.note_absent_classes(labels, logger.info)
-    if data.layout in SIZES and all(len(field.shape) != 2 for field in features.values()):
+    if data.layout in SIZES and all(len(field.shape) != 2 for field in stored[0].values()):
         names, shape = task.spec.feature_names, specs[0].shape
         logger.info(f"data.layout has no effect: samples of {names!r} have the shape {shape}")
-    _check_dimensions(task, config.model.name, takes, where)
+    _check_dimensions(task, config.model.name, config.model.chosen.samples, where)
     return task
+
+
+def _choose_layout(
+    config: Config, features: dict[str, Field], labels: dict[str, Field], arrangement: Arrangement
+) -> Literal["image", "series"]:
+    """Return whether the fields with two axes are grayscale images, or series with channels."""
+    takes, layout = config.model.chosen.samples, config.data.layout
+    flat = {name: field for name, field in features.items() if len(field.shape) == 2}
+    if layout == "image":
+        return "image"
+    if "series" in (layout, takes) or not flat.keys().isdisjoint(arrangement.axes):
+        return "series"
+    if takes != "any" or not flat:
+        return "image"
+    if len(flat) == len(features) and all(map(is_cut, flat.values())):
+        return "series"
+    if is_code(config.model.name):  # custom models declare no layout
+        from mpidl.config.suggest.facts import choose_layout
+
+        if choose_layout(next(iter(flat.values())), labels) == "series":
+            return "series"
+    return "image"
 
 
 def _name_targets(spec: InputSpec, manifest: Manifest, reader: Reader | None) -> InputSpec:
@@ -123,31 +167,9 @@ def _name_targets(spec: InputSpec, manifest: Manifest, reader: Reader | None) ->
     return replace(spec, target=replace(spec.target, fields=named))
 
 
-def _takes_maps(config: Config) -> bool:
-    """Return whether the model gets the spatial axes first, by the stored axis names."""
-    model = config.model
-    is_spatial = not is_code(model.name) and (
-        model.chosen.samples == "image" or model.name == "fno"
-    )
-    return is_spatial or config.data.layout == "axes"
-
-
-def _with_stored_axes(spec: InputSpec, manifest: Manifest) -> InputSpec:
-    """Turn the specs of `as_grid` fields into specs that rearrange the stored fields."""
-
-    def stored(field: FieldSpec) -> FieldSpec:
-        names = misplaced_axes(manifest.fields[field.name])
-        return (
-            replace(field, shape=manifest.fields[field.name].shape, axes=names) if names else field
-        )
-
-    target = replace(spec.target, fields=tuple(map(stored, spec.target.fields)))
-    return replace(spec, features=tuple(map(stored, spec.features)), target=target)
-
-
 def _note_misplaced(features: dict[str, Field]) -> None:
     for name, field in features.items():
-        if names := misplaced_axes(field):
+        if names := FieldAxes.of_map(field).names:
             logger.info(
                 f"{name!r} is ({', '.join(names)}), but this model and [augment] take its last "
                 'axis for the channels; data.layout = "axes" follows the names'
@@ -260,46 +282,37 @@ def _check_dimensions(task: Task, model: str, takes: str, where: str) -> None:
     )
 
 
-def _normalization(
-    field: Field, name: str, data: DataConfig, layout: str
-) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Return a field's mean and std: from the settings, else from the dataset, else 0 and 1."""
+def _describe_feature(
+    name: str, field: Field, data: DataConfig, layout: str, axes: FieldAxes | None
+) -> FieldSpec:
+    """Return a feature with its mean and std: from the settings, else from the dataset."""
+    spec = FieldSpec.of(name, field)
     if field.classes is not None and field.role == "feature":
-        return (0.0,), (1.0,)  # tokens
+        return spec  # tokens
     # bytes are pixels, which share their units; channels of real values may have any
     channels = data.normalize == "channel" or (
         data.normalize == "auto" and np.dtype(field.dtype).kind == "f"
     )
     mean, std = normalization(field, layout, channels=channels)
-    if field.statistics is not None and field.statistics.std == 0 and data.std is None:
+    count = channel_shape(field.shape, layout)[-1]
+    given_mean, given_std = (read_given(data, key, spec, count, axes) for key in KEYS)
+    if field.statistics is not None and field.statistics.std == 0 and given_std is None:
         logger.info(
             f"the feature {name!r} is {field.statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )
-    if data.mean is None and data.std is None and not data.standardize_one_hot:
+    if given_mean is None and given_std is None and not data.standardize_one_hot:
         # Standardizing would turn a rare category into an outlier.
         unscaled = set(one_hot_columns(field.columns, mean, std))
         mean = tuple(0.0 if place in unscaled else value for place, value in enumerate(mean))
         std = tuple(1.0 if place in unscaled else value for place, value in enumerate(std))
-    count = channel_shape(field.shape, layout)[-1]
-    mean = mean if data.mean is None else _per_channel(data.mean, count, name, "data.mean")
-    if data.std is not None:
-        std = _per_channel(data.std, count, name, "data.std")
-    is_list = isinstance(data.mean, tuple) or isinstance(data.std, tuple)
+    mean, std = given_mean or mean, given_std or std
+    is_list = any(not isinstance(value, float | int | None) for value in (data.mean, data.std))
     if len(std) == 1 and (is_list or not data.legacy_inputs):  # see `Scale`
         std *= len(mean)
-    return mean * len(std) if is_list and len(mean) == 1 else mean, std
-
-
-def _per_channel(
-    value: float | tuple[float, ...], channels: int, name: str, setting: str
-) -> tuple[float, ...]:
-    """Return a setting as a tuple with one value for all channels of a field, or one for each."""
-    values = value if isinstance(value, tuple) else (value,)
-    if len(values) not in (1, channels):
-        what = f"{setting} has {len(values)} values, but {name!r} has {channels} channel(s)"
-        raise ConfigError(what, setting=setting, remedy="give one value, or one for each channel")
-    return values
+    if is_list and len(mean) == 1:
+        mean *= len(std)
+    return replace(spec, mean=mean, std=std)
 
 
 class Inputs:

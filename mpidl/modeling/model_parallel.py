@@ -148,9 +148,9 @@ def find_local_rows(task: Task, samples: RankSamples) -> LocalRows | None:
         return None
     spec, parts = task.spec, divided.parts
     fields = [*spec.features, *(spec.target.fields if apart else ())]
-    if (apart and not task.has_rows) or any(
-        f.axes or f.shape[:1] != (parts.length,) for f in fields
-    ):
+    is_moved = any(field.order != tuple(sorted(field.order)) for field in fields)
+    is_cut_evenly = all(field.shape[:1] == (parts.length,) for field in fields)
+    if (apart and not task.has_rows) or is_moved or not is_cut_evenly:
         return None
     local_task = type(task)(task.options, _cut(spec, parts.group.size, targets=apart))
     if apart:

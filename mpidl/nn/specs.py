@@ -287,3 +287,13 @@ def current_name(name: str, layout: Layout) -> str:
         raise KeyError(name)
     warn(f"parameter {name!r} is outdated since mpidl 0.2.0: use {new!r}")
     return new
+
+
+def has_channels_second(rank: int) -> bool:
+    """Return whether PyTorch gets samples of this rank as (channels, *space)."""
+    return rank >= 3
+
+
+def to_torch_order(shape: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the sizes or names of a channels-last sample in the order that a module gets."""
+    return (shape[-1], *shape[:-1]) if has_channels_second(len(shape)) else shape

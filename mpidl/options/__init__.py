@@ -264,7 +264,7 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
     Raises:
         ConfigError: The value has the wrong type, is out of range or is not finite.
     """
-    kinds = kind, *typing.get_args(kind)
+    kinds = [getattr(each, "__origin__", each) for each in (kind, *typing.get_args(kind))]
     if type(value) is int and str in kinds and int not in kinds and float not in kinds:
         value = str(value)  # shells take the quotes from --set train.output="2026"
     finite = all(math.isfinite(number) for number in _numbers(value))

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
+from msgspec import UNSET
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
@@ -23,9 +24,11 @@ from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DataError
 from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
+from mpidl.nn.losses.base import WeightedLoss
+from mpidl.nn.tiled import Tiled
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
@@ -99,6 +102,9 @@ class Task(ABC):
         self.spec = spec
         self.dtype: np.dtype[Any] = np.dtype(np.float32)  # set to the model's dtype later
         self.metrics = self.make_metrics()
+        if weights := spec.target.weights:
+            for metric in self.metrics:
+                metric.weights = weights.values
         self._has_weights = False  # if set, the last sum is the denominator of the loss
 
     # --- the data ---
@@ -141,10 +147,22 @@ class Task(ABC):
             refuse_gaps(manifest, [field.name for field in self.spec.features], where)
         if needs_label:
             self.check_targets(manifest, where)
+            self._check_weights(where)
             for field in self.spec.target.fields:
                 refuse_other(field.name, manifest.fields[field.name], field, where, "training")
             with route_messages(None):
                 refuse_gaps(manifest, self.spec.field_names, where)
+
+    def _check_weights(self, where: str) -> None:
+        weights = self.spec.target.weights
+        sizes = self.spec.target.shape or self.input_shape
+        if weights and any(n not in (1, m) for n, m in zip(weights.shape, sizes, strict=True)):
+            raise DataError(
+                f"the targets have the shape {sizes}, but the run's weights {weights.shape}",
+                file=where,
+                setting="data.spatial_weights",
+                remedy="compute metrics on the grid of the training data",
+            )
 
     @abstractmethod
     def check_targets(self, manifest: Manifest, where: str) -> None:
@@ -171,7 +189,7 @@ class Task(ABC):
                     f"will not be learned: {shown}"
                 )
 
-    def missing_in(self, fields: Mapping[str, Field]) -> dict[str, tuple[float, ...]]:
+    def missing_in(self, fields: Mapping[str, Field]) -> dict[str, Sequence[Any]]:
         """Return the values that replace missing elements in a dataset with these `fields`.
 
         Missing targets become NaN if the task can ignore them, even if the training data had no
@@ -232,7 +250,57 @@ class Task(ABC):
 
     def through_samples(self, model: Model) -> Forward:
         """Return the model to call in evaluation and prediction; possibly a wrapper."""
-        return model
+        tiles = self.spec.tiles
+        if not tiles:
+            return model
+        size = self.for_model().input_shape[:-1]
+        margins = tuple(n // 8 if tiles.margin is None else tiles.margin for n in tiles.size)
+        return Tiled(model, self.input_shape[:-1], size, margins)
+
+    def for_model(self) -> Task:
+        """Return the task for which the model is built: that of one tile, if there are tiles.
+
+        Raises:
+            ConfigError: The task or the samples cannot be divided into such tiles.
+        """
+        tiles, space = self.spec.tiles, self.input_shape[:-1]
+        if not tiles:
+            return self
+        size = tuple(map(min, tiles.size, space))
+        whole = type(self)(self.options, replace(self.spec, tiles=UNSET))
+        part = whole.for_part(size) if len(tiles.size) == len(space) else None
+        if part is None or not part.fits((*size, part.output_sizes[0])) or self.draws:
+            raise ConfigError(
+                f"tiles of {list(tiles.size)} need a regression or a segmentation with a target at "
+                f"each point of as many spatial axes, but the inputs are {self.input_shape}",
+                setting="data.tile",
+                remedy="give one size for each spatial axis, or remove the setting",
+            )
+        if tiles.margin is not None and 2 * tiles.margin >= min(tiles.size):
+            what = f"a margin of {tiles.margin} leaves nothing of tiles of {list(tiles.size)}"
+            raise ConfigError(what, setting="data.tile_margin", remedy="choose larger tiles")
+        return part
+
+    def for_part(self, size: Shape) -> Task | None:
+        """Return the task for parts of the samples with this spatial shape; None if it has none."""
+        shapes = {}
+        for field in self.spec.features:
+            sizes = dict(zip(field.order, size, strict=False))
+            shapes[field.name] = tuple(sizes.get(axis, n) for axis, n in enumerate(field.shape))
+        part = regrid(self, shapes)
+        return part if part.input_shape == (*size, self.input_shape[-1]) else None
+
+    def _weigh_loss(self, loss: Loss, shape: Shape) -> Loss:
+        """Give a loss the spatial weights, if there are any, of targets with this shape."""
+        weights = self.spec.target.weights
+        if not weights or loss.is_own:
+            return loss
+        if not isinstance(loss, WeightedLoss):
+            what = "this loss cannot apply data.spatial_weights"
+            raise ConfigError(what, setting="loss.name", remedy="choose mse, mae or huber")
+        if all(n in (1, size) for n, size in zip(weights.shape, shape, strict=True)):
+            loss.weigh_elements(np.broadcast_to(weights.values, shape))
+        return loss
 
     def loss_of_sample(self, loss: Loss) -> Loss:
         """Adapt the configured loss to the targets of this task."""
@@ -410,10 +478,12 @@ def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
     if spec.apart or any(len(shapes.get(f.name, ())) != len(f.shape) for f in spec.features):
         return task
     features = tuple(replace(field, shape=shapes[field.name]) for field in spec.features)
-    old, new = (fields[0].model_shape[:2] for fields in (spec.features, features))
+    rank = len(features[0].arrangement.space) if features[0].permutation else 2
+    old, new = (fields[0].model_shape[:rank] for fields in (spec.features, features))
 
     def resize(field: FieldSpec) -> FieldSpec:
-        sizes = dict(zip(field.order, new, strict=False)) if field.model_shape[:2] == old else {}
+        is_on_grid = field.model_shape[:rank] == old
+        sizes = dict(zip(field.order, new, strict=False)) if is_on_grid else {}
         return replace(field, shape=tuple(sizes.get(n, size) for n, size in enumerate(field.shape)))
 
     if features == spec.features or (
@@ -421,8 +491,8 @@ def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
     ):
         return task
     target = replace(spec.target, fields=tuple(map(resize, spec.target.fields)))
-    if target.shape[:2] == old:
-        target = replace(target, shape=(*new, *target.shape[2:]))
+    if target.shape[:rank] == old:
+        target = replace(target, shape=(*new, *target.shape[rank:]))
     return type(task)(task.options, replace(spec, features=features, target=target))
 
 

@@ -385,6 +385,8 @@ class Segmentation(ClassTask):
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         (field,) = self.spec.target.fields
         mask = np.array(field.to_model(arrays[field.name]), np.int64)
+        if field.permutation and mask.shape[-1] == 1:
+            mask = mask[..., 0]
         if self.options.ignore >= 0:
             mask[mask == self.options.ignore] = -1
         if (highest := int(mask.max(initial=-1))) >= self.classes:  # out of bounds on a GPU
@@ -395,6 +397,20 @@ class Segmentation(ClassTask):
         if isinstance(loss, CrossEntropy):
             loss.lacks_labels = self.options.ignore >= 0
         return loss
+
+    @property
+    def stored_order(self) -> tuple[int, ...]:
+        """The axes of an output in the order of the stored masks; () if that is its own order."""
+        (field,) = self.spec.target.fields
+        spatial = field.arrangement.spatial_axes
+        if not field.permutation or spatial == tuple(sorted(spatial)):
+            return ()
+        return (*np.argsort(spatial).tolist(), len(spatial))
+
+    def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
+        if order := self.stored_order:
+            outputs = np.ascontiguousarray(outputs.transpose(0, *(axis + 1 for axis in order)))
+        return super().predictions(outputs)
 
     def make_metrics(self) -> list[Metric]:
         return [ConfusionMatrix(self.classes, regions=True)]

@@ -160,9 +160,11 @@ class Metric(ABC):
         join: Function that all-reduces an array of per-sample values in place. With spatial
             parallelism, it sums over the ranks that hold parts of the same samples; otherwise it
             does nothing.
+        weights: The values of `data.spatial_weights`, which broadcast against the targets.
     """
 
     size: int
+    weights: NDArray[np.float64] | None = None
     join: Callable[[Sums], None] = staticmethod(lambda numbers: None)
 
     @abstractmethod
@@ -367,14 +369,18 @@ class RegressionErrors(Metric):
         missing = xp.isnan(true)
         if missing.any():  # exclude them from all sums
             error, true, shifted = (xp.where(missing, 0.0, each) for each in (error, true, shifted))
+        known, squared, absolute = ~missing, error * error, abs(error)
+        first, second, energy = shifted, shifted * shifted, true * true
+        if self.weights is not None:
+            weights = xp.broadcast_to(xp.asarray(self.weights), targets.shape[1:])
+            terms = known, squared, absolute, first, second, energy
+            weighted = (term * weights.reshape(true.shape[1:]) for term in terms)
+            known, squared, absolute, first, second, energy = weighted
         parts = sums[:-3].reshape(5, self.channels)
-        parts[0] += to_host((error * error).sum(axis=(0, 1)))
-        parts[1] += to_host(abs(error).sum(axis=(0, 1)))
-        parts[2] += to_host(shifted.sum(axis=(0, 1)))
-        parts[3] += to_host((shifted * shifted).sum(axis=(0, 1)))
-        parts[4] += to_host((~missing).sum(axis=(0, 1)))
+        for part, term in zip(parts, (squared, absolute, first, second, known), strict=True):
+            part += to_host(term.sum(axis=(0, 1)))
         sums[-3] += missing.size
-        squares = [(each * each).sum(axis=(1, 2)) for each in (error, true)]
+        squares = [each.sum(axis=(1, 2)) for each in (squared, energy)]
         joined = to_host(xp.concatenate([*squares, (~missing).sum(axis=(1, 2), dtype=np.float64)]))
         self.join(joined)
         size, norm, count = joined.reshape(3, -1)

@@ -14,12 +14,14 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.comm.transport import array_module
+from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.nn import Loss
 from mpidl.nn.losses.base import RegressionLoss, squeeze
+from mpidl.nn.specs import to_torch_order
 from mpidl.options import Section
 from mpidl.task.base import Task, TaskData
 from mpidl.task.classification import is_real
@@ -30,7 +32,6 @@ from mpidl.task.spec import (
     FieldSpec,
     Shape,
     TargetSpec,
-    channel_shape,
     join_shapes,
     normalization,
 )
@@ -119,10 +120,18 @@ class Regression(Task):
         return list(dict.fromkeys((self.channels, 1, math.prod(self.shape))))
 
     def fits(self, output_shape: Shape) -> bool:
+        first = self.spec.target.fields[0]
+        if first.permutation and len(output_shape) == len(first.arrangement.space) > 2:
+            return False  # a volume without a channel axis, whose axes have been rotated
         same = squeeze(output_shape) == squeeze(self.shape)
         return same or output_shape == (math.prod(self.shape),)
 
     def _expected_outputs(self) -> tuple[str, str]:
+        if self.spec.target.fields[0].permutation:
+            what = f"the label {self.spec.target.names!r} has the shape {self.shape}, channels last"
+            return what, f"let a module return {('n', *to_torch_order(self.shape))}".replace(
+                "'", ""
+            )
         return f"the label {self.spec.target.names!r} has the shape {self.shape}", (
             "choose a model whose outputs have that shape (unet or fno for fields, mlp for "
             "vectors), other options, or another label (data.label)"
@@ -132,7 +141,7 @@ class Regression(Task):
         fields = self.spec.target.fields
         sizes = [math.prod(field.shape) for field in fields]
         present = float(np.average([field.present for field in fields], weights=sizes))
-        if present < 1:
+        if present < 1 and not loss.is_own:  # `try_loss` checks what that does with NaN
             if not isinstance(loss, RegressionLoss) or not loss.leaves_out:
                 raise ConfigError(
                     f"{self.spec.target.names!r} has missing values, which this loss cannot mask "
@@ -141,7 +150,7 @@ class Regression(Task):
                     remedy="choose mse, mae or huber",
                 )
             loss.present = present
-        return loss
+        return self._weigh_loss(loss, self.shape)
 
     def loss_of_evaluation(self, loss: Loss) -> Loss:
         if isinstance(loss, RegressionLoss) and loss.leaves_out:

@@ -61,7 +61,8 @@ class GridField:
         """Return the mean and the standard deviation of each channel."""
         mean, std = np.array(self.spec.mean), np.array(self.spec.std)
         is_moved = bool(self.order) and self.order[-1] != len(self.order) - 1
-        if (is_moved or not self.components) and max(len(mean), len(std)) > 1:
+        is_by_position = (is_moved or not self.components) and not self.spec.permutation
+        if is_by_position and max(len(mean), len(std)) > 1:
             # The statistics are by position on the last axis, with equally many values for each.
             mean, std = np.mean(mean)[None], np.sqrt(np.mean(std**2) + np.var(mean))[None]
         return np.resize(mean, self.channels), np.resize(std, self.channels)
@@ -109,7 +110,7 @@ def arrange_fields(
         DataError: The fields do not share their time axis or grid.
         ConfigError: The number of spatial axes is ambiguous or impossible.
     """
-    orders = {spec.name: frame_order(spec.axes or (), len(spec.shape)) for spec in specs}
+    orders = {s.name: s.permutation or frame_order(s.axes or (), len(s.shape)) for s in specs}
     specs = [replace(s, shape=tuple(s.shape[axis] for axis in orders[s.name])) for s in specs]
     variables = [spec for spec in specs if spec.name not in kinds]
     counts = (count_spatial_axes(spec.axes or ()) for spec in variables)
@@ -188,6 +189,9 @@ class RolloutErrors(Metric):
     def add(self, sums: Sums, scored: Scored) -> None:
         rows = sums.reshape(len(self.variables), -1)
         outputs, targets = scored.resident()
+        if self.weights is not None:
+            roots = array_module(outputs).asarray(np.sqrt(self.weights))
+            outputs, targets = outputs * roots, targets * roots
         for row, channels in zip(rows, self.variables.values(), strict=True):
             true = targets[..., channels].reshape(scored.count, self.frames, -1)
             error = outputs[..., channels].reshape(true.shape) - true
@@ -330,6 +334,8 @@ class Rollout(Task):
             )
             for f in spec.features
         )
+        if any(field.permutation for field in named):
+            return replace(spec, features=named)
         try:
             arrange_fields(spec.features, _kinds(options), options.dimensions)
         except (ConfigError, DataError):
@@ -405,9 +411,13 @@ class Rollout(Task):
         return Unrolled(model, self.ahead, self.options.history, _count_channels(self._forcings))
 
     def loss_of_sample(self, loss: Loss) -> Loss:
-        return FrameLoss(loss)
+        return FrameLoss(self._weigh_loss(loss, self.frame))
 
     # --- batches ---
+    def order_of(self, name: str) -> tuple[int, ...]:
+        """Return the stored axes of a field in the order (time, *space, channels)."""
+        return next(field.order for field in self._fields if field.spec.name == name)
+
     @property
     def time_axes(self) -> dict[str, int]:
         """Return the stored time axis of each field that has one."""
@@ -426,19 +436,20 @@ class Rollout(Task):
             # A counter-based generator keyed by sample, epoch and step makes the window independent
             # of the rank that processes the sample.
             words = philox_words(numbers, numbers >> np.uint64(32), epoch, STREAM + step, seed)
-            return np.asarray((words[:, 0] * places) >> np.uint64(32), np.int64)
+            return np.asarray((words[:, :1] * places) >> np.uint64(32), np.int64)
 
-        return FrameChoice(self.time_axes, length, starts)
+        axes = {name: (axis,) for name, axis in self.time_axes.items()}
+        return FrameChoice(axes, (length,), starts)
 
     def draw(
         self, arrays: Arrays, samples: NDArray[np.int64], place: tuple[int, int], seed: int
     ) -> Arrays:
         choice = self.choose_frames()
-        steps = choice.starts(samples, place, seed)[:, None] + np.arange(choice.length)
+        steps = choice.starts(samples, place, seed) + np.arange(choice.lengths[0])
         drawn = {field.spec.name: arrays[field.spec.name] for field in self._fields}
-        for name, axis in choice.axes.items():
+        for name, axis in self.time_axes.items():
             frames = np.moveaxis(drawn[name], axis + 1, 1)
-            if frames.shape[1] > choice.length:  # otherwise the loader has cut the window
+            if frames.shape[1] > choice.lengths[0]:  # otherwise the loader has cut the window
                 drawn[name] = np.moveaxis(
                     frames[np.arange(len(samples))[:, None], steps], 1, axis + 1
                 )

@@ -12,9 +12,11 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
+from mpidl.data.schema.axes import MAP_AXES, FieldAxes, channel_shape
 from mpidl.data.schema.field import Field, refuse_other
 from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.plan import AxisNames, ReadingPlan
+from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 from mpidl.nn.specs import Shape as Shape
@@ -24,11 +26,10 @@ OTHER_DATA = (
     "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "
     "a new model"
 )
-SPACE = ("y", "x")
 CUSTOM = "custom"  # the task of a module with `training_step`
 
 
-class FieldSpec(msgspec.Struct, frozen=True):
+class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     """What a model expects of one dataset field, including its normalization (value - mean) / std.
 
     Attributes:
@@ -52,6 +53,8 @@ class FieldSpec(msgspec.Struct, frozen=True):
             first, and the others are merged into the channels.
         axis_names: For a target, the names of its stored axes. Only metrics and pictures use them.
         levels: For a target, the name of each level or table column, which gets its own error.
+        permutation: The stored axes in the model's order, if `data.named_axes` or a correction has
+            arranged them. `missing` then has one value for each level.
     """
 
     name: str
@@ -68,31 +71,37 @@ class FieldSpec(msgspec.Struct, frozen=True):
     axes: AxisNames | UnsetType = UNSET
     axis_names: AxisNames | UnsetType = UNSET
     levels: tuple[str, ...] | UnsetType = UNSET
+    permutation: tuple[int, ...] | UnsetType = UNSET
+
+    @cached_property  # read for every batch
+    def arrangement(self) -> FieldAxes:
+        """How the model gets the stored axes."""
+        return FieldAxes(self.shape, self.axes or (), self.permutation or ())
 
     @property
     def order(self) -> tuple[int, ...]:
         """The permutation that moves the spatial axes to the front."""
-        names = self.axes or ("x",) * len(self.shape)
-        return tuple(sorted(range(len(names)), key=lambda axis: names[axis] not in SPACE))
+        return self.arrangement.order
 
     @property
     def model_shape(self) -> Shape:
         """The shape of one sample after `to_model`."""
-        return grid_shape(self.shape, self.axes or ())
+        return self.arrangement.model_shape
 
     def to_model(self, samples: NDArray[Any]) -> NDArray[Any]:
         """Rearrange stored samples as `axes` requires."""
-        if not self.axes:
-            return samples
-        moved = samples.transpose(0, *(axis + 1 for axis in self.order))
-        return np.ascontiguousarray(moved).reshape(len(samples), *self.model_shape)
+        return self.arrangement.to_model(samples)
 
     def from_model(self, samples: NDArray[Any]) -> NDArray[Any]:
         """Undo `to_model`."""
-        if not self.axes:
-            return samples
-        moved = samples.reshape(len(samples), *(self.shape[axis] for axis in self.order))
-        return np.ascontiguousarray(moved.transpose(0, *(np.argsort(self.order) + 1)))
+        return self.arrangement.from_model(samples)
+
+    @property
+    def fill_values(self) -> Sequence[Any]:
+        """The values of `missing`, nested so that they broadcast against a stored sample."""
+        if not self.permutation or len(self.missing) < 2:
+            return self.missing
+        return list(np.reshape(self.missing, self.arrangement.level_shape).tolist())
 
     @property
     def is_integer(self) -> bool:
@@ -130,6 +139,29 @@ class FieldSpec(msgspec.Struct, frozen=True):
         refuse_other(self.name, field, self, where, "the training data")
 
 
+class SpatialWeights(msgspec.Struct, frozen=True):
+    """The weight of each point of the targets, with mean 1.
+
+    Attributes:
+        shape: That of one sample's or frame's targets, with 1 where the weights are equal.
+    """
+
+    shape: Shape
+    packed: PackedArray
+
+    @property
+    def values(self) -> NDArray[np.float64]:
+        """The weights, which broadcast against the targets."""
+        return self.packed.values.reshape(self.shape).astype(np.float64)
+
+
+class Tiles(msgspec.Struct, frozen=True):
+    """The values of `data.tile` and `data.tile_margin`."""
+
+    size: Shape
+    margin: int | None = None
+
+
 class TargetSpec(msgspec.Struct, frozen=True):
     """The targets that a model is trained on.
 
@@ -138,12 +170,14 @@ class TargetSpec(msgspec.Struct, frozen=True):
         classes: Number of classes, or None for continuous targets.
         class_names: Names of the classes, if the labels were strings in the source files.
         shape: Shape of the continuous targets of one sample, with all fields concatenated.
+        weights: The values of `data.spatial_weights`.
     """
 
     fields: tuple[FieldSpec, ...] = ()
     classes: int | None = None
     class_names: tuple[str, ...] | None = None
     shape: Shape = ()
+    weights: SpatialWeights | UnsetType = UNSET
 
     @property
     def names(self) -> str:
@@ -162,6 +196,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         apart: Whether the model takes each input field as a separate argument.
         plan: How the training files were parsed, so that new files are parsed the same way. None if
             unknown.
+        tiles: If set, the model is built for tiles, and evaluation and prediction use them.
     """
 
     task: str
@@ -170,6 +205,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     layout: Literal["image", "series"] = "image"
     apart: bool = False
     plan: ReadingPlan | None = None
+    tiles: Tiles | UnsetType = UNSET
 
     @cached_property  # read for every batch
     def shape(self) -> Shape:
@@ -201,6 +237,11 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return msgspec.structs.replace(self, features=tuple(map(settle, self.features)))
 
     @property
+    def has_permutations(self) -> bool:
+        """Whether a field is arranged in a way that releases up to 0.7.0 did not know."""
+        return any(field.permutation for field in (*self.features, *self.target.fields))
+
+    @property
     def field_names(self) -> list[str]:
         """The names of all fields that training reads."""
         return list(dict.fromkeys(f.name for f in (*self.features, *self.target.fields)))
@@ -220,7 +261,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         # The options that selected the arrays may differ, as long as the fields are the same.
         plans = [plan for plan in (self.plan, other.plan) if plan and plan.files]
         plan = other.plan if plans else self.plan
-        return msgspec.structs.replace(self, features=features, target=target, plan=plan)
+        named = msgspec.structs.replace(self, features=features, target=target, plan=plan)
+        return msgspec.structs.replace(named, tiles=other.tiles)
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
         """Return a copy with the normalization of the matching fields of `other`."""
@@ -232,10 +274,10 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         )
 
     @cached_property
-    def missing(self) -> dict[str, tuple[float, ...]]:
+    def missing(self) -> dict[str, Sequence[Any]]:
         """Return the values that replace missing elements, by field; NaN for targets."""
         targets = {field.name: (math.nan,) for field in self.target.fields if field.present < 1}
-        return targets | {field.name: field.missing for field in self.features if field.missing}
+        return {**targets, **{f.name: f.fill_values for f in self.features if f.missing}}
 
     @property
     def feature_names(self) -> str:
@@ -277,41 +319,17 @@ def _field_named_as(field: FieldSpec, other: FieldSpec) -> FieldSpec:
     return msgspec.structs.replace(field, columns=columns, shape=shape, reference=reference)
 
 
-def misplaced_axes(field: Field) -> AxisNames:
-    """Return the axis names of a map if they are not (y, x) or (y, x, channels); otherwise ()."""
-    names = field.axis_names or ()
-    is_map = sorted(name for name in names if name in SPACE) == ["x", "y"]
-    is_usual = {*names[:2]} == {*SPACE} and len(names) <= 3
-    return names if is_map and not is_usual and "other" not in names else ()
-
-
-def grid_shape(shape: Shape, names: AxisNames) -> Shape:
-    """Return the spatial axes followed by the product of the others; `shape` without `names`."""
-    if not names:
-        return shape
-    space = [size for size, name in zip(shape, names, strict=True) if name in SPACE]
-    return (*space, math.prod(shape) // math.prod(space))
-
-
 def as_grid(field: Field) -> Field:
     """Return the field that a model of maps sees, whose time steps and levels are channels."""
-    names = misplaced_axes(field)
-    if not names:
+    axes = FieldAxes.of_map(field)
+    if not axes.names:
         return field
-    shape = grid_shape(field.shape, names)
-    statistics = field.statistics
+    shape, statistics = axes.model_shape, field.statistics
     if statistics is not None:
-        repeats = 0 if names[-1] in SPACE else shape[-1] // field.shape[-1]
+        repeats = 0 if axes.names[-1] in MAP_AXES else shape[-1] // field.shape[-1]
         means, stds = (v * repeats for v in (statistics.channel_means, statistics.channel_stds))
         statistics = statistics.with_checksum(statistics.mean, statistics.std, means, stds)
     return msgspec.structs.replace(field, shape=shape, statistics=statistics, axis_names=UNSET)
-
-
-def channel_shape(shape: Shape, layout: str) -> Shape:
-    """Return `shape` with a channel axis, which is added to scalars and grayscale images."""
-    if not shape or (len(shape) == 2 and layout == "image"):
-        return (*shape, 1)
-    return shape
 
 
 def join_shapes(shapes: list[Shape], layout: str) -> Shape:

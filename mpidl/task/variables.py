@@ -15,8 +15,9 @@ from mpidl.comm.transport import array_module
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.sources.series_windows import PAST
 from mpidl.task.metrics import Metric, Scored, Sums, to_host
-from mpidl.task.spec import FieldSpec, Shape
+from mpidl.task.spec import FieldSpec, InputSpec, Shape
 
 MAX_LEVELS = 256  # of a field; each adds a key to every record of metrics.jsonl
 
@@ -92,6 +93,20 @@ def list_quantities(variables: Sequence[Variable], plan: ReadingPlan | None) -> 
             position = None if variable.level_axis is None else level
             quantities.append(Quantity(name, units, index, position))
     return quantities
+
+
+def find_past(spec: InputSpec, label: FieldSpec) -> tuple[FieldSpec, slice | list[int]] | None:
+    """Return the input whose windows hold a label's earlier values, and their columns in it."""
+    columns = label.columns or (spec.plan or OPEN).label_columns
+    for feature in spec.features:
+        reference = feature.reference or {}
+        if not reference.get("ahead"):
+            continue
+        if reference.get(PAST) == label.name and feature.shape[1:] == label.shape:
+            return feature, slice(None)
+        if columns and set(columns) <= set(feature.columns):
+            return feature, [feature.columns.index(column) for column in columns]
+    return None
 
 
 def with_level_names(
@@ -176,7 +191,11 @@ class VariableErrors(Metric):
             is_known = ~xp.isnan(true)
             error = xp.where(is_known, variable.select(outputs) - true, 0.0)
             others = tuple(axis for axis in range(true.ndim) if axis - 1 != variable.level_axis)
-            totals = [(error * error).sum(axis=others), is_known.sum(axis=others, dtype=np.float64)]
+            terms = [error * error, is_known]
+            if self.weights is not None:
+                weights = xp.broadcast_to(xp.asarray(self.weights), (1, *targets.shape[1:]))
+                terms = [term * variable.select(weights) for term in terms]
+            totals = [term.sum(axis=others, dtype=np.float64) for term in terms]
             totals_on_host = to_host(xp.concatenate([total.reshape(-1) for total in totals]))
             squares[part] += totals_on_host[: len(totals_on_host) // 2]
             counts[part] += totals_on_host[len(totals_on_host) // 2 :]

@@ -24,6 +24,7 @@ from mpidl.data.loading.training import (
 )
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
+from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.modeling.build import (
     build_for_data,
@@ -39,6 +40,7 @@ from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
 from mpidl.modeling.inputs import Inputs, choose_task
+from mpidl.modeling.matching import Levels, build_task_and_model, measure_run_levels
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model
@@ -46,7 +48,7 @@ from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
-from mpidl.train.evaluator import Evaluator
+from mpidl.train.evaluator import Evaluator, prepare_model
 from mpidl.train.feed.batches import Feed
 from mpidl.train.feed.data_sets import DataSets, choose_verification
 from mpidl.train.feed.shares import RankSpeeds, choose_shares
@@ -315,6 +317,7 @@ def _build_model(
     """Build this rank's model; return the task, the model's `Inputs` and a partial `RunInfo`."""
     reader, context = data.train, data.context
     loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
+    levels = {} if has_step else measure_run_levels(config, reader, context)
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
@@ -333,7 +336,7 @@ def _build_model(
             model = build_step_model(config.model, ops, config.train.precision, examine)
             task = config.task.create(describe_inputs(reader.manifest))
         else:
-            task, model = _build_standard_model(config, reader, division, ops, loss)
+            task, model = _build_standard_model(config, reader, division, ops, loss, levels)
         if division is not None:
             division.connect(model)
             for note in division.notes():
@@ -372,15 +375,25 @@ def _build_standard_model(
     division: Division | None,
     ops: Ops,
     loss: LossConfig | None,
+    levels: Levels,
 ) -> tuple[Task, Model]:
-    task = choose_task(reader.manifest, config, readers_of(reader)[0])
-    if division is not None:
+    def build(task: Task) -> Model:
+        if division is None:
+            return build_for_data(config.model, task, ops, config.train.precision, None, loss)
         from mpidl.train.step.divided import check_divisible
 
         check_divisible(config, task)
+        for key in ("tile", "spatial_weights"):
+            if getattr(config.data, key):
+                what = f"data.{key} cannot be combined with model parallelism"
+                raise ConfigError(what, setting=f"data.{key}", remedy="remove it, or [parallel]")
+        precision = config.train.precision
+        return build_for_data(config.model, task, ops, precision, division.divide, loss)
+
+    task, model = build_task_and_model(config, reader, levels, build)
+    if task.spec.tiles and "patch" not in config.augment.entries:
+        prepare_model(model, config.model, task)  # training takes whole samples
     reader.select(task.spec.field_names)
-    part = None if division is None else division.divide
-    model = build_for_data(config.model, task, ops, config.train.precision, part, loss)
     if is_code(config.model.name) or config.data.collate or config.data.ragged != "pad":
         from mpidl.modeling.custom.settings import check_standard
 
@@ -471,6 +484,8 @@ def _build_feed(
     sampler.fetch_members()
     plan = RunPlan(config, sampler.steps, data_ranks.size)
     loader = datasets.open_loader(sampler, data_ranks, plan.micro_batches)
+    if any(field.permutation and field.missing for field in inputs.spec.features):
+        loader.missing = inputs.task.missing_in(reader.fields)
     feed = Feed(loader, sampler, inputs, plan.micro_batches, augmented=augmented)
     if inputs.spec.task == CUSTOM:
         with context.fail_together("setting up the batches"):

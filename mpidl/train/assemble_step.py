@@ -153,7 +153,8 @@ def _build_loss(
     config: Config, inputs: Inputs, through: Forward, reader: Reader | Mixture, context: Context
 ) -> Loss:
     """Build the configured loss and test it on a small batch. Collective."""
-    task, model, shape = inputs.task, inputs.model, through.output_shape
+    task, model = inputs.task, inputs.model
+    shape = (task.through_samples(model) if task.spec.tiles else through).output_shape
     with context.fail_together("trying the loss"):
         loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
         is_combined = config.task.distill.run or config.parallel.sequence > 1
@@ -165,6 +166,8 @@ def _build_loss(
     with context.fail_together("trying the loss"):
         samples = read_trial_samples(reader, task, shape) if is_read else None
         try_loss(loss, task, shape, reader.fields, samples)
+    if loss.is_own and task.spec.target.weights:
+        logger.info("data.spatial_weights applies to the metrics, but not to a custom loss")
     if context.is_root and (text := describe_split(loss, config.train.micro_batches, context.size)):
         logger.warning(f"{config.loss.name}: {text}")
     loss.runtime = model.runtime

@@ -34,6 +34,7 @@ from mpidl.train.state.former_release import (
     follow_defaults,
     follow_micro_batches,
     follow_seeds,
+    has_former_axes,
     read_kept_settings,
 )
 from mpidl.train.trial_batches import fits_memory
@@ -57,6 +58,7 @@ class Assembler:
         self._rounds = rounds_micro_batches(config.train)
         self._legacy_seeds = config.data.legacy_seeds
         self._defaults = config.defaults
+        self._has_former_axes = False  # of the run to resume, which 0.8.0 would correct
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
         self._has_built = False
@@ -72,6 +74,8 @@ class Assembler:
         config = replace(config, train=train, data=data, defaults=self._defaults)
         with self._context.fail_together("applying the defaults"):
             config = apply_defaults(config, self._original)
+        if self._has_former_axes:
+            config = replace(config, data=replace(config.data, named_axes=False))
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, self._saved_micro_batches)
         if not self._has_built:
@@ -96,7 +100,10 @@ class Assembler:
             logger.info(f"train.micro_batches = {count}, as in the run to resume")
         self._micro_batches = count
         self._rounds = rounds_micro_batches(saved.train)
-        return self._revise(parts, count, saved)
+        is_corrected = parts.task.spec.has_permutations and self._original.data.named_axes is None
+        if is_corrected and has_former_axes(self._original, self._context, file):
+            self._has_former_axes = saved.defaults is None
+        return self._revise(parts, count, saved) or self._has_former_axes
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""

@@ -164,13 +164,13 @@ def _adapt_inputs(inputs: Inputs, config: ModelConfig, manifest: Manifest, where
     if task is inputs.task:
         return inputs
     try:
-        _prepare_model(inputs.model, config, task)
+        prepare_model(inputs.model, config, task.for_model())
     except ShapeError as error:
         raise error.replace(where=where, file=where) from error
     return Inputs(task, inputs.model)
 
 
-def _prepare_model(model: Model, config: ModelConfig, task: Task) -> None:
+def prepare_model(model: Model, config: ModelConfig, task: Task) -> None:
     """Prepare a model for samples of the size that `task` describes.
 
     Raises:

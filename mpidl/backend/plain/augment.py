@@ -28,6 +28,11 @@ def _below(words: NDArray[np.uint64], count: int) -> Indices:
     return ((words * np.uint64(count)) >> np.uint64(32)).astype(np.int64)
 
 
+def draw_shifts(g: Any, samples: Indices, seed: int, epoch: int) -> Indices:
+    """Return the (n, 3) positions along d, h and w at which `augment_gather` begins."""
+    return np.stack(_place(g, samples, seed, epoch)[0], axis=1)
+
+
 def _place(
     g: Any, samples: Indices, seed: int, epoch: int
 ) -> tuple[list[Indices], Indices, Indices, Indices]:

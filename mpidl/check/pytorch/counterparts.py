@@ -108,6 +108,8 @@ def _elementwise(name: str, loss: Any, outputs: Any, targets: Any) -> Any:
     targets = targets.reshape(outputs.shape).to(outputs.dtype)
     options = asdict(loss.options)
     weights = outputs.new_tensor(options.pop("weights") or 1.0)
+    if loss.element_weights is not None:
+        weights = weights * outputs.new_tensor(loss.element_weights.copy()).view(outputs.shape[1:])
     if name == "bce":
         options["pos_weight"] = outputs.new_tensor(options["pos_weight"] or 1.0)
     if loss.present is not None:

@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.checkpoint.origin import JobOrigin
+from mpidl.data.schema.plan import has_selection
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
@@ -27,7 +28,8 @@ from mpidl.task import InputSpec
 from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 7  # earlier ones: see mpidl.migrations
+VERSION = 8  # earlier ones: see mpidl.migrations
+NAMED_AXES_VERSION = 7
 SHARED_FILES_VERSION = 6  # also written for sample orders and custom loops
 CUSTOM_CODE_VERSION = 5
 BUILT_IN_VERSION = 4  # written for models and losses without custom code
@@ -229,22 +231,37 @@ class UntrustedCheckpoint(SecurityError):
     """A checkpoint has no valid signature of a trusted signer."""
 
 
+_DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
+
+
+def _needs_version_8(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
+    data = config.get("data", {})
+    if config.get("defaults") or any(data.get(key) is not None for key in _DATA_KEYS_OF_8):
+        return True
+    if any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std")):
+        return True
+    return spec is not None and (spec.has_permutations or has_selection(spec.plan))
+
+
 def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int:
     """Return the oldest checkpoint format version that can store a run with these settings.
 
     Version 5 adds the state of custom code, parameter groups, averaged weights and
     `ReadingPlan.lines`. Version 6 adds the sample orders of `data.order`, and `data.drop_last`.
     Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
+    Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
+    if _needs_version_8(config, spec):
+        return VERSION
     has_axes = spec and any(field.axes for field in (*spec.features, *spec.target.fields))
     has_options = plan and (plan.files or (plan.series and plan.series.within is not None))
     if has_axes or has_options or config.get("data", {}).get("layout") == "axes":
-        return VERSION
+        return NAMED_AXES_VERSION
     in_steps = "steps" in config.get("train", {}) or "warmup_steps" in config.get("optim", {})
     if in_steps or "round_micro_batches" in config.get("train", {}):
-        return VERSION
+        return NAMED_AXES_VERSION
     names = (config.get(section, {}).get("name") for section in ("model", "loss"))
     is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
     data = config.get("data", {})

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.data.loading.training import UNEVEN
+from mpidl.data.schema.axes import FieldAxes
 from mpidl.data.schema.plan import OPEN
 from mpidl.storage import current_operation
-from mpidl.task.spec import misplaced_axes
 
 LISTED = 50  # maximum number of class weights to write
 WIDE = 20  # a wide table has at least this many columns, and fewer rows per column
@@ -19,7 +19,7 @@ def suggest_data(facts: Facts) -> Block:
     settings += _held_out(facts)
     settings += _names(facts)
     stored = [facts.manifest.fields[name] for name in (*facts.features, *facts.labels)]
-    if not facts.is_rollout and any(map(misplaced_axes, stored)):
+    if not facts.is_rollout and any(FieldAxes.of_map(field).names for field in stored):
         why = "the model gets maps, with their time steps and levels as channels"
         settings.append(Setting("layout", "axes", why))
     elif facts.layout is not None:

@@ -31,6 +31,7 @@ from mpidl.data.sources.labels import (
     real_labels,
 )
 from mpidl.data.sources.layout.origins import with_places
+from mpidl.data.sources.picking import apply_picks
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
@@ -158,6 +159,7 @@ def open_source(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
+        source = apply_picks(source, plan, where)
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)

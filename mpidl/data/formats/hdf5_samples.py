@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -21,6 +20,7 @@ from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.file_order import natural_key
 from mpidl.data.sources.hdf5_attributes import packing_attributes, read_attributes
 from mpidl.data.sources.hdf5_discovery import (
     MEANING,
@@ -430,11 +430,6 @@ def _children(group: Any) -> Iterator[tuple[str, Any]]:
 def _is_dropped(path: str, plan: ReadingPlan) -> bool:
     names = (path, path.replace("/", "."), path.rpartition("/")[2])
     return any(plan.array(name).kind == "drop" for name in names)
-
-
-def natural_key(name: str) -> str:
-    """Return a key that sorts "config_2" before "config_10"."""
-    return re.sub(r"[0-9]+", lambda number: number[0].zfill(20), name) + "\0" + name
 
 
 def list_hdf5_files(paths: Sequence[Path]) -> list[str]:

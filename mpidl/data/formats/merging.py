@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import reduce
 from itertools import combinations
 from pathlib import Path
@@ -16,6 +17,7 @@ from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, name_files, read_values
 from mpidl.errors import DataError
@@ -74,6 +76,54 @@ def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]]) -> Source:
         plan=reduce(ReadingPlan.with_words, plans),
         values=lambda name: read_values(owners.get(name, sources[0]), name),
         places=max(sources[: len(timed) or 1], key=_count_bytes).places,
+    )
+
+
+def pair_sources(
+    inputs: tuple[Sequence[Path], Source], labels: tuple[Sequence[Path], Source]
+) -> Source:
+    """Return the features of one source with the labels of another; NAME_label if names clash.
+
+    Raises:
+        DataError: The files do not pair up.
+    """
+    features = without_fields(inputs[1], inputs[1].labels)
+    ours, theirs = (source.places and source.places.blocks for source in (inputs[1], labels[1]))
+    if ours and theirs and ours.rows.length == theirs.rows.length:
+        for block in np.flatnonzero(ours.rows.values != theirs.rows.values)[:1].tolist():
+            counts = [f"{blocks.rows.values[block]:,}" for blocks in (theirs, ours)]
+            what = f"has {counts[0]} samples, but its partner {ours.file(block)} has {counts[1]}"
+            remedy = "give the inputs and the labels in the same order"
+            raise DataError(what, file=theirs.file(block), option="--label-files", remedy=remedy)
+    kept = (name for name, field in labels[1].fields.items() if field.role == "label")
+    names = {name: f"{name}_label" if name in features.fields else name for name in kept}
+    known = {name: entry for name, entry in features.metadata.items() if name in features.fields}
+    features = replace(features, metadata=known)
+    merged = merge_sources([(inputs[0], features), (labels[0], _renamed(labels[1], names))])
+    sizes = {**features.sizes, **{names[n]: s for n, s in labels[1].sizes.items() if n in names}}
+    notes = (*features.notes, *(n for n in labels[1].notes if n not in features.notes))
+    return replace(
+        features,
+        read=merged.read,
+        column=merged.column,
+        metadata=merged.metadata,
+        plan=merged.plan,
+        notes=notes,
+        sizes=sizes,
+    )
+
+
+def _renamed(source: Source, names: Mapping[str, str]) -> Source:
+    """Return only some labels of a source, under new names."""
+    old = {new: name for name, new in names.items()}
+    plan = source.plan or OPEN
+    return replace(
+        source,
+        read=lambda start, stop: {new: source.read_field(n, start, stop) for new, n in old.items()},
+        column=lambda new, start, stop: source.read_field(old[new], start, stop),
+        metadata={new: {**source.metadata.get(n, {}), "role": "label"} for new, n in old.items()},
+        plan=structs.replace(plan, arrays={new: plan.array(n) for new, n in old.items()}),
+        sizes={new: source.sizes[n] for new, n in old.items() if n in source.sizes},
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from threading import Event, Lock
@@ -136,6 +136,7 @@ class Loader:
         self.reader = reader
         self.sampler = sampler
         self.frames: FrameChoice | None = None  # lets samples that are not cached be read in part
+        self.missing: Mapping[str, Sequence[Any]] | None = None  # see `check_values`
         self._kept: _LoadedWindow | None = None
         # While this rank waits for data, nothing else needs its cores: they read
         self._threads = count_read_threads(context)
@@ -277,7 +278,8 @@ class Loader:
         starts = [frames.starts(batch, (epoch, step), self.sampler.seed) for step, batch in steps]
         with Span("reading", "read a window"):
             arrays = frames.read(self.reader, samples, np.concatenate(starts), self._threads)
-        check_values(self.reader, arrays, [(sample, sample + 1) for sample in samples.tolist()])
+        pieces = [(sample, sample + 1) for sample in samples.tolist()]
+        check_values(self.reader, arrays, pieces, missing=self.missing)
         return _LoadedWindow(window, arrays, None, in_order=True, is_whole=False)
 
     def _release(self, loaded: _LoadedWindow) -> None:
@@ -292,7 +294,7 @@ class Loader:
         threads = self._threads if self._waits or self.reader.is_cpu_bound else 1
         with Span("reading", "read a window"):
             arrays = self.reader.read(window.pieces, memory, place, threads=threads)
-        check_values(self.reader, arrays, window.pieces, place)
+        check_values(self.reader, arrays, window.pieces, place, self.missing)
         for array in arrays.values():
             values_of(array).flags.writeable = False
         loaded = _LoadedWindow(window, arrays, place, in_order=place is not None)

@@ -18,8 +18,9 @@ from mpidl.comm.context import Context, together
 from mpidl.data.loading.drawing import Strata, apportion
 from mpidl.data.loading.sampler import WINDOWS_HELD, LaneSampler, grown_steps, window_steps
 from mpidl.data.loading.validate import CORRECT_SOURCE
+from mpidl.data.schema.axes import channels_of
 from mpidl.data.schema.field import Field, Statistics
-from mpidl.data.schema.moments import Moments, channels_of, statistics_of
+from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
@@ -210,7 +211,8 @@ def open_training(
 
 def _lacks_statistics(field: Field) -> bool:
     """Return whether the field is a continuous label without statistics."""
-    return field.role == "label" and field.statistics is None and field.dtype.startswith("float")
+    is_real = field.role == "label" and field.dtype.startswith("float")
+    return is_real and field.statistics is None and not field.ragged
 
 
 @dataclass(frozen=True)

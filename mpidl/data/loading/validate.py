@@ -29,7 +29,7 @@ def check_values(
     arrays: Arrays,
     pieces: Ranges,
     place: Indices | None = None,
-    missing: Mapping[str, Sequence[float]] | None = None,
+    missing: Mapping[str, Sequence[Any]] | None = None,
 ) -> None:
     """Impute missing values in place, then reject out-of-range labels and non-finite values.
 

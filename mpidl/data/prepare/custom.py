@@ -18,9 +18,9 @@ from mpidl.data.prepare.fields import Tally, absent_classes, complete_fields, lo
 from mpidl.data.schema.field import Arrays, Field, describe_field, to_storable
 from mpidl.errors import DataError
 from mpidl.log import route_messages
+from mpidl.nn.specs import has_channels_second
 
 FEATURES, LABEL = "features", "label"  # as `mpidl.fit` names them
-SPATIAL = 4  # batches with this many axes or more have a channel axis that PyTorch puts second
 SCAN_BYTES, SCAN_SAMPLES = 16 << 20, 256  # of a block of the scan, at most
 STEP_REMEDY = "return (x, y) of fixed shapes, or define training_step in the model"
 
@@ -49,12 +49,13 @@ class PairStacker:
         is_first = (
             hasattr(rows[0][0], "dim") if self.channels_first is None else self.channels_first
         )
-        moves = is_first and x.ndim >= SPATIAL
+        moves = is_first and has_channels_second(x.ndim - 1)
         arrays = {"feature": np.moveaxis(x, 1, -1) if moves else x if x.ndim > 1 else x[:, None]}
         if all(len(row) == 2 for row in rows):
             y = self._stack([row[1] for row in rows], indices, "y")
             if y.dtype.kind == "f":
-                arrays["label"] = np.moveaxis(y, 1, -1) if is_first and y.ndim >= SPATIAL else y
+                has_channels = is_first and has_channels_second(y.ndim - 1)
+                arrays["label"] = np.moveaxis(y, 1, -1) if has_channels else y
             else:
                 arrays["label"] = y[:, 0] if y.shape[1:] == (1,) else y
         return arrays

@@ -12,9 +12,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.axes import channels_of
 from mpidl.data.schema.field import MAX_CLASSES, Field, Statistics, is_one_hot, plain_name
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
-from mpidl.data.schema.moments import Moments, channels_of, statistics_of
+from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError

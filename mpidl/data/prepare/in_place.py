@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from mpidl.data.prepare.fields import infer_fields
 from mpidl.data.schema.description import SampleBlocks, SampleTable
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import VERSION, Manifest, Shard, new_manifest
+from mpidl.data.schema.manifest import Manifest, Shard, described_version, new_manifest
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.schema.sequences import IntSequence, pack_column
@@ -81,7 +81,8 @@ def place_samples(source: Source, said: ReadingPlan, *, is_split: bool) -> Place
         manifest = new_manifest("in-place", fields, _list_files(table), source.plan)
         manifest = replace(manifest, samples=len(numbers), table=table)
     optional = source.optional_labels if source.separate else []
-    return PlacedSplit(replace(manifest, version=VERSION), windows, optional, source.missing)
+    manifest = replace(manifest, version=described_version(source.plan))
+    return PlacedSplit(manifest, windows, optional, source.missing)
 
 
 def _find_rows(
@@ -94,7 +95,7 @@ def _find_rows(
     if (cut := source.cut) is None:
         what = "windows in place cannot skip time steps without a label"
         raise DataError(what, option="--skip-unlabeled", remedy=f"add --missing mean, or {_COPY}")
-    if is_split:
+    if is_split or ordered.has_omissions:
         steps, windows = cut.cover()
     else:  # the statistics cover all selected steps
         steps = np.arange(ordered.selected.start, ordered.selected.stop)

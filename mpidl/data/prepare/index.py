@@ -111,9 +111,9 @@ def index_files(
     Raises:
         DataError: On every rank, if a file or an option is invalid or the folder cannot be written.
     """
-    replaces = options.overwrite
+    replaces, inputs = options.overwrite, [*paths, *options.label_files]
     unfinished = context.on_root(
-        lambda: start_folder(folder, paths, overwrite=replaces), f"preparing {folder}", Path
+        lambda: start_folder(folder, inputs, overwrite=replaces), f"preparing {folder}", Path
     )
     try:
         context.on_root(lambda: _check_options(paths, options), "reading the options")

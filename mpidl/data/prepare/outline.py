@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from mpidl.data.formats.hdf5_samples import natural_key
 from mpidl.data.formats.sample_list import SampleList, is_sample_list
 from mpidl.data.prepare.in_place import place_samples
 from mpidl.data.prepare.planning import SampleChoice, plan_samples
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.array_files import plain_field
+from mpidl.data.sources.file_order import natural_key
 from mpidl.data.sources.hdf5_attributes import DAMAGED
 from mpidl.data.sources.hdf5_discovery import MOST_OBJECTS
 from mpidl.data.sources.source import LABEL_NAMES, Roles

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from msgspec import structs
+from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.compat.differences import TRAJECTORY_WINDOWS
 from mpidl.data.formats import open_source
+from mpidl.data.formats.merging import pair_sources
+from mpidl.data.prepare.dated import select_samples
 from mpidl.data.prepare.matching import fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
 from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
-from mpidl.data.sources.layout.trajectories import find_time_axes
+from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
+from mpidl.data.sources.picking import apply_picks
 from mpidl.data.sources.samples import pad_ragged
-from mpidl.data.sources.selection import labeled_only, narrowed, subset
+from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
 from mpidl.data.sources.source import Source, name_files
 from mpidl.errors import ConfigError, DataError
@@ -40,6 +46,8 @@ class SampleChoice:
         reading: Further arguments of `open_source`.
         rows: The (start, stop) range of samples or time steps over all files.
         missing: Allow missing feature values, to be imputed by the mean.
+        skip_empty: Leave out the samples or time steps in which a field has no value.
+        label_files: The files that hold the labels, if the others hold only the features.
     """
 
     features: Sequence[str] = ()
@@ -55,6 +63,8 @@ class SampleChoice:
     skip_unlabeled: bool = False
     like: Path | None = None
     split: SplitChoice = field(default_factory=SplitChoice)
+    skip_empty: bool = field(default=False, kw_only=True)
+    label_files: Sequence[Path] = field(default=(), kw_only=True)
 
 
 def plan_samples(
@@ -85,10 +95,14 @@ def plan_samples(
                     remedy="omit --split, or select one part to split: --part train",
                 )
             parts = {name: planner.open(None, part=name) for name in source.parts}
-        parts = {name: planner.select(part) for name, part in parts.items()}
+    masks = {name: planner.find_kept(part, context) for name, part in parts.items()}
+    with together(context, "cutting the series"):
+        parts = {name: planner.select(part, *masks[name]) for name, part in parts.items()}
     if choice.skip_unlabeled:
         parts = {name: labeled_only(part, planner.where, context) for name, part in parts.items()}
-    return choice.split.apply(parts[""], source, context) if "" in parts else parts
+    if "" not in parts:
+        return parts
+    return choice.split.apply(parts[""], source, context, partial(planner.as_steps, source))
 
 
 class _Planner:
@@ -119,7 +133,11 @@ class _Planner:
             self._windows = self._known._replace(ahead=ahead, stride=choice.stride)
         else:
             self._windows = Windows.from_options(choice.frames, choice.ahead, choice.stride)
-        require_forecast({*choice.labels} & {*choice.features}, self._windows, self.where)
+        if choice.label_files and not (choice.labels and choice.features):
+            what = "--label-files needs the names of the arrays"
+            raise ConfigError(what, option="--label-files", remedy="add --feature and --label")
+        if not choice.label_files:
+            require_forecast({*choice.labels} & {*choice.features}, self._windows, self.where)
         if self._windows is None:
             given["rows"] = choice.rows
         else:
@@ -134,6 +152,8 @@ class _Planner:
         given = self._given | more | {"context": context}
         if self._open_code is not None:
             source = self._open_code(given)
+        elif self._choice.label_files:
+            source = narrowed(self._open_pairs(given))
         elif earlier is not None:
             source = open_as_planned(self._paths, given, self._said, has_labels=True)
         else:
@@ -145,28 +165,76 @@ class _Planner:
                 source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
             if earlier is not None:
                 source = fit_to(source, earlier, self.where)
-            return with_file_plan(source, self._said, given["plan"].files, pad, self._windows)
+            said = self._said | {"label": ()} if self._choice.label_files else self._said
+            return with_file_plan(source, said, given["plan"].files, pad, self._windows)
 
-    def select(self, source: Source) -> Source:
+    def _open_pairs(self, given: dict[str, Any]) -> Source:
+        """Open the features and the labels from their own files. Collective."""
+        plan, files = given["plan"], self._choice.label_files
+        options = given | {"plan": structs.replace(plan, picks=())}
+        inputs = open_source(self._paths, **(options | {"label": ()}))
+        options = {key: value for key, value in options.items() if key not in ("known", "training")}
+        labels = open_source(files, **(options | {"features": ()}))
+        with together(given["context"], "pairing the files"):
+            return apply_picks(
+                pair_sources((self._paths, inputs), (files, labels)), plan, self.where
+            )
+
+    def as_steps(self, source: Source) -> Source:
+        """Return the source with a sample for each time step, if windows are cut within samples."""
+        return as_time_steps(source, self.where) if self._choose_windows(source)[0] else source
+
+    def _choose_windows(self, source: Source) -> tuple[bool, list[str]]:
+        """Return whether a time axis within the samples counts, and notes on that."""
+        series = self._choice.plan.series
+        if self._windows is None or not self._windows.within or (series and series.order):
+            return False, []  # a column orders the rows
+        if self._known or not (timed := find_time_axes(source)):
+            return True, []
+        if TRAJECTORY_WINDOWS.is_restored:
+            return False, []
+        note = f"warning: --frames: {TRAJECTORY_WINDOWS.message}"
+        return True, [note] if self._may_mean_samples(timed) else []
+
+    def find_kept(
+        self, source: Source, context: Context | None
+    ) -> tuple[NDArray[np.bool_] | None, list[str]]:
+        """Return the samples or steps that --sel and --skip-empty leave, and notes. Collective."""
+        picks = [pick for pick in (source.plan or OPEN).picks if not pick.length]
+        if not (picks or self._choice.skip_empty):
+            return None, []
+        with together(context, "selecting the samples"):
+            steps = self.as_steps(source)
+            is_kept = select_samples(steps, picks, self.where)
+        if not self._choice.skip_empty:
+            return is_kept, []
+        numbers = np.flatnonzero(is_kept)
+        is_kept[numbers] = find_filled(subset(steps, numbers), context)
+        kind = "samples" if self._windows is None else "time steps, and their windows,"
+        empty = len(numbers) - is_kept.sum()
+        return is_kept, [f"skipped {empty:,} of {len(numbers):,} {kind} that lack all values"]
+
+    def select(self, source: Source, is_kept: NDArray[np.bool_] | None, notes: list[str]) -> Source:
         """Select the rows, and cut them into windows if they are a time series."""
         choice = self._choice
+        within, more = self._choose_windows(source)
+        if notes or more:
+            source = replace(source, notes=(*source.notes, *notes, *more))
+        if source.plan is not None and is_kept is not None:  # new files have other samples
+            picks = tuple(pick for pick in source.plan.picks if pick.length)
+            source = replace(source, plan=structs.replace(source.plan, picks=picks))
         if self._windows is None:
-            return source if choice.rows == ALL_ROWS else _select_rows(source, choice.rows)
+            is_whole = choice.rows == ALL_ROWS and is_kept is None
+            return source if is_whole else _select_rows(source, choice.rows, is_kept)
         labels: Sequence[str] | None = choice.labels
         if self._known:  # the columns of the earlier dataset already include the label's past
             labels = None
         elif source.plan is not None and len(choice.labels) == 1:  # as the file has its name
             labels = source.plan.label_columns or choice.labels
-        windows = self._windows
-        if choice.plan.series and choice.plan.series.order:  # a column orders the rows
-            windows = windows._replace(within=False)
-        if windows.within and not self._known and (timed := find_time_axes(source)):
-            if TRAJECTORY_WINDOWS.is_restored:
-                windows = windows._replace(within=False)
-            elif self._may_mean_samples(timed):
-                note = f"warning: --frames: {TRAJECTORY_WINDOWS.message}"
-                source = replace(source, notes=(*source.notes, note))
-        return cut_series(source, windows, self.where, labels=labels, selected=choice.rows)
+        windows = self._windows._replace(within=within)
+        return cut_series(
+            source, windows, self.where, labels=labels, selected=choice.rows, is_kept=is_kept
+        )
 
     def _may_mean_samples(self, timed: Collection[str]) -> bool:
         """Return whether release 0.6.0 accepted these options, and gave windows of samples."""
@@ -186,6 +254,7 @@ class _Planner:
         if choice.ahead and not source.labels:
             notes.append("--ahead has no effect without --label")
         if self._windows is None:
+            notes += ["--skip-gaps has no effect without --frames"] * choice.plan.skips_gaps
             if choice.plan.series and not plan.columns:
                 notes.append("--read NAME=series and NAME=time have no effect without --frames")
             return notes
@@ -202,7 +271,9 @@ class _Planner:
         return notes
 
 
-def _select_rows(source: Source, rows: tuple[int, int | None]) -> Source:
+def _select_rows(
+    source: Source, rows: tuple[int, int | None], is_kept: NDArray[np.bool_] | None
+) -> Source:
     selected = range(source.samples)[slice(*rows)]
     if not selected:
         raise DataError(
@@ -211,4 +282,8 @@ def _select_rows(source: Source, rows: tuple[int, int | None]) -> Source:
             option="--rows",
             remedy="choose other --rows",
         )
-    return subset(source, np.arange(selected.start, selected.stop))
+    numbers = np.arange(selected.start, selected.stop)
+    if is_kept is not None and not len(numbers := numbers[is_kept[numbers]]):
+        what = f"the options leave none of the {source.samples:,} samples of the files"
+        raise DataError(what, option="--sel", remedy="select more samples")
+    return subset(source, numbers)

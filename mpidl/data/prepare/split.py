@@ -29,9 +29,6 @@ def parse_split(text: str, names: str) -> dict[str, float]:
     Raises:
         ConfigError: The fractions do not sum to 1, or the names do not match them.
     """
-    if names == "train,test" and text.count(",") == 2:
-        names = "train,validation,test"
-    parts = [name.strip() for name in names.split(",")]
     try:
         fractions = [float(word) for word in text.split(",")]
     except ValueError:
@@ -43,15 +40,23 @@ def parse_split(text: str, names: str) -> dict[str, float]:
             option="--split",
             remedy="give one fraction per split, as in --split 0.9,0.1",
         )
+    return dict(zip(parse_names(names, len(fractions)), fractions, strict=True))
+
+
+def parse_names(names: str, count: int) -> list[str]:
+    """Return the names of `count` splits that `--split-names` gives."""
+    if names == "train,test" and count == 3:
+        names = "train,validation,test"
+    parts = [name.strip() for name in names.split(",")]
     plain = all(name and name not in (".", "..") and "/" not in name for name in parts)
-    if len(set(parts)) != len(fractions) or len(parts) != len(fractions) or not plain:
+    if len(set(parts)) != count or len(parts) != count or not plain:
         raise ConfigError(
-            f"--split-names is {names!r}, but must be {len(fractions)} different names of folders",
+            f"--split-names is {names!r}, but must be {count} different names of folders",
             option="--split-names",
             remedy="give one name per fraction, as in --split 0.8,0.1,0.1 --split-names "
             "train,validation,test",
         )
-    return dict(zip(parts, fractions, strict=True))
+    return parts
 
 
 def counts(samples: int, fractions: Sequence[float], owed: list[float] | None = None) -> list[int]:

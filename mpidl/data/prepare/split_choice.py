@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -11,12 +11,20 @@ import numpy as np
 
 from mpidl.comm.context import Context, together
 from mpidl.data.prepare import split
+from mpidl.data.prepare.dated import are_dates, assign_periods
 from mpidl.data.schema.plan import SeriesPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.array_files import PARTS
 from mpidl.data.sources.layout.places import PLACE_NAMES, TRAJECTORY
 from mpidl.data.sources.selection import subset
-from mpidl.data.sources.source import Source, gather_ranks, is_place, rank_range, read_keys
+from mpidl.data.sources.source import (
+    Source,
+    gather_ranks,
+    is_place,
+    name_files,
+    rank_range,
+    read_keys,
+)
 from mpidl.data.storage.described.slices import to_class_name
 from mpidl.errors import ConfigError, DataError
 
@@ -32,7 +40,7 @@ class SplitChoice:
     """The options of a split.
 
     Attributes:
-        text: The value of --split: fractions, or the name of a column.
+        text: The value of --split: fractions, dates, or the name of a column.
         shuffle: Whether the caller also uses the seed, to shuffle the samples.
     """
 
@@ -45,7 +53,9 @@ class SplitChoice:
 
     @property
     def _has_fractions(self) -> bool:
-        return self.text is not None and not re.fullmatch(r"/?[^\W\d][^,]*", self.text)
+        if self.text is None or are_dates(self.text):
+            return False
+        return not re.fullmatch(r"/?[^\W\d][^,]*", self.text)
 
     def check(self) -> None:
         """Raise a `ConfigError` if the options conflict."""
@@ -63,17 +73,22 @@ class SplitChoice:
         if self._has_fractions:
             split.parse_split(self.text or "", self.names)
 
-    def apply(self, source: Source, rows: Source, context: Context | None) -> dict[str, Source]:
+    def apply(
+        self, source: Source, rows: Source, context: Context | None, steps: Callable[[], Source]
+    ) -> dict[str, Source]:
         """Return the samples of each split. Collective: the ranks read the classes in parallel.
 
         Args:
             rows: The source before its rows were selected or cut into windows.
+            steps: Returns `rows` with a sample for each time step.
         """
         notes: list[str] = []
         strata = _read_strata(source, context) if self.stratify else None
         with together(context, "splitting the samples"):
             if self._has_fractions:
                 parts = self._divide(source, rows, strata, notes)
+            elif are_dates(self.text):
+                parts = self._divide_by_date(source, steps(), notes)
             else:
                 if self.names != DEFAULT_NAMES:
                     notes.append("--split-names has no effect without fractions in --split")
@@ -118,6 +133,20 @@ class SplitChoice:
         if places and places.blocks.groups and places.blocks.rows.extent[1] > 1:
             notes.append("the splits share groups; --group group keeps each group in one split")
         return split.divide(strata or [np.arange(source.samples)], fractions, self.seed)
+
+    def _divide_by_date(
+        self, source: Source, steps: Source, notes: list[str]
+    ) -> dict[str, Indices]:
+        text = self.text or ""
+        names = split.parse_names(self.names, text.count(",") + 2)
+        where = name_files(source.places.blocks.paths) if source.places else ""
+        periods = assign_periods(steps, text, where)
+        local = periods if source.numbers is None else periods[source.numbers]
+        parts = {name: np.flatnonzero(local == number) for number, name in enumerate(names)}
+        for name in (name for name, samples in parts.items() if not len(samples)):
+            what = f"the split {name!r} is empty: no selected sample lies in its period"
+            raise DataError(what, option="--split", remedy="choose other dates")
+        return _without_leaks(source, parts, periods, notes, owners=np.arange(len(names)))
 
     def _read_column(self, source: Source, notes: list[str]) -> dict[str, Indices]:
         """Return the samples of each split that a column names; {} if there is no such column."""
@@ -172,15 +201,25 @@ def _read_strata(source: Source, context: Context | None) -> list[Indices]:
 
 
 def _without_leaks(
-    source: Source, parts: Mapping[str, Indices], groups: Indices, notes: list[str]
+    source: Source,
+    parts: Mapping[str, Indices],
+    groups: Indices,
+    notes: list[str],
+    owners: Indices | None = None,
 ) -> dict[str, Indices]:
-    """Drop the windows that hold a step of another split. `groups` follows the source numbers."""
+    """Drop the windows that hold a step of another split.
+
+    Args:
+        groups: The group of each source number.
+        owners: The split of each group; by default that of the windows which end in it.
+    """
     windows = source.places.windows if source.places else None
     if windows is None or source.numbers is None:
         return dict(parts)
-    owners = np.full(groups.max() + 1, -1)  # a group in which no window ends has no split
-    for number, samples in enumerate(parts.values()):
-        owners[groups[source.numbers[samples]]] = number
+    if owners is None:
+        owners = np.full(groups.max() + 1, -1)  # a group in which no window ends has no split
+        for number, samples in enumerate(parts.values()):
+            owners[groups[source.numbers[samples]]] = number
     steps = owners[groups[windows.numbers]]
     stops = windows.positions(source.numbers) + 1
     kept = {}

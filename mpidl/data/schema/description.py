@@ -20,6 +20,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray, PackedColumn, to_utf8
 
 MAX_BLOCKS = 1 << 26
+MAX_PICKED = 1 << 26  # positions along one axis
 GREGORIAN = ("standard", "gregorian", "proleptic_gregorian")  # CF calendars of ordinary dates
 _Axis = Annotated[int, Meta(ge=0, le=32)]
 
@@ -126,6 +127,7 @@ class FieldSlice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         order: Permutation of the axes that remain.
         pad: The value that fills a smaller array up to the field's shape.
         blocks: Index in `SampleTable.blocks`.
+        picks: Some axes of the HDF5 dataset, each with the only positions that are read.
     """
 
     path: str
@@ -139,6 +141,7 @@ class FieldSlice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     order: tuple[_Axis, ...] = ()
     pad: float | Literal["nan", "inf", "-inf"] | None = None
     blocks: Annotated[int, Meta(ge=0)] = 0
+    picks: tuple[tuple[_Axis, IntSequence], ...] = ()
 
     @property
     def is_numeric(self) -> bool:
@@ -148,7 +151,7 @@ class FieldSlice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     @property
     def keeps_layout(self) -> bool:
         """Return whether a sample is an unchanged row or array, apart from unpacking."""
-        is_changed = self.coding or self.order or self.pad is not None
+        is_changed = self.coding or self.order or self.picks or self.pad is not None
         return self.is_numeric and not (is_changed or self.sample_axis) and self.time_axis is None
 
     def stored_axis(self, axis: int) -> int:
@@ -178,6 +181,8 @@ class SampleTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         for name, field in self.slices.items():
             if field.blocks >= len(self.blocks):
                 yield f"field {name!r} has no files"
+            if any(not 0 < p.length <= MAX_PICKED or p.extent[0] < 0 for _, p in field.picks):
+                yield f"field {name!r} selects invalid positions"
             if len(field.packing) not in (0, len(self.blocks[field.blocks].paths)):
                 yield f"field {name!r} must have one scale and offset for each file"
         for name, column in self.columns.items():

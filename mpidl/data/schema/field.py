@@ -19,7 +19,7 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
-from mpidl.data.schema.description import FieldSlice, SampleBlocks
+from mpidl.data.schema.description import FieldSlice, GridCoordinate, SampleBlocks
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
@@ -327,6 +327,7 @@ class FieldMetadata(TypedDict, total=False):
     dimensions: tuple[str, ...]  # the file's own names of a sample's axes
     slice: FieldSlice | None  # with `blocks`: where an HDF5 file has the values
     blocks: SampleBlocks
+    picked: dict[str, GridCoordinate]  # the coordinates that a selection has left, by dimension
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:

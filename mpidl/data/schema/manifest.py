@@ -16,7 +16,7 @@ import mpidl
 from mpidl.data.schema.description import SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.packing import StoredPacking
-from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.schema.plan import ReadingPlan, has_selection
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error, reading
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
-VERSION = 7  # earlier ones: see mpidl.migrations
+VERSION = 8  # earlier ones: see mpidl.migrations
+DESCRIBED_VERSION = 7  # written for samples with places, windows or named axes
 PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
 Layout = Literal["shards", "shared", "in-place"]
 
@@ -225,6 +226,11 @@ def require_dense(fields: Mapping[str, Field], where: str, setting: str = "") ->
             )
 
 
+def described_version(plan: ReadingPlan | None) -> int:
+    """Return the version of a manifest with this plan that `PLAIN_VERSION` cannot hold."""
+    return VERSION if has_selection(plan) else DESCRIBED_VERSION
+
+
 def new_manifest(
     layout: Layout,
     fields: dict[str, Field],
@@ -235,10 +241,11 @@ def new_manifest(
     samples = sum(shard.samples for shard in shards)
     extended = any(f.ragged or f.encoded or len(f.missing) > MAX_CHANNELS for f in fields.values())
     extended = extended or any(field.axis_names for field in fields.values())
-    extended = extended or bool(plan and (plan.lines or plan.files))
+    extended = extended or bool(plan and (plan.lines or plan.files)) or has_selection(plan)
+    extended = extended or any(shard.groups or shard.index for shard in shards)
     return Manifest(
         FORMAT,
-        VERSION if extended or any(s.groups or s.index for s in shards) else PLAIN_VERSION,
+        described_version(plan) if extended else PLAIN_VERSION,
         layout,
         samples,
         fields,

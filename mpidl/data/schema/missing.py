@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import Field, Gaps, Statistics, is_cut
+from mpidl.data.schema.axes import is_plane
+from mpidl.data.schema.field import Field, Gaps, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.packing import Fill, Marks, find_fill
 from mpidl.errors import DataError
@@ -55,9 +56,6 @@ def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, b
         if mark - high > span:
             return mark, mark >= 1e20
     return None
-
-
-MAP = 16  # minimum width at which a 2-D field counts as an image instead of a time series
 
 
 @dataclass
@@ -144,19 +142,28 @@ class MissingValues:
         )
 
 
-def replace_missing(
-    array: NDArray[Any], numbers: Sequence[float], fill: Fill | None = None
-) -> None:
+def find_missing(array: NDArray[Any], fill: Fill | None) -> NDArray[np.bool_]:
+    """Return a mask of the elements that are NaN or a fill value."""
+    is_missing = find_fill(array, fill)
+    if array.dtype.kind == "f":
+        is_missing |= np.isnan(array)
+    return is_missing
+
+
+def mask_name(field: str) -> str:
+    """Return the key under which a batch has the mask of a field's imputed values."""
+    return f"{field}/missing"  # no field has a slash in its name
+
+
+def replace_missing(array: NDArray[Any], numbers: Sequence[Any], fill: Fill | None = None) -> None:
     """Replace NaN and fill values in place.
 
     Args:
         array: Samples of shape (n, *shape).
-        numbers: One replacement for all elements, or one per channel (last axis).
+        numbers: The replacements, which broadcast against a sample; nested for several axes.
         fill: Sentinel values that also count as missing.
     """
-    bad = find_fill(array, fill)
-    if array.dtype.kind == "f":
-        bad |= np.isnan(array)
+    bad = find_missing(array, fill)
     if bad.any():
         exact = np.array(numbers)
         whole = exact if array.dtype.kind == "f" else np.rint(exact)
@@ -165,8 +172,9 @@ def replace_missing(
 
 def stand_ins(field: Field, statistics: Statistics) -> tuple[float, ...]:
     """Return the values to impute: per-channel means, or the overall mean for a 2-D image."""
-    plane = len(field.shape) == 2 and field.shape[1] >= MAP and not is_cut(field)
-    return (statistics.mean,) if plane else statistics.channel_means or (statistics.mean,)
+    if is_plane(field):
+        return (statistics.mean,)
+    return statistics.channel_means or (statistics.mean,)
 
 
 def with_nan(array: NDArray[Any], fill: Fill | None) -> NDArray[Any]:

@@ -13,24 +13,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import MAX_CHANNELS, Statistics
+from mpidl.data.schema.axes import channels_of
+from mpidl.data.schema.field import Statistics
 
 BLOCK = 1 << 20  # elements converted to float64 at a time
-MAX_COLUMNS = 512  # limit for per-column statistics of a 2-D field
 Exact = NDArray[np.float64]
-
-
-def channels_of(shape: tuple[int, ...], *, named: bool = False) -> int:
-    """Return for how many channels (the last axis) a field gets separate statistics; 0 for none.
-
-    A 2-D sample may be a grayscale image or a (time, channels) series. It therefore gets both
-    overall and per-column statistics, unless it is very wide.
-
-    Args:
-        named: Whether the channels are the named columns of a table, whose number is not limited.
-    """
-    most = MAX_COLUMNS if len(shape) == 2 else MAX_CHANNELS
-    return shape[-1] if 0 < len(shape) <= 16 and (named or shape[-1] <= most) else 0
 
 
 @dataclass

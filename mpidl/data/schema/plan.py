@@ -124,6 +124,35 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     windows: tuple[int, int] | None = None
 
 
+class Pick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """One value of --sel or --isel.
+
+    Attributes:
+        dimension: The name of an axis in the file, or its meaning.
+        text: One value, a list or a range.
+        field: The field to which it applies; "" for all that have the axis.
+        length: The length of the axis in the dataset's files; 0 until it has been applied.
+        count: The number of positions that it has selected there.
+    """
+
+    dimension: Text
+    text: Annotated[str, Meta(max_length=100_000)]
+    by_position: bool = False
+    field: Text = ""
+    length: Annotated[int, Meta(ge=0)] = 0
+    count: Annotated[int, Meta(ge=0)] = 0
+
+    @property
+    def option(self) -> str:
+        return "--isel" if self.by_position else "--sel"
+
+    @property
+    def written(self) -> str:
+        """The option as the user writes it."""
+        prefix = f"{self.field}:" if self.field else ""
+        return f"{self.option} {prefix}{self.dimension}={self.text}"
+
+
 class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How source files are read.
 
@@ -138,6 +167,8 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         lines: The user's choice of lines in text tables and workbooks; None if all is detected.
         template: How the text fields were built from records, as values of --template.
         files: How the arrays were selected; None if no option was needed.
+        picks: The selections within each sample.
+        skips_gaps: Whether windows omit the places where a regular time series lacks steps.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -150,6 +181,8 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     lines: LinePlan | None = None
     template: tuple[str, ...] = ()
     files: FilePlan | None = None
+    picks: tuple[Pick, ...] = ()
+    skips_gaps: bool = False
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -180,12 +213,19 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             _either(self.lines, said.lines),
             said.template or self.template,
             said.files or self.files,
+            (*self.picks, *said.picks),
+            self.skips_gaps or said.skips_gaps,
         )
 
 
 _OPEN_COLUMN = ColumnPlan()
 _OPEN_ARRAY = ArrayPlan()
 OPEN = ReadingPlan()  # the empty plan: everything is undecided
+
+
+def has_selection(plan: ReadingPlan | None) -> bool:
+    """Return whether a plan has parts that releases up to 0.7.0 cannot read."""
+    return plan is not None and bool(plan.picks or plan.skips_gaps)
 
 
 def _either(base: _Part | None, overrides: _Part | None) -> _Part | None:

@@ -16,6 +16,7 @@ from mpidl.data.schema.plan import (
     Axis,
     ColumnPlan,
     Kind,
+    Pick,
     ReadingPlan,
     Role,
     SeriesPlan,
@@ -135,6 +136,20 @@ _AXIS_SYNONYMS: dict[Axis, tuple[str, ...]] = {
     "x": ("lon", "longitude", "width", "column", "columns"),
 }
 AXES |= {word: axis for axis, words in _AXIS_SYNONYMS.items() for word in words}
+
+
+def read_picks(by_value: Sequence[str], by_position: Sequence[str]) -> tuple[Pick, ...]:
+    """Return the values of --sel and --isel, each of the form [FIELD:]AXIS=SELECTION."""
+    picks = []
+    for option, texts in (("--sel", by_value), ("--isel", by_position)):
+        for text in texts:
+            name, _, selection = text.partition("=")
+            field, _, dimension = name.rpartition(":")
+            if not (dimension and selection) or len(name) > 1000 or len(selection) > 100_000:
+                remedy = "write AXIS=A, AXIS=A,B or AXIS=A:B, and FIELD:AXIS=A for one field"
+                raise _option_error(option, text, remedy)
+            picks.append(Pick(dimension, selection, option == "--isel", field))
+    return tuple(picks)
 
 
 def read_words(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.compat import differences
 from mpidl.data.schema.field import Arrays, FieldMetadata
-from mpidl.data.schema.packing import find_fill
+from mpidl.data.schema.missing import find_missing
 from mpidl.data.schema.ragged import join_samples
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.source import Source, gather_ranks, rank_range
@@ -92,13 +92,7 @@ def labeled_only(source: Source, where: str, context: Context | None) -> Source:
     Raises:
         DataError: No sample has a label.
     """
-    local, masks = rank_range(source.samples, context), [np.empty(0, np.bool_)]
-    with together(context, "reading the labels"):
-        step = 1 + READ_BYTES // (1 + sum(field.sample_bytes for field in source.fields.values()))
-        for low in local[::step]:
-            masks.append(_has_label(source, low, min(low + step, local.stop)))
-    masks = gather_ranks(context, np.concatenate(masks), np.ndarray)
-    numbers = np.flatnonzero(np.concatenate(masks))
+    numbers = np.flatnonzero(_test_samples(source, _has_label, "reading the labels", context))
     if not len(numbers):
         remedy = "name the label with --label, or omit --skip-unlabeled"
         raise DataError("no sample has a label", file=where, remedy=remedy, agreed=True)
@@ -113,14 +107,45 @@ def labeled_only(source: Source, where: str, context: Context | None) -> Source:
     return kept if is_masked else replace(kept, cut=None)
 
 
+def find_filled(source: Source, context: Context | None) -> NDArray[np.bool_]:
+    """Return a mask of the samples in which each feature and label has some value. Collective."""
+    return _test_samples(source, _has_values, "looking for empty samples", context)
+
+
+def _test_samples(
+    source: Source,
+    test: Callable[[Source, int, int], NDArray[np.bool_]],
+    activity: str,
+    context: Context | None,
+) -> NDArray[np.bool_]:
+    local, masks = rank_range(source.samples, context), [np.empty(0, np.bool_)]
+    with together(context, activity):
+        step = 1 + READ_BYTES // (1 + sum(field.sample_bytes for field in source.fields.values()))
+        for low in local[::step]:
+            masks.append(test(source, low, min(low + step, local.stop)))
+    return np.concatenate(gather_ranks(context, np.concatenate(masks), np.ndarray))
+
+
+def _has_values(source: Source, start: int, stop: int) -> NDArray[np.bool_]:
+    mask = np.ones(stop - start, np.bool_)
+    for name, values in source.read(start, stop).items():
+        field = source.fields[name]
+        if field.role != "other" and not field.ragged:
+            mask &= ~find_missing(values.reshape(stop - start, -1), field.fill).all(axis=1)
+    return mask
+
+
 def _has_label(source: Source, start: int, stop: int) -> NDArray[np.bool_]:
     """Return a mask of the samples [start, stop) that have a value in some label."""
     mask = np.zeros(stop - start, np.bool_)
     for name, field in source.labels.items():
         values = source.read_field(name, start, stop).reshape(stop - start, -1)
-        is_missing = np.isnan(values) if values.dtype.kind == "f" else values < 0
-        mask |= ~(is_missing | find_fill(values, field.fill)).all(axis=1)
+        mask |= ~(find_missing(values, field.fill) | _is_no_class(values)).all(axis=1)
     return mask
+
+
+def _is_no_class(values: NDArray[Any]) -> NDArray[np.bool_]:
+    return np.asarray((values < 0) & (values.dtype.kind != "f"))
 
 
 def reordered(source: Source, rows: Indices, *, caches: bool = True) -> Source:

@@ -20,8 +20,11 @@ from mpidl.compat import differences
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.file_order import find_misplaced
+from mpidl.data.sources.layout.dates import read_coordinate_times
 from mpidl.data.sources.layout.places import TRAJECTORY
 from mpidl.data.sources.questions import suggest_option
+from mpidl.data.sources.skipped_steps import find_skips
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import DataError, nearest
 
@@ -234,6 +237,7 @@ class Steps:
         stops: End of each gap-free run, ascending; the last entry is the number of steps.
         times: Absolute time of each step; None if there are no comparable times.
         clock: The time of each step in any unit; None if there is no time column.
+        skips: The steps that follow missing ones in a regular series, within the runs.
     """
 
     rows: Indices | None
@@ -242,6 +246,7 @@ class Steps:
     plan: SeriesPlan
     notes: tuple[str, ...] = ()
     clock: NDArray[Any] | None = None
+    skips: Indices | None = None
 
 
 def order_steps(source: Source, where: str) -> Steps:
@@ -287,6 +292,7 @@ def order_steps(source: Source, where: str) -> Steps:
     step, breaks = _gaps(times, groups)
     if sorted_now := bool((np.diff(rows) != 1).any()):
         notes.append(f"steps are sorted by {named}, which differs from the row order")
+        notes += _note_file_order(source, rows, groups)
     if len(breaks):
         notes.append(
             f"{len(breaks):,} gap(s) in {named}, beyond {GAP:g} times the usual step: no sample "
@@ -297,7 +303,20 @@ def order_steps(source: Source, where: str) -> Steps:
     plan = SeriesPlan(by, clock, step, said.why or f"{named} orders the steps")
     is_dated = len(clock) > 1 or _kind(source, clock[0]) == "date"  # comparable between series
     dated = times.astype(np.float64) if is_dated else None
-    return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes), times)
+    skips = find_skips(times, stops)
+    return Steps(rows if sorted_now else None, stops, dated, plan, tuple(notes), times, skips)
+
+
+def _note_file_order(source: Source, rows: Indices, groups: Indices) -> list[str]:
+    """Return a warning if a series continues in a file that was given earlier."""
+    blocks = source.places.blocks if source.places else None
+    if blocks is None or len(blocks.paths) < 2 or blocks.starts[-1] != source.samples:
+        return []
+    files = blocks.per_sample(blocks.files.values)[rows]
+    for step in np.flatnonzero((np.diff(files) < 0) & (np.diff(groups) == 0))[:1]:
+        first, second = (blocks.paths[number] for number in files[step : step + 2])
+        return [f"warning: {second} is given before {first}, but has later times; times decide"]
+    return []
 
 
 def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> Steps:
@@ -306,16 +325,24 @@ def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> S
         "no time column was recognized: rows are taken as evenly spaced steps, oldest first "
         "(--read NAME=time selects one, and --time-format NAME=FORMAT specifies its format)"
     )
-    notes = (note,) if (source.plan or OPEN).columns else ()
+    notes: tuple[str, ...] = (note,) if (source.plan or OPEN).columns else ()
     places = source.places
     if marks is None and not notes and places and places.has_rows and places.blocks.paths[1:]:
         notes = (
             "there is no time coordinate, so the files continue one series in the given order; if "
             "each is a trajectory of its own, add --read file=series",
         )
+    if marks is None and places and (pair := find_misplaced(places.blocks.paths)):
+        notes += (
+            f"warning: {pair[0]} comes before {pair[1]}, so windows may jump in time; quote a "
+            "pattern such as 'out_*.h5' to get the natural order",
+        )
     marks = np.zeros(source.samples, np.int64) if marks is None else marks
     rows, stops = np.argsort(marks, kind="stable"), np.cumsum(np.bincount(marks, minlength=1))
-    return Steps(rows if (np.diff(rows) != 1).any() else None, stops, None, said, notes)
+    times = read_coordinate_times(source) if said.within else None
+    skips = find_skips(times.values[rows], stops) if times else None
+    moved = rows if (np.diff(rows) != 1).any() else None
+    return Steps(moved, stops, None, said, notes, skips=skips)
 
 
 def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:

@@ -10,9 +10,10 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 from msgspec import UNSET
+from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
-from mpidl.data.schema.manifest import VERSION, Manifest
+from mpidl.data.schema.manifest import Manifest, described_version
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.plan import AxisNames, ReadingPlan, Role
 from mpidl.data.schema.ranges import Indices, expand_ranges, list_indices
@@ -146,8 +147,9 @@ def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> M
             reference={**(fields[name].reference or {}), **settings},
             axis_names=_with_time(fields[name]),
         )
+    version = described_version(steps.plan)
     return msgspec.structs.replace(
-        steps, version=VERSION, fields=fields, samples=windows.samples, windows=windows
+        steps, version=version, fields=fields, samples=windows.samples, windows=windows
     )
 
 
@@ -239,6 +241,7 @@ def cut_series(
     labels: Sequence[str] | None = None,
     targets: bool = True,
     selected: tuple[int, int | None] = (0, None),
+    is_kept: NDArray[np.bool_] | None = None,
 ) -> Source:
     """Return a source of sliding windows, none of which spans two series or a gap.
 
@@ -252,6 +255,7 @@ def cut_series(
         targets: Whether labels are needed. If not, windows run to the end of each series and are
             returned in file order.
         selected: The range of the ordered steps to use.
+        is_kept: The steps that windows may contain, in file order; None for all.
 
     Raises:
         DataError: All series are too short, or their times are missing or duplicated.
@@ -271,13 +275,18 @@ def cut_series(
     steps = order_steps(source, where)
     used = range(source.samples)[slice(*selected)]
     firsts, notes = _find_first_steps(source, steps, used, (span, stride), where)
+    if is_kept is not None:
+        is_omitted = ~(is_kept if steps.rows is None else is_kept[steps.rows])
+        firsts = firsts[_count_within(np.flatnonzero(is_omitted), firsts, span) == 0]
+    firsts = _apply_skips(source, steps, firsts, span, notes)
+    if not len(firsts):
+        what = f"the options leave no {span:,} consecutive steps, which a sample needs"
+        raise DataError(what, file=where, option="--frames", remedy="select or keep more steps")
     if source.places is not None:
+        ahead = windows.ahead if labeled or windows.is_trained_on_labels else None
         numbers = np.arange(source.samples) if steps.rows is None else steps.rows
-        has_label = labeled or windows.is_trained_on_labels
-        ahead = windows.ahead if has_label else None
-        ordered = WindowPlaces(
-            numbers, steps.stops, used, windows.frames, ahead, steps.clock, steps.plan.step or 0
-        )
+        timing = windows.frames, ahead, steps.clock, steps.plan.step or 0, is_kept is not None
+        ordered = WindowPlaces(numbers, steps.stops, used, *timing)
         calendar = source.places.calendar if steps.times is None else "standard"
         places = replace(source.places, windows=ordered, calendar=calendar)
         source = replace(source, places=replace(places, ids=(*places.ids, *_key_columns(steps))))
@@ -294,6 +303,30 @@ def cut_series(
         line = reordered(source, steps.rows, caches=bool(is_mixed))
     cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
     return _described(source, cut, rows, steps)
+
+
+def _count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
+    """Return how many of the ascending steps `marked` each range of this length contains."""
+    return marked.searchsorted(firsts + length) - marked.searchsorted(firsts)
+
+
+def _apply_skips(
+    source: Source, steps: Steps, firsts: Indices, span: int, notes: list[str]
+) -> Indices:
+    """Drop the windows across missing steps if the plan says so, and report them in `notes`."""
+    if steps.skips is None:
+        return firsts
+    is_broken = _count_within(steps.skips, firsts + 1, span - 1) > 0
+    count = f"{is_broken.sum():,} of {len(firsts):,} windows"
+    if source.plan is not None and source.plan.skips_gaps:
+        notes += [f"skipped {count}, which span missing time steps"] * bool(is_broken.any())
+        return firsts[~is_broken]
+    if is_broken.any():
+        notes.append(
+            f"warning: {count} span a gap of missing time steps, so their steps and labels are "
+            "further apart than the others'; --skip-gaps of mpidl index and shard drops them"
+        )
+    return firsts
 
 
 def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps) -> Source:

@@ -172,7 +172,7 @@ def open_file(
     try:
         if comm is None and mode != "r":
             return _WritableFile(path, mode, seal, options)
-        file = h5py.File(path, mode, **options)
+        file = _open_beside_others(path, mode, options)
     except (OSError, RuntimeError) as error:
         if mode == "r" and is_sealed(path):
             return _open_sealed(path, comm, options, remedy)
@@ -184,6 +184,16 @@ def open_file(
             file.close()
             raise
     return file
+
+
+def _open_beside_others(path: Path | str, mode: str, options: dict[str, Any]) -> Any:
+    """Open a file; with locking if this process has it open that way, as HDF5 then requires."""
+    try:
+        return h5py.File(path, mode, **options)
+    except OSError as error:
+        if "locking" not in options or "locking flag values" not in str(error):
+            raise
+    return h5py.File(path, mode, **{key: v for key, v in options.items() if key != "locking"})
 
 
 def _open_arriving(part: ArrivingFile, chunk_cache: bool, remedy: str) -> Any:

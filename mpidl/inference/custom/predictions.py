@@ -13,7 +13,7 @@ from mpidl.errors import ConfigError, MpidlError, nearest
 from mpidl.inference.inputs.ids import SAMPLE
 from mpidl.inference.jobs.work import PROBED, attempt, first_success
 from mpidl.inference.predict import Predictor
-from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout
+from mpidl.inference.results.layout import LENGTHS, OFFSETS, SIZES, PredictionLayout
 from mpidl.inference.results.sealed_store import HEADER, SEALS
 from mpidl.inference.results.store import BOUNDS, CLASS_NAMES, DONE, PLACES, SUMS
 from mpidl.inference.runner import DEFINE, OutputColumn, output_error
@@ -51,12 +51,15 @@ class OutputForm:
         shape: For "rows", the shape of one sample's output. For the other kinds, that shape without
             its variable-length first axis.
         rows: For variable-size outputs, the mean length of the first axis over a few probe samples.
+        rank: If further axes vary, the number of axes. Such values are stored flat, with their
+            shapes in NAME_sizes. Otherwise 0.
     """
 
     kind: Kind
     shape: tuple[int, ...]
     dtype: str
     rows: float = 1.0
+    rank: int = 0
 
 
 class OutputForms:
@@ -119,6 +122,7 @@ class OutputForms:
         columns, ragged = dict(layout.columns), {}
         for name, form in self.forms.items():
             suffixed = {name + LENGTHS, name + OFFSETS} if form.kind != "rows" else set()
+            suffixed |= {name + SIZES} if form.rank else set()
             if name in RESERVED or "/" in name or suffixed & self.forms.keys():
                 what = "cannot be stored under this name"
                 raise output_error(name, what, self._title, "rename it")
@@ -127,6 +131,8 @@ class OutputForms:
                 columns[name] = form.shape, form.dtype
             else:
                 columns[name + LENGTHS], ragged[name] = ((), "<i8"), (form.shape, form.dtype)
+            if form.rank:
+                columns[name + SIZES] = (form.rank,), "<i8"
         texts = [name for name, form in self.forms.items() if form.kind == "text"]
         forms = (self.forms[name] for name in ragged)
         size = sum(f.rows * np.prod(f.shape) * np.dtype(f.dtype).itemsize for f in forms)
@@ -155,6 +161,10 @@ class OutputForms:
         else:
             kind, values = "concatenated", singles
         values = [np.atleast_1d(value) for value in values]
+        probed = [*values, *(np.atleast_1d(s[0]) for s in singles if kind == "list" and len(s))]
+        if len({value.shape[1:] for value in probed}) > 1 and kind != "concatenated":
+            size = sum(value.size for value in values) / len(values)
+            return OutputForm(kind, (), values[0].dtype.str, size, values[0].ndim)
         rows = sum(map(len, values)) / len(values)
         return OutputForm(kind, values[0].shape[1:], values[0].dtype.str, rows)
 
@@ -181,7 +191,10 @@ class OutputForms:
             pieces = [output] if form.kind == "concatenated" else output
             arrays = [np.atleast_1d(piece) for piece in pieces]
             fits = len(arrays) == count
-        if fits and all((a.shape[1:], a.dtype.str) == (form.shape, form.dtype) for a in arrays):
+        if fits and all((a.ndim, a.dtype.str) == (form.rank, form.dtype) for a in arrays):
+            return arrays
+        is_alike = all((a.shape[1:], a.dtype.str) == (form.shape, form.dtype) for a in arrays)
+        if fits and is_alike:
             return output if form.kind == "rows" else arrays
         actual = ", ".join(dict.fromkeys(f"{array.dtype} {array.shape}" for array in arrays))
         raise output_error(
@@ -190,5 +203,5 @@ class OutputForms:
             f"but is {actual} for the {count} sample(s) from {samples[0]}",
             self._title,
             "for outputs of variable size, let predict_step return a list with a tensor for each "
-            "sample; only the first axis of these tensors may vary",
+            "sample; the first samples decide whether axes other than the first may vary",
         )

@@ -10,14 +10,14 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.data.schema.axes import channel_shape
 from mpidl.errors import ConfigError
 from mpidl.inference.export.graph import OnnxGraph, Value
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
 from mpidl.task.regression import Regression
-from mpidl.task.rollout import Rollout, frame_order
-from mpidl.task.spec import channel_shape
+from mpidl.task.rollout import Rollout
 
 RAW = "raw"  # the output of the model itself
 Predictions = dict[str, tuple[Value, Any]]  # values and dtypes by name
@@ -35,6 +35,9 @@ def convert_inputs(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], *, i
         dtypes: Dtype of each input, by name of the field.
         ids: Whether the model takes integer IDs.
     """
+    if task.spec.tiles:
+        remedy = "export the weights, or resume the run without data.tile"
+        raise ConfigError("an ONNX graph cannot work in tiles", setting="data.tile", remedy=remedy)
     graph.scope = "inputs"
     convert: Callable[..., Value] = _converter(INPUTS, task)
     return convert(graph, task, dtypes, ids)
@@ -71,7 +74,7 @@ def _impute(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value
     if not field.missing or np.dtype(dtype).kind != "f":
         return raw
     x = graph.cast(raw.name, np.float32)
-    missing = graph.constant(np.array(field.missing))
+    missing = graph.constant(np.array(field.fill_values))
     return Value(graph.node("Where", [graph.node("IsNaN", [x]), missing, x]), raw.shape)
 
 
@@ -129,7 +132,7 @@ def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bo
             remedy="export its weights to a .safetensors file, or use mpidl predict or serve",
         )
     (field,) = task.spec.features
-    if frame_order(field.axes or (), len(field.shape)) != tuple(range(len(field.shape))):
+    if task.order_of(field.name) != tuple(range(len(field.shape))):
         raise ConfigError(
             f"for ONNX, a rollout needs time first and channels last in {field.name!r}",
             remedy="index or shard the data with --frames and --axes, which moves them",
@@ -148,6 +151,9 @@ def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bo
 
 def _classes(graph: OnnxGraph, task: ClassTask, outputs: Value) -> Predictions:
     probability = graph.apply("Softmax", outputs, axis=-1)
+    if isinstance(task, Segmentation) and (order := task.stored_order):
+        moved = graph.transpose(probability.name, 0, *(axis + 1 for axis in order))
+        probability = Value(moved, tuple(outputs.shape[axis] for axis in order))
     label = Value(graph.node("ArgMax", [probability.name], axis=-1, keepdims=0), outputs.shape[:-1])
     return {"label": (label, np.int64), "probability": (probability, np.float32)}
 

@@ -18,7 +18,7 @@ from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest, new_manifest
-from mpidl.data.schema.missing import replace_missing
+from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.selection import order_columns
@@ -54,6 +54,8 @@ class RawSamples:
     Raises:
         DataError: The files lack a field that the model needs, or its shape differs.
     """
+
+    masked: Sequence[str] = ()
 
     def __init__(self, source: Source, task: Task, where: str, *, scored: bool = False) -> None:
         self._task = task
@@ -220,7 +222,9 @@ class RawSamples:
             if field.missing:
                 fill = self._fields[self._names[field.name]].fill
                 arrays[field.name] = arrays[field.name].copy()
-                replace_missing(arrays[field.name], field.missing, fill)
+                if field.name in self.masked:
+                    arrays[mask_name(field.name)] = find_missing(arrays[field.name], fill)
+                replace_missing(arrays[field.name], field.fill_values, fill)
             self._check_feature(field.name, arrays[field.name], low)
         if self._key:
             arrays[self._key] = np.asarray(raw[self._key])
@@ -335,6 +339,8 @@ def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) 
 
 class SampleSource(Protocol):
     """Random access to the samples for a prediction."""
+
+    masked: Sequence[str]  # see `CheckedReader`
 
     @property
     def units(self) -> Mapping[str, str]:

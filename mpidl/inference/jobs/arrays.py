@@ -31,6 +31,7 @@ from mpidl.inference.jobs.work import (
 from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.layout import PredictionLayout
+from mpidl.inference.variables import Variables, has_variables
 from mpidl.modeling.evaluate import OnBatch, pass_size
 from mpidl.nn import Loss
 
@@ -90,17 +91,36 @@ class ArrayWork(ChunkWork):
         self.at_once = max(1, min(AT_ONCE, _samples_that_fit(predictor) // chunk))
         # A custom dataset seeds the generators that the model uses too.
         self.prefetches = not isinstance(samples, DatasetSamples)
+        self._data = data
+        self._names = [":".join(filter(None, (each.name, each.argument))) for each in outputs]
+        self.forecast_steps = max((output.steps for output in outputs), default=0)
+        self._plan_layout()
+
+    def _plan_layout(self, **more: bool) -> None:
+        """Predict one sample, and describe the outputs; `more` must match for a job to resume."""
+        samples, outputs, spec = self._samples, self._outputs, self.predictor.spec
+        if any(output.needs_masks for output in outputs):
+            samples.masked = [field.name for field in spec.features if field.missing]
         probed = range(min(len(samples), PROBED))
         rows, first = first_success(probed, lambda rows: self._predict(rows, self._read(rows)))
         self.good_row = rows.start
         columns = {name: (a.shape[1:], a.dtype.str) for name, a in first.columns.items()}
-        names = [":".join(filter(None, (output.name, output.argument))) for output in outputs]
-        about, notes = self.describe(len(samples), data, outputs=names, metrics=loss is not None)
-        units = {samples.units.get(field.name, "") for field in predictor.spec.target.fields} - {""}
-        if units and "value" in columns:
-            notes = replace(notes, units={"value": ", ".join(sorted(units))})
-        sums = 0 if loss is None else predictor.task.sums
-        self.layout = PredictionLayout(len(samples), chunk, columns, sums, about, notes)
+        options = {"outputs": self._names, "metrics": self._loss is not None}
+        about, notes = self.describe(len(samples), self._data, **options, **more)
+        labels = spec.target.fields or spec.features  # a rollout predicts its features
+        units = {f"value_{f.name}": samples.units.get(f.name, f.units or "") for f in labels}
+        if spec.target.fields:
+            units["value"] = ", ".join(dict.fromkeys(filter(None, units.values())))
+        notes = replace(
+            notes, units={n: text for n, text in units.items() if text and n in columns}
+        )
+        sums = 0 if self._loss is None else self.predictor.task.sums
+        self.layout = PredictionLayout(len(samples), self._chunk, columns, sums, about, notes)
+
+    def add_variables(self) -> None:
+        if has_variables(self.predictor.task):
+            self._outputs = [*self._outputs, Variables("variables", "", self.predictor)]
+            self._plan_layout(variables=True)
 
     def _read(self, rows: range) -> Arrays:
         with self._reading:

@@ -12,13 +12,16 @@ from typing import Any
 
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
+from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.prepare.recall import open_for_step, with_other_arrays
 from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.layout.origins import describe_origins
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.described.origins_file import ORIGINS, load_origins
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.files import reading
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.samples import (
     RawSamples,
@@ -107,7 +110,7 @@ class WorkChooser:
             work = self._open_arrays(paths, choice, resources)
         elif choice.is_custom or choice.split or is_dataset(paths):
             work = self._open_batches(choice, resources)
-        elif _holds_arrays(paths, self._settings.source):
+        elif _holds_arrays(paths, self._settings.source, self._predictor.spec.plan):
             work = self._open_raw_batches(paths, resources)
         else:
             work = self._open_records(paths, resources)
@@ -255,11 +258,17 @@ def _add_origins(work: ChunkWork, source: Source) -> None:
         work.hides_origins = places.blocks.files.length > 1 or places.windows is not None
 
 
-def _holds_arrays(paths: Sequence[Path], options: Mapping[str, Any]) -> bool:
+def _holds_arrays(
+    paths: Sequence[Path], options: Mapping[str, Any], plan: ReadingPlan | None
+) -> bool:
     """Return whether files are in one of the importers' formats that has no records."""
     from mpidl.data.records.record import record_kind
 
     first = paths[0]
+    if first.is_dir() and plan and plan.files:  # the run was trained on arrays
+        with reading(first):
+            if any(entry.suffix.lower() in SUFFIXES for entry in first.iterdir()):
+                return True
     is_other = bool(first.suffix) and first.is_file() and not record_kind(first)
     return (
         (is_other and not options.keys() & {"text", "template"})

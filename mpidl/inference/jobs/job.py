@@ -14,6 +14,8 @@ from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.comm.signals import StopRequest
 from mpidl.data.formats import choose_importers, open_tables
+from mpidl.data.schema.field import is_cut
+from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import check_folder, partial_path, refuse_existing, writing
 from mpidl.inference.inputs.datasets import DataChoice
@@ -176,8 +178,13 @@ class PredictionJob:
             check_columns(out, work.layout)
             sources = self._read_sources(work, out) if context.is_root else None
         resources.enter_context(lock_partial(partial_path(file), context))
-        if not restart and (begun := read_begun_job(file, work.layout.samples, context)):
+        begun = None if restart else read_begun_job(file, work.layout.samples, context)
+        if begun:
             work.follow(begun)
+        is_default = settings.outputs is not None and not settings.outputs
+        if is_default and out == file and (not begun or begun.has_variables):
+            with context.fail_together(f"checking {out}"):
+                work.add_variables()
         layout = replace(work.layout, seal_for=choose_protection(settings.seal_for, context))
         layout = replace(layout, sources=sources)
         kind = SealedStore if layout.seal_for else PredictionFile
@@ -211,7 +218,12 @@ class PredictionJob:
         sources = SourceColumns(origins, is_netcdf=out.suffix == NETCDF)
         if isinstance(task := self.predictor.task, Rollout):
             return replace(sources, history=task.options.history, time_axes=task.time_axes)
-        return sources
+        if not work.forecast_steps:
+            return sources
+        series = (task.spec.plan or OPEN).series
+        ahead = next(f.reference["ahead"] for f in task.spec.features if is_cut(f) and f.reference)
+        lead = float(ahead) * (series.step or 0) if series and origins.calendar else 0.0
+        return replace(sources, steps=work.forecast_steps, lead_seconds=lead)
 
     def _conclude(
         self,

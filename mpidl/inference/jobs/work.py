@@ -16,7 +16,7 @@ from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError,
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import BadRecord, ChunkNote
-from mpidl.inference.results.layout import LENGTHS, Notes, PredictionLayout
+from mpidl.inference.results.layout import LENGTHS, SIZES, Notes, PredictionLayout
 from mpidl.inference.results.store import BegunJob
 from mpidl.pretrained.preview import TokenCounts
 from mpidl.task import Evaluation
@@ -94,6 +94,7 @@ class ChunkWork(ABC):
         read_origins: Returns where the samples come from, if that is known.
         hides_origins: Whether the sample number is not simply the row of one file.
         keeps_answers: Whether its stream stores the results of single samples.
+        forecast_steps: The N of the output forecast:N, or 0.
     """
 
     predictor: Predictor
@@ -106,6 +107,7 @@ class ChunkWork(ABC):
     read_origins: Callable[[], SampleOrigins | None] | None = None
     hides_origins = False
     keeps_answers = False
+    forecast_steps = 0
 
     @abstractmethod
     def read(self, rows: range) -> Any:
@@ -139,6 +141,9 @@ class ChunkWork(ABC):
 
     def follow(self, begun: BegunJob) -> None:
         """Adapt `layout` to the interrupted job that this one resumes."""
+
+    def add_variables(self) -> None:
+        """Add an array for each predicted variable to the default outputs, if there are any."""
 
     def preview(self) -> str:
         """Describe what the model is given, or return ""."""
@@ -234,6 +239,11 @@ def assemble_chunk(
         for part in parts:
             for row, item in zip(part.rows, part.columns[name], strict=True):
                 items[row - rows.start] = encode_text(item)
+        if name + SIZES in layout.columns:
+            rank = layout.columns[name + SIZES][0][0]
+            shapes = [item.shape if item.ndim == rank else (0,) * rank for item in items]
+            columns[name + SIZES] = np.array(shapes, np.int64)
+            items = [item.ravel() for item in items]
         columns[name] = np.concatenate(items)
         columns[name + LENGTHS] = np.array(list(map(len, items)), np.int64)
     for name, (shape, dtype) in layout.columns.items():

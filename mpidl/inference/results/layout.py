@@ -14,6 +14,7 @@ from mpidl.inference.results.sources import SourceColumns
 from mpidl.storage import SealFor
 
 LENGTHS, OFFSETS = "_lengths", "_offsets"  # suffixes of the name of a variable-size output
+SIZES = "_sizes"  # for one that varies in several axes
 
 
 @dataclass(frozen=True)

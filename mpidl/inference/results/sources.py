@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -14,14 +14,16 @@ from mpidl.comm import phases
 from mpidl.data.schema.description import GREGORIAN, GridCoordinate, SampleOrigins
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.sequences import to_utf8
+from mpidl.data.schema.sequences import PackedArray, to_utf8
+from mpidl.data.sources.layout.dates import EPOCH
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.extras import load_extra
 from mpidl.inference.inputs.ids import SAMPLE, Columns
 
 PREFIX = "source_"
 TIME = PREFIX + "time"
-EPOCH = "seconds since 1970-01-01"
+BOOKKEEPING = ("done", "sums")  # of `PredictionFile`
+MONTH = 28 * 86400  # seconds; longer steps vary with the calendar
 BLOCK_ROWS = 1 << 16
 # Marks a dimension without values (NetCDF-4 Format Specification, "Dimensions with HDF5 Scales")
 _NO_VARIABLE = "This is a netCDF dimension but not a netCDF variable."
@@ -35,12 +37,16 @@ class SourceColumns:
         history: For a rollout, the number of frames that are inputs; otherwise 0.
         time_axes: For a rollout, the time axis of each field.
         is_netcdf: Give all arrays dimensions, even if none is a grid.
+        steps: The number of forecast steps in the arrays value_NAME; 0 if they have no such axis.
+        lead_seconds: The time between these steps; 0 if it is unknown.
     """
 
     origins: SampleOrigins
     history: int = 0
     time_axes: Mapping[str, int] | None = None
     is_netcdf: bool = False
+    steps: int = 0
+    lead_seconds: float = 0.0
 
     @cached_property
     def _paths(self) -> NDArray[np.bytes_]:
@@ -106,8 +112,10 @@ class SourceColumns:
 
     def _name_axes(self, output: str, shape: tuple[int, ...]) -> list[str]:
         """Return the dimensions of a label or feature whose sizes an output has; "" for others."""
+        if self.steps and output.startswith("value_"):
+            return ["step", *replace(self, steps=0)._name_axes(output, shape[1:])]
         fields = self.origins.dimensions
-        ordered = sorted(fields, key=lambda name: output != f"value_{name}")
+        ordered = sorted(fields, key=lambda name: output != f"value_{name.removesuffix('_past')}")
         for name in ordered if output.partition("_")[0] not in ("embedding", "top") else ():
             axes = list(fields[name])
             if self.time_axes is not None:
@@ -129,6 +137,11 @@ class SourceColumns:
     ) -> None:
         """Give every array dimension scales, as NetCDF-4 requires."""
         arrays = [name for name in file if name != SAMPLE]
+        for name in BOOKKEEPING if self.is_netcdf else ():
+            if name in file:  # NetCDF readers skip it, and h5py finds it as in other files
+                file[name].make_scale(f"{_NO_VARIABLE}{len(file[name]):10}")
+                arrays.remove(name)
+        coordinates = {**self.origins.coordinates, **self._describe_steps()}
         file[SAMPLE].make_scale(SAMPLE)
         for name in arrays:
             dataset = file[name]
@@ -139,10 +152,21 @@ class SourceColumns:
                 if not is_free or (dimension in file and len(file[dimension]) != size):
                     dimension = f"{name}_axis_{axis}"
                 if dimension not in file:
-                    _create_scale(file, dimension, size, self.origins.coordinates.get(dimension))
+                    _create_scale(file, dimension, size, coordinates.get(dimension))
                 dataset.dims[axis].attach_scale(file[dimension])
             if name in grids:
                 dataset.attrs["coordinates"] = " ".join(n for n in sources if " " not in n)
+
+    def _describe_steps(self) -> dict[str, GridCoordinate]:
+        """Return the coordinate of a forecast's steps: hours, if they are of fixed length."""
+        if not self.steps:
+            return {}
+        steps: NDArray[Any] = np.arange(1, self.steps + 1)
+        attributes = {"long_name": "forecast step"}
+        if 0 < self.lead_seconds < MONTH:
+            steps = steps * self.lead_seconds / 3600
+            attributes = {"standard_name": "forecast_period", "units": "hours"}
+        return {"step": GridCoordinate(PackedArray.of(steps), attributes)}
 
     def with_dates(self, columns: Columns, *, as_text: bool) -> Columns:
         """Return the columns with the times as datetime64, or as ISO 8601 strings."""

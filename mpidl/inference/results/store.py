@@ -60,25 +60,31 @@ class BegunJob(NamedTuple):
 
     chunk: int
     bounds: NDArray[np.int64] | None
+    has_variables: bool = False
 
 
 def read_begun_job(final: Path, samples: int, context: Context) -> BegunJob | None:
     """Return the chunks of an interrupted job with this number of samples, or None. Collective."""
     path = partial_path(final)
 
-    def read() -> tuple[int, list[int]]:
+    def read() -> tuple[int, list[int], bool]:
         damaged = DataError, OSError, KeyError, TypeError, ValueError, RecursionError
         if sharedfs.exists(path):
             with suppress(*damaged), hdf5.open_file(path) as file:  # `PredictionFile` reports it
                 if BOUNDS not in file:
-                    return max(int(json.loads(file.attrs[ABOUT])["chunk"]), 0), []
+                    about = json.loads(file.attrs[ABOUT])
+                    return max(int(about["chunk"]), 0), [], "variables" in about
                 bounds = hdf5.trusted_dataset(file, BOUNDS, path)[: samples + 1].astype(np.int64)
                 if [*bounds[:1], *bounds[-1:]] == [0, samples] and (np.diff(bounds) > 0).all():
-                    return 0, bounds.tolist()
-        return 0, []
+                    return 0, bounds.tolist(), False
+        return 0, [], False
 
-    chunk, bounds = context.on_root(read, f"reading {path}", tuple[int, list[int]])
-    return BegunJob(chunk, np.array(bounds) if bounds else None) if chunk or bounds else None
+    chunk, bounds, has_variables = context.on_root(
+        read, f"reading {path}", tuple[int, list[int], bool]
+    )
+    if not (chunk or bounds):
+        return None
+    return BegunJob(chunk, np.array(bounds) if bounds else None, has_variables)
 
 
 class PredictionFile:

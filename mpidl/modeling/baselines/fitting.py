@@ -4,33 +4,30 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import closing
 from typing import Any
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.admission import readers_of
+from mpidl.data.loading.survey import read_survey
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.ranges import split_ranges, spread_ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.modeling.baselines.ridge import LinearModel, fit_ridge, group_by_mask
+from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 
-MAX_SAMPLES = 20_000
 MAX_VALUES = 1 << 22  # of all samples together, unless that leaves fewer than `MIN_FRAMES`
 MIN_FRAMES = 16  # samples, or frames of trajectories
-MAX_FILES = 256  # or HDF5 groups, each of which takes a call to open
-PIECES = 64  # contiguous ranges, so that sorted data contribute all their parts
 MAX_LINEAR_INPUTS = 1024
-MAX_LINEAR_OUTPUTS = 128
+MAX_LINEAR_OUTPUTS = 128  # also the limit on the input channels of fields
+MIN_POINT_STRIDE = 7  # between the points of fields that the linear model is fitted on
 
 
 class FittedBaselines(msgspec.Struct, frozen=True):
@@ -38,11 +35,13 @@ class FittedBaselines(msgspec.Struct, frozen=True):
 
     Attributes:
         constant: The frequency of each class or label, or the mean target at each point.
-        linear: None if the samples or the targets are not small vectors.
+        linear: None if the samples or the targets are neither small vectors nor fields on one grid.
+        is_pointwise: Whether `linear` maps the channels of each point of a field.
     """
 
     constant: np.ndarray | None = None
     linear: LinearModel | None = None
+    is_pointwise: bool = False
 
 
 def has_baselines(task: Task) -> bool:
@@ -54,8 +53,9 @@ def has_baselines(task: Task) -> bool:
 def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     """Fit the baselines of a task. Not collective, and independent of the number of ranks."""
     is_linear = _suits_linear_model(task, training.manifest)
+    is_pointwise = not is_linear and has_common_grid(task)
     names = task.spec.field_names
-    if not is_linear and task.spec.target.fields:
+    if not (is_linear or is_pointwise) and task.spec.target.fields:
         names = [field.name for field in task.spec.target.fields]
     total: Any = 0.0
     count: Any = 0.0
@@ -67,16 +67,40 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
         count += batch_count
         if is_linear:
             rows.append((flatten_features(task, arrays), _linear_targets(task, targets)))
+        elif is_pointwise:
+            rows.append(_thin_out(task, list_points(task, arrays), targets))
     constant = _average(task, total, count)
-    if not is_linear:
+    if not rows:
         return FittedBaselines(constant)
     x, y = (np.concatenate(parts) for parts in zip(*rows, strict=True))
     # Targets with different gaps need a decomposition each.
     if len(group_by_mask(y)) * x.shape[1] > MAX_LINEAR_INPUTS:
         return FittedBaselines(constant)
-    return FittedBaselines(
-        constant, fit_ridge(x, y, shares_penalty=not isinstance(task, Regression))
-    )
+    model = fit_ridge(x, y, shares_penalty=not isinstance(task, Regression))
+    return FittedBaselines(constant, model, is_pointwise)
+
+
+def has_common_grid(task: Task) -> bool:
+    """Return whether a regression has few inputs and targets at each point of one grid."""
+    if not isinstance(task, Regression) or task.spec.apart or len(task.input_shape) < 3:
+        return False
+    *space, channels = task.input_shape
+    is_on_grid = squeeze((*space, task.channels)) == squeeze(task.shape)
+    return is_on_grid and max(channels, task.channels) <= MAX_LINEAR_OUTPUTS
+
+
+def list_points(task: Task, arrays: Arrays) -> NDArray[Any]:
+    """Return the input channels of each point of all samples as one row."""
+    points = math.prod(task.input_shape[:-1])
+    parts = [part.reshape(len(part) * points, -1) for part in task.features(arrays)]
+    return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
+
+
+def _thin_out(task: Task, x: NDArray[Any], targets: NDArray[Any]) -> tuple[Any, Any]:
+    """Return some points of a batch, so that even `MIN_FRAMES` large fields have few of them."""
+    excess = -(-MIN_FRAMES * math.prod(task.input_shape) // MAX_VALUES)
+    stride = (MIN_POINT_STRIDE + 1) * excess - 1  # odd, unlike most widths of grids
+    return x[::stride].astype(np.float64), targets.reshape(len(x), -1)[::stride].copy()
 
 
 def flatten_features(task: Task, arrays: Arrays) -> NDArray[np.float64]:
@@ -99,24 +123,11 @@ def _suits_linear_model(task: Task, manifest: Manifest) -> bool:
 
 
 def _read_sample(task: Task, training: Reader | Mixture, names: list[str]) -> Iterator[Arrays]:
-    # These readers have whole samples and need no MPI, whatever the run's readers do.
-    readers = [reader.reopen(names) for reader in readers_of(training)]
-    with closing(readers[0] if len(readers) == 1 else Mixture(readers)) as reader:
-        size = sum(math.prod(field.shape) for field in reader.fields.values())
-        files = sum(_count_files(part.manifest) for part in readers)
-        count = min(MAX_SAMPLES, MAX_VALUES // size, MAX_FILES * len(reader) // files)
-        frames = task.ahead if isinstance(task, Rollout) else 1
-        ranges = spread_ranges(len(reader), max(count, 2, MIN_FRAMES // frames), PIECES)
-        for piece in split_ranges(ranges, max(1, MAX_VALUES // size)):
-            arrays = reader.read([piece])
-            check_values(reader, arrays, [piece], missing=task.missing_in(reader.fields))
-            yield arrays
-
-
-def _count_files(manifest: Manifest) -> int:
-    if manifest.table:
-        return max(blocks.files.length for blocks in manifest.table.blocks)
-    return sum(len(shard.groups or [""]) for shard in manifest.shards)
+    frames = task.ahead if isinstance(task, Rollout) else 1
+    fewest = max(2, MIN_FRAMES // frames)
+    for reader, pieces, arrays in read_survey(training, names, MAX_VALUES, fewest):
+        check_values(reader, arrays, pieces, missing=task.missing_in(reader.fields))
+        yield arrays
 
 
 def _sum_targets(task: Task, targets: NDArray[Any]) -> tuple[Any, Any]:

@@ -16,7 +16,7 @@ from mpidl.comm.context import Context
 from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import DataError, wrap
-from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features
+from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
 from mpidl.modeling.baselines.persistence import Forecast, find_persistence
 from mpidl.modeling.baselines.ridge import LinearModel
 from mpidl.modeling.evaluate import CheckedSamples, read_pieces
@@ -193,7 +193,9 @@ def _list_predictors(task: Task, fitted: FittedBaselines) -> dict[str, Forecast]
     if persistence := find_persistence(task):
         predictors["persistence"] = persistence
     inputs = sum(math.prod(field.shape) for field in task.spec.features)
-    if fitted.linear is not None and len(fitted.linear.center) == inputs:
+    if fitted.linear is not None and fitted.is_pointwise:
+        predictors[LINEAR] = partial(_predict_points, task, fitted.linear)
+    elif fitted.linear is not None and len(fitted.linear.center) == inputs:
         predictors[LINEAR] = partial(_predict_linear, task, fitted.linear)
     return predictors
 
@@ -205,6 +207,10 @@ def _fit_to_grid(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:
         return mean
     channels = task.frame[-1] if isinstance(task, Rollout) else task.channels
     return np.asarray(mean.reshape(-1, channels).mean(axis=0))
+
+
+def _predict_points(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[Any]:
+    return model.predict(list_points(task, arrays)).reshape(-1, *task.spec.target.shape)
 
 
 def _predict_linear(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[Any]:

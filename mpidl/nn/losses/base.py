@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 import numpy as np
-from numpy.typing import DTypeLike
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.compat import with_former_names
@@ -294,11 +294,18 @@ class WeightedLoss(RegressionLoss):
     def __init__(self, ops: Ops, **options: Any) -> None:
         super().__init__(ops, **options)
         self._weights = ops.to_device(np.array(self.options.weights))
+        self.element_weights: NDArray[np.float64] | None = None
+
+    def weigh_elements(self, weights: NDArray[np.float64]) -> None:
+        """Give each element of a sample's targets a weight, besides that of its channel."""
+        self.element_weights = weights
+        channels = np.array(self.options.weights or 1.0)
+        self._weights = self.ops.to_device(np.ravel(weights.reshape(-1, channels.size) * channels))
 
     @property
     def recordable(self) -> bool:  # type: ignore[override]
         """Whether `Ops.record` can replay the loss: only without weights and missing targets."""
-        plain = self.present is None and not self.options.weights
+        plain = self.present is None and not self.options.weights and self.element_weights is None
         return plain and type(self).compute is WeightedLoss.compute
 
     def check_outputs(self, output_shape: Shape) -> None:
@@ -312,12 +319,12 @@ class WeightedLoss(RegressionLoss):
             )
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
-        if not self.options.weights:
+        if not self.options.weights and self.element_weights is None:
             return super().compute(outputs, targets, scale)
         self.check_outputs(outputs.shape[1:])
-        channels, samples, xp = len(self.options.weights), len(outputs), self.ops.xp
+        channels, samples, xp = len(self._weights), len(outputs), self.ops.xp
         points = math.prod(outputs.shape[1:]) // channels
-        # rows of one channel each, which the kernels compare like samples
+        # rows of the elements with one weight, which the kernels compare like samples
         rows = [
             xp.ascontiguousarray(array.reshape(samples, points, channels).transpose(0, 2, 1))
             for array in (outputs, targets)

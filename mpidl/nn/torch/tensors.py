@@ -21,7 +21,7 @@ from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.array import numpy_dtype as numpy_dtype
 from mpidl.backend import Array
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.specs import Shape
+from mpidl.nn.specs import Shape, has_channels_second
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice
 
 BYTE = np.dtype(np.uint8)
@@ -112,18 +112,16 @@ def find_aliases(module: Any) -> dict[str, tuple[str, ...]]:
     return {name: tuple(names) for names in groups.values() for name in names}
 
 
-SPATIAL = 4  # tensors with at least this many axes have their channels second
-
-
 def channels_second(tensor: Any) -> Any:
     """View (n, ..., c) as (n, c, ...) if the tensor has at least four axes."""
     last = tensor.dim() - 1
-    return tensor.permute(0, last, *range(1, last)) if last + 1 >= SPATIAL else tensor
+    return tensor.permute(0, last, *range(1, last)) if has_channels_second(last) else tensor
 
 
 def to_channels_last(tensor: Any) -> Any:
     """View (n, c, ...) as (n, ..., c) if the tensor has at least four axes."""
-    return tensor.permute(0, *range(2, tensor.dim()), 1) if tensor.dim() >= SPATIAL else tensor
+    rank = tensor.dim() - 1
+    return tensor.permute(0, *range(2, rank + 1), 1) if has_channels_second(rank) else tensor
 
 
 def to_tensor(array: Array, device: TorchDevice = PROCESSORS) -> Any:
@@ -158,11 +156,13 @@ class Arguments:
         fields: Shapes of the fields of a sample, channels last. Empty if a sample is one tensor.
         names: The argument of `forward` for each field. Empty if `forward` takes a dictionary.
         dtypes: A key of `DTYPES` for each field that is not "float".
+        adds_channel: Whether the module itself adds the channel axis to a volume.
     """
 
     fields: Mapping[str, Shape] = field(default_factory=dict)
     names: tuple[str, ...] = ()
     dtypes: Mapping[str, str] = field(default_factory=dict)
+    adds_channel: bool = False
 
     def choices(self) -> Iterator[Arguments]:
         """Yield the input dtype combinations to try on the module, the most likely first."""
@@ -204,6 +204,8 @@ class Arguments:
 
     def call(self, module: Any, inputs: Any) -> Any:
         """Run a module on a tensor, or on a dictionary of the fields."""
+        if self.adds_channel:
+            return module(inputs[:, 0])
         if not self.names:
             return module(dict(inputs) if self.fields else inputs)
         pairs = zip(self.names, self.fields, strict=True)

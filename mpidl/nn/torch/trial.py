@@ -17,12 +17,12 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from mpidl.errors import ConfigError, DryRunError
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.specs import Shape
+from mpidl.nn.specs import Shape, has_channels_second, to_torch_order
 from mpidl.nn.torch.batch_norm import BatchNormCalls, batch_norms
 from mpidl.nn.torch.device import PRECISIONS, PROCESSORS, TorchDevice
 from mpidl.nn.torch.sharded.casts import pack_saved, unpack_saved
 from mpidl.nn.torch.step.terms import move_batch
-from mpidl.nn.torch.tensors import SPATIAL, Arguments
+from mpidl.nn.torch.tensors import Arguments
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
@@ -98,10 +98,7 @@ class TrialInput:
     def __str__(self) -> str:
         sizes = self.arguments.fields or {"": self.shape}
         samples = self.settings.samples
-        shapes = {
-            name: (samples, size[-1], *size[:-1]) if len(size) + 1 >= SPATIAL else (samples, *size)
-            for name, size in sizes.items()
-        }
+        shapes = {name: (samples, *to_torch_order(size)) for name, size in sizes.items()}
         return ", ".join(f"{name} of shape {shape}".strip() for name, shape in shapes.items())
 
 
@@ -154,6 +151,8 @@ def try_module(
             with settings.device.seeded(0, exact=True), torch.enable_grad():
                 return _Trial(module, candidate, where).run()
         except Exception as error:
+            if candidate.arguments.adds_channel and attempts:
+                break  # the first attempts show what is wrong
             if not failures.is_user_error(error):
                 raise
             attempts.append((candidate, error))
@@ -162,7 +161,7 @@ def try_module(
     remedy = "correct the code at the line shown"
     if failures.is_shape_mismatch(cause):
         remedy = "make the sizes of its layers match this batch"
-        if any(len(size) + 1 >= SPATIAL for size in (shape, *arguments.fields.values())):
+        if any(has_channels_second(len(size)) for size in (shape, *arguments.fields.values())):
             remedy += "; images and fields have their channels second, as usual in PyTorch"
     what = f"the module fails on a first batch, {candidate}"
     raise _failure(what, cause, module, where, remedy) from cause
@@ -183,6 +182,8 @@ def _candidates(
         dtypes.append("int64")
     for dtype, choice in product(dtypes, arguments.choices()):
         yield TrialInput(shape, choice, dtype, settings)
+    if len(shape) > 3 and shape[-1] == 1 and not arguments.fields:
+        yield TrialInput(shape, replace(arguments, adds_channel=True), dtypes[0], settings)
 
 
 class _Trial:
@@ -220,7 +221,7 @@ class _Trial:
         output = tuple(y.shape[1:])
         trial = ModuleTrial(
             input=self._input,
-            output=(*output[1:], output[0]) if len(output) + 1 >= SPATIAL else output,
+            output=(*output[1:], output[0]) if has_channels_second(len(output)) else output,
             unused=unused,
             has_batch_statistics=norms.count > 0,
             needs_autograd=self._needs_autograd,
@@ -313,6 +314,8 @@ class _Trial:
                 "return one tensor whose first axis is the batch"
                 + (", such as the 'logits' of the current result" if hasattr(y, "logits") else ""),
             )
+        if self._input.arguments.adds_channel and y.shape[2:] != self._input.shape[:-1]:
+            raise self._rejected("the module must return a volume", "return (n, channels, ...)")
         if y.is_complex():
             raise self._rejected(
                 f"the module must return real numbers, but returns {y.dtype}",

@@ -51,14 +51,14 @@ class TensorSpec(msgspec.Struct, frozen=True):
     Attributes:
         datatype: The protocol's name of the dtype, such as "FP32".
         shape: Shape of one sample, or of the tensor if there is no batch axis; -1 is any size.
-        missing: The values that replace NaN: a single value, or one per channel. If empty, NaN is
+        missing: The values that replace NaN: they broadcast against a sample. If empty, NaN is
             rejected.
     """
 
     name: str
     datatype: str
     shape: tuple[int, ...]
-    missing: tuple[float, ...] = ()
+    missing: Sequence[Any] = ()
 
     @property
     def dtype(self) -> np.dtype[Any]:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm import codec, mpi
 from mpidl.comm.context import Context
+from mpidl.data.schema.axes import MAP_AXES
 from mpidl.errors import ConfigError, DataError
 from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.completion import GenerationEngine
@@ -55,7 +56,6 @@ from mpidl.serving.protocol.messages import (
 from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec, check_finite, describe_tensor
 from mpidl.serving.workers.records import Fields, RecordModel
 from mpidl.task import FieldSpec
-from mpidl.task.spec import SPACE
 
 if TYPE_CHECKING:
     from mpidl.serving.workers.modules import ModuleModel
@@ -204,8 +204,12 @@ def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ..
 
     Integer inputs get a huge standard deviation, so that they are never outliers.
     """
-    if field.axes:  # requests have the stored axes, of which only the last has statistics
-        is_last = field.axes[-1] not in SPACE
+    if field.permutation:  # requests have the stored axes, so all levels share one scale
+        spread = np.sqrt(np.mean(np.square(field.std)) + np.var(field.mean))
+        center = np.mean(field.mean)
+        field = msgspec.structs.replace(field, mean=(center.item(),), std=(spread.item(),))
+    elif field.axes:  # requests have the stored axes, of which only the last has statistics
+        is_last = field.axes[-1] not in MAP_AXES
         count = field.shape[-1] if is_last else 1
         field = msgspec.structs.replace(field, mean=field.mean[:count], std=field.std[:count])
     return field.mean, (2.0**64,) if field.is_integer else field.std
@@ -265,7 +269,7 @@ class ServedModel:
         datatypes = {"int64": "INT64", "bool": "BOOL"}
         inputs = tuple(
             TensorSpec(
-                f.name, "INT64" if ids else datatypes.get(f.dtype, "FP32"), f.shape, f.missing
+                f.name, "INT64" if ids else datatypes.get(f.dtype, "FP32"), f.shape, f.fill_values
             )
             for f in predictor.spec.features
         )

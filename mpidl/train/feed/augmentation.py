@@ -13,6 +13,8 @@ from mpidl.backend import Array, Workspace, accumulator
 from mpidl.backend.contract.augment import Drawn
 from mpidl.config import ModelConfig
 from mpidl.data import Batch
+from mpidl.data.frames import FrameChoice
+from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError
 from mpidl.modeling.build import add_patch_shape
 from mpidl.modeling.inputs import Inputs
@@ -46,21 +48,11 @@ def augment(
         if is_unsupported:
             remedy = f"remove the section [augment]{advice}"
             raise ConfigError(f"{subject} cannot be augmented", setting="augment", remedy=remedy)
-    spec = inputs.spec
-    label = spec.target.fields
-    target_shape = spec.target.shape if len(label) != 1 else label[0].model_shape
-    scale, shift = (1.0, 0.0) if inputs.scalar is None else inputs.scalar
-    samples = augmentations.Samples(
-        shape=spec.shape,
-        layout=spec.layout,
-        targets="values" if spec.target.classes is None else "classes",
-        target_shape=() if spec.task == "classification" else target_shape,
-        scale=scale,
-        shift=shift,
-        classes=spec.target.classes or 0,
-    )
     _check_channels(chosen, inputs)
-    pipeline = augmentations.Pipeline(chosen, samples, inputs.ops)
+    pipeline = augmentations.Pipeline(chosen, _describe_samples(inputs), inputs.ops)
+    if pipeline.moves_targets and inputs.spec.target.weights:
+        what = "data.spatial_weights belong to fixed points, but [augment] moves the targets"
+        raise ConfigError(what, setting="augment", remedy="remove one of them")
     taken = pipeline.samples
     if taken.window:
         fields = len(taken.space) if taken.has_field_targets else 0
@@ -73,7 +65,30 @@ def augment(
                 raise
             remedy = "omit augment.resized_crop.size, and store that size with mpidl shard --size"
             raise ConfigError(error.what, setting="augment.resized_crop", remedy=remedy) from error
-    return AugmentedInputs(inputs, pipeline, seed)
+    augmented = AugmentedInputs(inputs, pipeline, seed)
+    part = inputs.task.for_part(taken.window) if pipeline.stays_in_patch else None
+    # A target whose last axis is space has statistics by position, which a patch would misplace.
+    if part is not None and getattr(part, "channels", 0) == getattr(inputs.task, "channels", 0):
+        cut = Inputs(part, inputs.model)
+        within = augmentations.Pipeline(chosen, _describe_samples(cut), inputs.ops)
+        augmented.of_patches = AugmentedInputs(cut, within, seed)
+    return augmented
+
+
+def _describe_samples(inputs: Inputs) -> augmentations.Samples:
+    spec = inputs.spec
+    label = spec.target.fields
+    target_shape = spec.target.shape if len(label) != 1 else label[0].model_shape
+    scale, shift = (1.0, 0.0) if inputs.scalar is None else inputs.scalar
+    return augmentations.Samples(
+        shape=spec.shape,
+        layout=spec.layout,
+        targets="values" if spec.target.classes is None else "classes",
+        target_shape=() if spec.task == "classification" else target_shape,
+        scale=scale,
+        shift=shift,
+        classes=spec.target.classes or 0,
+    )
 
 
 def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
@@ -109,7 +124,12 @@ class AugmentedInputs:
     Args:
         inputs: Produces inputs and targets without augmentation.
         seed: Seed of the random transforms.
+
+    Attributes:
+        of_patches: Gives the same results for batches that hold only the patch of each sample.
     """
+
+    of_patches: AugmentedInputs | None = None
 
     def __init__(self, inputs: Inputs, pipeline: augmentations.Pipeline, seed: int) -> None:
         self._inputs = inputs
@@ -121,8 +141,23 @@ class AugmentedInputs:
         mixing = pipeline.mixing
         self._table = None if mixing is None else inputs.ops.to_device(mixing.quantiles)
 
+    def choose_patches(self) -> FrameChoice | None:
+        """Return the patches for a loader that reads only these; None if it must read all."""
+        if self.of_patches is None:
+            return None
+        spec, size = self._inputs.spec, self._pipeline.samples.window
+        fields = [*spec.features, *(spec.target.fields if self._pipeline.moves_targets else ())]
+
+        def starts(samples: Indices, place: tuple[int, int], seed: int) -> Indices:
+            return np.asarray(self._pipeline.locate_patches(samples, self._seed, place[0]))
+
+        return FrameChoice({field.name: field.order[: len(size)] for field in fields}, size, starts)
+
     def stage(self, batch: Batch, low: int, high: int) -> MicroBatch:
         """Return the inputs and targets of samples [low, high) of this rank's batch."""
+        first = self._inputs.spec.features[0]
+        if self.of_patches is not None and batch.arrays[first.name].shape[1:] != first.shape:
+            return self.of_patches.stage(batch, low, high)
         if self._pipeline.mixing is None:
             return self._transform(batch, low, high, self._space)[:2]
         if batch.partner is None:

@@ -46,6 +46,8 @@ class Feed:
     staged: list[Any] = field(default_factory=list, init=False)
 
     def __post_init__(self) -> None:
+        if self.augmented is not None:
+            self.loader.frames = self.augmented.choose_patches()
         if self.inputs.task.draws:
             from mpidl.task.rollout import Rollout
 

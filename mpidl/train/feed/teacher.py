@@ -17,6 +17,7 @@ from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
 from mpidl.data import Reader
 from mpidl.data.admission import DataAccess, manifest_digest
+from mpidl.data.schema.axes import channel_shape
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
@@ -28,7 +29,6 @@ from mpidl.nn.layers.containers import FieldBatch
 from mpidl.nn.model import ModelBackward
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.distill import DistillConfig, DistilledLoss
-from mpidl.task.spec import channel_shape
 
 SETTING = "task.distill"
 

@@ -207,6 +207,18 @@ def follow_defaults(
     return replace(config, defaults=release)
 
 
+def has_former_axes(config: Config, context: Context, file: Path | None) -> bool:
+    """Return whether the run to resume arranges its fields as releases up to 0.7.0. Collective."""
+
+    def read() -> bool:
+        meta, is_new_run = _read_start(config, resumes=True, file=file)
+        if meta is None or is_new_run or not meta.inputs:
+            return False
+        return not ckpt.read_input_spec(meta, config.train.output).has_permutations
+
+    return context.on_root(read, "looking for checkpoints", bool)
+
+
 def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:
     """Return the stored settings of the run to resume; {} if there is no such run."""
     meta, is_new_run = _read_start(config, resumes=True, file=file)

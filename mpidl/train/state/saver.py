@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, get_args
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace as replace_fields
 
 import mpidl
@@ -228,9 +229,12 @@ class Saver:
     def prepare_folder(self, overwrite: bool) -> None:
         """Prepare the output directory for a new run, and write config.json."""
         if self.config.data.read_bytes:  # checked only now: a resumed run keeps its windows
-            sampler, manifest = self._parts.feed.sampler, self._parts.data.train.manifest
+            feed, reader = self._parts.feed, self._parts.data.train
             with self.context.fail_together("sizing the read windows"):
-                check_window_memory(sampler, manifest.sample_bytes, self.context.local_size)
+                size, frames = reader.manifest.sample_bytes, feed.loader.frames
+                if frames is not None and frames.saves_reading(reader, np.zeros(1, np.int64)):
+                    size = frames.count_bytes(reader)
+                check_window_memory(feed.sampler, size, self.context.local_size)
         if self.private is None:  # nothing may be reported about private labels
             warn_if_sorted(self._parts.data.train, self._parts.feed.sampler, self.context)
         self.files.frozen.start()

@@ -327,7 +327,7 @@ def test_slips_with_a_run_are_named(
         ({"x": X[:7]}, "7 samples"),
         ({"x": [[1], [2, 3]]}, "shape"),
         ({"y": None}, "no labels"),
-        ({"x": "nowhere"}, "ndarray"),
+        ({"x": "nowhere", "y": np.arange(3)}, "ndarray"),
         ({"x": "nowhere", "y": "label"}, "nowhere"),
         ({"overwrite": True}, "output="),
     ],

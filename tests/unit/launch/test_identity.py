@@ -11,6 +11,7 @@ from mpidl.errors import ConfigError
 from mpidl.launch import identity
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.files.record import FileEvent, append_event
+from mpidl.launch.files.rules import resolve_rules
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.launch.supervisor.notes import JobNotes
 from tests.support.raising import raises
@@ -37,7 +38,7 @@ def begin(*arguments, **options):
     """Start a job, by default in a new run directory."""
     restart = {"checkpoints": ("out/*",), "restart_args": "{checkpoint}"}
     settings = ScriptLaunch("train.py", arguments, **restart, **options)
-    tracker = CheckpointTracker(settings.create_run_dir())
+    tracker = CheckpointTracker(settings.create_run_dir(), rules=resolve_rules(settings))
     tracker.prepare_job(settings, identify(*arguments))
     return tracker
 

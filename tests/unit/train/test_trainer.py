@@ -134,7 +134,7 @@ def test_an_evaluation_that_is_nan_is_no_best_one(
     """A rollout may diverge at first."""
     scores = iter([math.nan, -3.0, -2.0, math.nan, -2.5])
     found = (Evaluation(-score, SAMPLES, score=score) for score in scores)
-    monkeypatch.setattr("mpidl.train.evaluator.evaluate", lambda *args: next(found))
+    monkeypatch.setattr("mpidl.train.evaluator.evaluate", lambda *args, **options: next(found))
     assert run(folder, context, epochs=9, patience=2).steps == 5 * 5
     assert read_best_score(folder / "run" / "checkpoints") == -2
 

@@ -11,8 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, GridCoordinate, SampleBlocks
+from mpidl.data.schema.field import MAX_CHANNELS
 from mpidl.data.schema.packing import Packing
-from mpidl.data.schema.sequences import PackedArray
+from mpidl.data.schema.sequences import PackedArray, to_utf8
 from mpidl.data.sources.hdf5_attributes import (
     DAMAGED,
     is_placeholder,
@@ -21,6 +22,7 @@ from mpidl.data.sources.hdf5_attributes import (
 )
 from mpidl.data.sources.variables import COORDINATE_ATTRIBUTES, calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
+from mpidl.data.storage.described.slices import to_class_name
 from mpidl.data.storage.hdf5 import kind_of, open_file, trusted_dataset
 from mpidl.files import reading
 
@@ -37,6 +39,21 @@ def read_coordinates(blocks: SampleBlocks, stored: FieldSlice) -> dict[str, Grid
     return common
 
 
+def read_names(blocks: SampleBlocks, stored: FieldSlice, axis: int) -> GridCoordinate | None:
+    """Return the strings that name the positions along an axis of a sample, if all blocks agree."""
+    names = set()
+    for _, dataset in _open_blocks(blocks, stored):
+        try:
+            attached = dataset.dims[stored.stored_axis(axis)][0]
+            scale = trusted_dataset(dataset.file, attached.name, dataset.file.filename)
+            if kind_of(scale.id) != "texts" or scale.ndim != 1 or len(scale) > MAX_CHANNELS:
+                return None
+            names.add(tuple(map(to_class_name, LibraryRows(scale)[:].tolist())))
+        except (*DAMAGED, IndexError):
+            return None
+    return GridCoordinate(PackedArray.of(to_utf8(names.pop()))) if len(names) == 1 else None
+
+
 def read_step_times(blocks: SampleBlocks, stored: FieldSlice) -> tuple[NDArray[Any], str] | None:
     """Return the coordinate of each source number and its calendar; None if a block lacks it."""
     axis = stored.sample_axis if blocks.steps is None else stored.time_axis
@@ -50,6 +67,8 @@ def read_step_times(blocks: SampleBlocks, stored: FieldSlice) -> tuple[NDArray[A
         attributes = scale[1].attributes
         calendar = calendar_of(attributes)
         times = to_seconds(scale[1].values.values, attributes.get("units", ""), calendar)
+        if picked := dict(stored.picks).get(axis):
+            times = times[picked.values]
         places = blocks.locate(np.arange(*blocks.starts[block : block + 2]))
         parts.append(times[places.rows if blocks.steps is None else places.steps])
     return np.concatenate(parts), calendar

@@ -13,11 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.description import GridCoordinate, SampleBlocks, SampleOrigins
-from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
-from mpidl.data.sources.axes import sample_axis
-from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates, read_step_times
+from mpidl.data.sources.layout.dates import read_coordinate_times
+from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates
 from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, read_values
@@ -64,7 +64,7 @@ def describe_origins(source: Source) -> SampleOrigins | None:
     numbers = source.numbers
     times = None
     calendar = places.calendar
-    if (coordinate := _read_sample_times(source, places)) is not None:
+    if (coordinate := read_coordinate_times(source)) is not None:
         times, calendar = coordinate
     if (windows := places.windows) is not None and numbers is not None:
         lasts = windows.positions(numbers)
@@ -109,19 +109,6 @@ def _is_short_string(value: object) -> bool:
     return isinstance(value, str | bytes) and len(value) <= MAX_ID_LENGTH
 
 
-def _read_sample_times(source: Source, places: SourcePlaces) -> tuple[NDArray[Any], str] | None:
-    """Return the time coordinate of an HDF5 file by source number, and its calendar."""
-    for name, known in source.metadata.items():
-        axes = (source.plan or OPEN).array(name).axes
-        along = sample_axis(axes)
-        is_timed = places.blocks.steps or (along is not None and axes[along] == "time")
-        if is_timed and (stored := known.get("slice")):
-            with suppress(MpidlError):  # such as a missing cftime, which training does not need
-                if times := read_step_times(known["blocks"], stored):
-                    return times
-    return None
-
-
 def _window_times(windows: WindowPlaces, times: NDArray[Any], lasts: Indices) -> NDArray[Any]:
     """Return the time of each label, or of each step if there are no labels."""
     if windows.ahead is None:
@@ -158,4 +145,20 @@ def _describe_grid(
             names = tuple(axis if axis in ("y", "x") else "" for axis in field.axis_names or ())
         if any(names) and len(names) == len(field.shape) and not field.ragged:
             dimensions[name] = tuple(zip(names, field.shape, strict=True))
-    return dimensions, coordinates
+    for known in source.metadata.values():
+        coordinates |= known.get("picked", {})
+    return _without_clashes(source, dimensions), coordinates
+
+
+def _without_clashes(
+    source: Source, dimensions: dict[str, tuple[tuple[str, int], ...]]
+) -> dict[str, tuple[tuple[str, int], ...]]:
+    """Remove an axis's name from the fields that lack the selection that another field has."""
+    picked = {name: known.get("picked", {}) for name, known in source.metadata.items()}
+    changed = {dimension for each in picked.values() for dimension in each}
+    return {
+        name: tuple(
+            ("" if d in changed and d not in picked.get(name, ()) else d, n) for d, n in axes
+        )
+        for name, axes in dimensions.items()
+    }

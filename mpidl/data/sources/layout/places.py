@@ -28,6 +28,7 @@ class WindowPlaces:
         selected: The steps that --rows selects.
         ahead: The forecast horizon; None if the windows have no labels.
         interval: The usual time between steps.
+        has_omissions: Whether options leave out further steps.
     """
 
     numbers: Indices
@@ -37,6 +38,7 @@ class WindowPlaces:
     ahead: int | None
     times: NDArray[Any] | None = None
     interval: float = 0.0
+    has_omissions: bool = False
 
     def positions(self, numbers: Indices) -> Indices:
         """Return the position among the ordered steps of some source numbers."""

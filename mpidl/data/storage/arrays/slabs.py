@@ -57,6 +57,20 @@ class SlabArray:
 
         return SlabArray(dataset.shape, dataset.dtype, dataset.chunks or (), read_box)
 
+    def picked(self, axis: int, positions: Indices) -> SlabArray:
+        """Return the array that has only some positions along an axis, in the given order."""
+        if axis >= len(self.shape):
+            raise ValueError(f"{self.shape} has no axis {axis}")
+
+        def read_box(box: Box) -> NDArray[Any]:
+            wanted = positions[box[axis].start : box[axis].stop]
+            distinct, inverse = np.unique(wanted, return_inverse=True)
+            values = self.take(axis, distinct, {n: r for n, r in enumerate(box) if n != axis})
+            return values if np.array_equal(distinct, wanted) else values.take(inverse, axis)
+
+        shape = (*self.shape[:axis], len(positions), *self.shape[axis + 1 :])
+        return SlabArray(shape, self.dtype, self.chunks, read_box)
+
     def read(self, limits: Mapping[int, range]) -> NDArray[Any]:
         """Return the array, with some axes limited to a range."""
         for axis, span in limits.items():

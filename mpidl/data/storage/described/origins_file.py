@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from mpidl.data.schema.description import SampleOrigins
-from mpidl.data.schema.manifest import VERSION, Manifest
+from mpidl.data.schema.manifest import Manifest, described_version
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
 from mpidl.migrations.stamps import add_version, check_version
@@ -31,7 +31,8 @@ def save_origins(folder: Path, origins: SampleOrigins, seal: SealingKey | None) 
 
 def with_origins(manifest: Manifest, digest: str) -> Manifest:
     """Return the manifest with the result of `save_origins`."""
-    return msgspec.structs.replace(manifest, version=VERSION, origins=digest)
+    version = described_version(manifest.plan)
+    return msgspec.structs.replace(manifest, version=version, origins=digest)
 
 
 def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -85,31 +86,38 @@ class SliceReader:
         sizes = np.empty((0, len(field.axes)), np.int64)
         return Ragged(np.empty((0, *field.row_shape), field.dtype), sizes, field.axes)
 
-    def read_frames(self, numbers: Indices, axis: int, starts: Indices, out: NDArray[Any]) -> None:
-        """Read as many positions along one axis of each sample as `out` has, from `starts` on."""
-        length = out.shape[1 + axis]
-        stored_axis = self.stored.stored_axis(axis)
+    def read_boxes(
+        self, numbers: Indices, axes: Sequence[int], starts: Indices, out: NDArray[Any]
+    ) -> None:
+        """Read as many positions along some axes of each sample as `out` has.
+
+        Args:
+            starts: (samples, axes), the first position of each.
+        """
+        lengths = {self.stored.stored_axis(axis): out.shape[1 + axis] for axis in axes}
 
         def visit(array: SlabArray, block: int, at: Indices, rows: Indices, steps: Indices) -> None:
             for n, position in enumerate(at):
-                limits = {stored_axis: range(starts[position], starts[position] + length)}
+                spans = zip(lengths.items(), starts[position].tolist(), strict=True)
+                limits = {axis: range(start, start + length) for (axis, length), start in spans}
                 ((_, values),) = self._read_block(array, block, rows[[n]], steps[[n]], limits)
-                out[position] = values[0]
+                out[position] = values.reshape(out.shape[1:])
 
         self._visit_blocks(numbers, visit)
 
-    def saves_reading(self, number: int, axis: int, length: int) -> bool:
-        """Return whether the chunks of a sample make `read_frames` cheaper than whole samples."""
+    def saves_reading(self, number: int, lengths: Mapping[int, int]) -> bool:
+        """Return whether the chunks make boxes with these lengths cheaper than whole samples."""
         stored = self.stored
         if stored.pad is not None or stored.coding:
             return False
         block = int(self.blocks.locate(np.array([number])).blocks[0])
         with self.use_file(self.blocks.file(block)) as file, self._open(file, block) as array:
-            along = stored.stored_axis(axis)
-            if along >= len(array.shape) or not array.chunks:
-                return along < len(array.shape)
+            along = {stored.stored_axis(axis): length for axis, length in lengths.items()}
+            if max(along) >= len(array.shape) or not array.chunks:
+                return max(along) < len(array.shape)
             rows = 1 if stored.sample_axis is None else array.chunks[stored.sample_axis]
-            return rows == 1 or rows * (length + array.chunks[along] - 1) < array.shape[along]
+            touched = (min(1, (n + array.chunks[a] - 1) / array.shape[a]) for a, n in along.items())
+            return rows == 1 or rows * math.prod(touched) < 1
 
     def _visit_blocks(self, numbers: Indices, visit: _Visit) -> None:
         places = self.blocks.locate(numbers)
@@ -130,6 +138,8 @@ class SliceReader:
         has_many = self.blocks.groups is not None
         try:
             with file.open_array(path, self.stored, self.threads, has_many=has_many) as array:
+                for axis, positions in self.stored.picks:
+                    array = array.picked(axis, positions.values)
                 yield array
         except (ValueError, IndexError, TypeError) as error:
             raise DataError(

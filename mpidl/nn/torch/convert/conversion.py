@@ -15,6 +15,7 @@ from mpidl.errors import ConfigError
 from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.layers.containers import Identity
 from mpidl.nn.model import Model, declare_layers
+from mpidl.nn.specs import has_channels_second
 from mpidl.nn.torch.convert import attention, axes, images, joins, recurrent, unary
 from mpidl.nn.torch.convert.attention import join_products, spell_sums
 from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, arrange, last, plain
@@ -31,7 +32,7 @@ from mpidl.nn.torch.convert.weights import (
     by_name,
     state_of,
 )
-from mpidl.nn.torch.tensors import SPATIAL, Arguments, to_tensor
+from mpidl.nn.torch.tensors import Arguments, to_tensor
 from mpidl.nn.verify.attributes import HOOKS, user_hooks
 
 Operation = Callable[[TracedOperation], Counterpart]
@@ -170,7 +171,7 @@ def _needed(first: TracedCall, last: TracedCall) -> list[TracedCall]:
 
 def _usual(call: TracedCall) -> Any:
     """Return the layout of a model's input or output: channels last for images and fields."""
-    return last(call.shape) if len(call.size) >= SPATIAL else plain(call.shape)
+    return last(call.shape) if has_channels_second(len(call.size) - 1) else plain(call.shape)
 
 
 class Converted:

@@ -31,7 +31,7 @@ def test_only_the_windows_are_read(run, name):
     write_arrays("a.h5", arrays)
     run(f"{command} a.h5 --out data")
     folder = "data/train" if name == "split" else "data"
-    choice = frames.FrameChoice({"u": 0}, 3, None)
+    choice = frames.FrameChoice({"u": (0,)}, (3,), None)
     samples = np.array([12, 3, 0, 3, 9])
     starts = np.array([37, 0, 5, 20, 8])
     with Mixture([Reader(folder), Reader(folder)]) as reader:

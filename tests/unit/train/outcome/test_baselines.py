@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from mpidl.data.storage.reader import Reader
-from mpidl.modeling.baselines import fitting
 from mpidl.modeling.baselines.ridge import PENALTIES, fit_ridge
 from tests.support.training.outcome import (
     LEVELS,
@@ -158,7 +157,7 @@ def test_a_rollout_is_compared_at_each_lead_time():
 def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
     y = np.arange(4000, dtype="f4")
     shard_arrays({"x": np.c_[y, y], "y": y}, 3990)
-    monkeypatch.setattr(fitting, "MAX_SAMPLES", 256)
+    monkeypatch.setattr("mpidl.data.loading.survey.MAX_SAMPLES", 256)
     counts, read = [], Reader.read
 
     def counted(reader, pieces, *args, **options):

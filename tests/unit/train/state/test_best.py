@@ -42,7 +42,7 @@ def rare(tmp_path: Path, context: Any, monkeypatch: pytest.MonkeyPatch) -> Path:
 def play(monkeypatch: pytest.MonkeyPatch, skip: int = 0) -> None:
     scores = iter(SCORES[skip:])
 
-    def evaluate(model: Any, loss: Any, inputs: Any, *args: Any) -> Evaluation:
+    def evaluate(model: Any, loss: Any, inputs: Any, *args: Any, **options: Any) -> Evaluation:
         accuracy, f1 = next(scores)
         metrics = {"accuracy": accuracy, "macro_f1": f1}
         return Evaluation(1 - f1, SAMPLES, metrics, inputs.task.score(1 - f1, metrics))

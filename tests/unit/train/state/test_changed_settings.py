@@ -90,7 +90,9 @@ REFUSED = [
 OF_EACH_JOB = (
     *("stage.", "parallel.", "checkpoint.", "backend.", "security.", "fault.", "sync.", "augment."),
     *("train.output", "train.log_every", "train.shares", "train.trace", "train.callbacks"),
-    "train.validate_every",
+    *("train.validate_every", "train.baselines", "train.report_samples"),
+    "defaults",  # a resumed run keeps the checkpoint's
+    *("data.named_axes", "data.share_scales", "data.spatial_weights", "data.tile"),  # of fields
     "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),
     *("data.weights", "data.collate", "data.ragged", "data.source", "data.code"),

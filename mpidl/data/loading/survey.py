@@ -1,0 +1,43 @@
+"""Reads a bounded and evenly spread sample of the training data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import closing
+
+from mpidl.data.admission import readers_of
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.ranges import Ranges, split_ranges, spread_ranges
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+
+MAX_SAMPLES = 20_000
+MAX_FILES = 256  # or HDF5 groups, each of which takes a call to open
+PIECES = 64  # contiguous ranges, so that sorted data contribute all their parts
+
+
+def read_survey(
+    training: Reader | Mixture, names: list[str], max_values: int, min_samples: int
+) -> Iterator[tuple[Reader | Mixture, Ranges, Arrays]]:
+    """Yield a reader, some of its ranges, and their unchecked values. Not collective.
+
+    Args:
+        max_values: Of all samples together, unless that leaves fewer than `min_samples`.
+    """
+    # These readers have whole samples and need no MPI, whatever the run's readers do.
+    readers = [reader.reopen(names) for reader in readers_of(training)]
+    with closing(readers[0] if len(readers) == 1 else Mixture(readers)) as reader:
+        size = sum(math.prod(field.shape) for field in reader.fields.values())
+        files = sum(_count_files(part.manifest) for part in readers)
+        count = min(MAX_SAMPLES, max_values // size, MAX_FILES * len(reader) // files)
+        ranges = spread_ranges(len(reader), max(count, min_samples), PIECES)
+        for piece in split_ranges(ranges, max(1, max_values // size)):
+            yield reader, [piece], reader.read([piece])
+
+
+def _count_files(manifest: Manifest) -> int:
+    if manifest.table:
+        return max(blocks.files.length for blocks in manifest.table.blocks)
+    return sum(len(shard.groups or [""]) for shard in manifest.shards)

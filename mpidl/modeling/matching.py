@@ -1,0 +1,203 @@
+"""Builds a run's task together with its model, and describes the shapes that they agree on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.data.admission import readers_of
+from mpidl.data.schema.axes import MAP_AXES, channel_shape
+from mpidl.data.schema.field import Field, Statistics
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
+from mpidl.log import logger, route_messages
+from mpidl.modeling.arrangement import arrange_fields, find_volumes, takes_maps
+from mpidl.modeling.inputs import choose_fields, choose_task
+from mpidl.modeling.levels import find_unmeasured, measure_levels
+from mpidl.nn import Model
+from mpidl.nn.frozen import TORCH
+from mpidl.nn.losses.base import squeeze
+from mpidl.nn.specs import to_torch_order
+from mpidl.task import FieldSpec, Task
+from mpidl.task.rollout import Rollout
+
+Levels = Mapping[str, Statistics]
+AS_STORED = "data.named_axes = false keeps the axes as they are stored"
+
+
+def measure_run_levels(config: Config, reader: Reader | Mixture, context: Context) -> Levels:
+    """Return the statistics by level that `data.named_axes` needs. Collective."""
+
+    def measure() -> dict[str, Statistics]:
+        arranged = arrange_fields(config, *choose_fields(reader.manifest, config), volumes=False)
+        unmeasured = find_unmeasured(arranged, reader.manifest.fields)
+        return measure_levels(reader, unmeasured) if unmeasured else {}
+
+    if not config.data.named_axes:
+        return {}
+    return context.on_root(measure, "measuring the levels", dict[str, Statistics])
+
+
+def build_task_and_model(
+    config: Config, reader: Reader | Mixture, levels: Levels, build: Callable[[Task], Model]
+) -> tuple[Task, Model]:
+    """Return the task and the result of `build` for it.
+
+    A field without a named channel axis has its channels last, unless the module shows that this
+    axis is space: it fails, or it returns that axis in the place of the first spatial one.
+    """
+    manifest, first = reader.manifest, readers_of(reader)[0]
+    features, labels = choose_fields(manifest, config)
+    volumes = find_volumes(config, features, labels)
+    task = choose_task(manifest, config, first, levels=levels)
+
+    def build_for_volumes() -> tuple[Task, Model] | None:
+        with suppress(ConfigError):
+            with route_messages(None):
+                other = choose_task(manifest, config, first, levels=levels, volumes=True)
+            return other, build(other)
+        return None
+
+    try:
+        built = task, build(task)
+    except ConfigError as error:
+        if volumes and (corrected := build_for_volumes()):
+            return corrected
+        raise _with_setting(error, config, features, labels) from error
+    if volumes and _moves_last_axis(*built, is_certain=bool(config.data.named_axes)):
+        built = build_for_volumes() or built
+    _note_arrangement(*built, config, features, labels)
+    return built
+
+
+def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool:
+    """Return whether a module for cubes takes the axis that mpidl passes second for space."""
+    shape, output = task.spec.features[0].shape, model.ends.output_shape
+    if model.layers[0].kind != TORCH or len(set(shape)) > 1 or output[:-1] != shape:
+        return False
+    if is_certain:
+        return True
+    # The module may move that axis back itself. Only a box tells.
+    box = (*shape[:-1], 2 * shape[-1])
+    if not task.spec.apart and len(task.spec.features) == 1:
+        with suppress(ConfigError):
+            return model.layers[0].output_shape(box)[:-1] == to_torch_order(box)
+    logger.status(
+        f"warning: the module gets the last axis of {task.spec.feature_names!r} second, as "
+        "channels, but the label keeps its order; if all axes are space, set data.named_axes = true"
+    )
+    return False
+
+
+def _would_change(
+    config: Config, features: Mapping[str, Field], labels: Mapping[str, Field]
+) -> list[str]:
+    """Return the fields that `data.named_axes = true` would arrange or normalize differently."""
+    by_names = replace(config, data=replace(config.data, named_axes=True))
+    now = arrange_fields(config, features, labels, volumes=False)
+    named = arrange_fields(by_names, features, labels, volumes=False)
+    unmeasured = find_unmeasured(named, {**features, **labels})
+    changed = []
+    for name, axes in named.items():
+        is_moved = name not in now and axes.order != tuple(sorted(axes.order))
+        is_last_space = name not in now and len(axes.space) == len(axes.shape) > 2
+        if name in unmeasured or is_moved or is_last_space:
+            changed.append(name)
+    return changed
+
+
+def _with_setting(
+    error: ConfigError, config: Config, features: Mapping[str, Field], labels: Mapping[str, Field]
+) -> ConfigError:
+    """Add the setting that changes the shapes to the remedy of a shape error."""
+    if error.setting not in ("model", "model.name"):
+        return error
+    axes = [set(field.axis_names or ()) for field in features.values()]
+    has_steps = any("time" in names and not names.isdisjoint(MAP_AXES) for names in axes)
+    if has_steps and not takes_maps(config) and config.task.name != "rollout":
+        advice = 'data.layout = "axes" turns time steps into channels'
+    elif config.data.named_axes and arrange_fields(config, features, labels, volumes=False):
+        advice = AS_STORED
+    elif not config.data.named_axes and _would_change(config, features, labels):
+        advice = "data.named_axes = true arranges the axes by their names"
+    else:
+        return error
+    return error.replace(remedy=f"{error.remedy}; {advice}")
+
+
+def _note_arrangement(
+    task: Task,
+    model: Model,
+    config: Config,
+    features: Mapping[str, Field],
+    labels: Mapping[str, Field],
+) -> None:
+    spec, output = task.spec, model.ends.output_shape
+    space = task.input_shape[:-1]
+    is_cube = len(space) > 2 and len(set(space)) == 1 and model.layers[0].kind == TORCH
+    if is_cube and output == space == squeeze(spec.target.shape):
+        logger.status(
+            "warning: the module returns a volume without a channel axis, so its first spatial "
+            "axis is taken for the channels and moved last; return (n, 1, ...)"
+        )
+    if config.data.named_axes is not None:
+        return
+    if moved := [f.name for f in (*spec.features, *spec.target.fields) if f.permutation]:
+        logger.info(
+            f"the axes of {', '.join(map(repr, moved))} are arranged so that inputs and labels "
+            f"match, unlike in 0.7.0; {AS_STORED}"
+        )
+    elif changed := _would_change(config, features, labels):
+        logger.info(
+            'defaults = "0.8" at the top of the settings would give a new run data.named_axes = '
+            f"true, which arranges and normalizes {changed[0]!r} by the names of its axes "
+            "(docs/reference/settings.md#defaults)"
+        )
+
+
+def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> str:
+    """Return the shapes and axes that the model gets and returns; "" if they are plain vectors."""
+    spec = task.spec
+    if len(task.input_shape) < 2 and not spec.apart:
+        return ""
+    is_module = model.layers[0].kind == TORCH
+
+    def describe(shape: tuple[int, ...], field: FieldSpec | None, last: str = "channel") -> str:
+        names = _name_axes(task, field, fields, len(shape), last) if field else ()
+        sizes = [f"{n} {size}".strip() for n, size in zip(names or [""] * 32, shape, strict=False)]
+        return f"({', '.join(['n', *(to_torch_order(tuple(sizes)) if is_module else sizes)])})"
+
+    inputs = describe(task.input_shape, spec.features[0])
+    if spec.apart:
+        shapes = zip(spec.features, spec.fields.values(), strict=True)
+        inputs = ", ".join(f"{field.name} {describe(shape, field)}" for field, shape in shapes)
+    target = next(iter(spec.target.fields or spec.features))
+    last = "class" if spec.target.classes else "channel"
+    return f"shapes: the model gets {inputs} and returns " + describe(
+        model.ends.output_shape, target, last
+    )
+
+
+def _name_axes(
+    task: Task, field: FieldSpec, fields: Mapping[str, Field], rank: int, last: str
+) -> tuple[str, ...]:
+    """Return the meaning of each axis of a channels-last sample of this rank; () if unknown."""
+    stored: tuple[str, ...] = fields[field.name].axis_names or ()
+    if not stored:
+        return ()
+    if isinstance(task, Rollout):
+        names = [stored[axis] for axis in task.order_of(field.name)[1:]]
+        return (*names[: rank - 1], last)
+    if field.axes:
+        axes = field.arrangement
+        merged = [stored[n] for n in axes.order[len(axes.space) :]]
+        names = [*(stored[n] for n in axes.spatial_axes), "*".join(merged) or last]
+    else:
+        has_added = len(channel_shape(field.shape, task.spec.layout)) > len(stored)
+        names = [*stored, last] if has_added or last == "class" else [*stored]
+    return tuple(names) if len(names) == rank else ()
