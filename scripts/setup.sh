@@ -225,7 +225,8 @@ locked_packages() {  # locked_packages LOCK NAME: install them; NAME is that of 
 }
 
 compile_bytecode() {  # compile_bytecode FOLDER: on all cores; else each rank of a first job does it
-    local rare='.*/tests?|Cython|pip|setuptools|pygments/lexers|torch/testing/_internal|paddle|mlflow'
+    local rare='.*/tests?|Cython|pip|setuptools|pygments/lexers|torch/testing/_internal'
+    rare+='|paddle|mlflow'
     rare+='|transformers/models/(?!auto).*|wandb|openai|astropy|ase|Bio|nibabel|pydicom'
     "$VENV/bin/python" -m compileall -q -j 0 -x "site-packages/($rare)/" "$1" >/dev/null || true
 }

@@ -21,6 +21,7 @@ FREE = {"LICENSE"}
 BACK_REFERENCES = [
     ("cli.key_actions", "cli.keys"),  # the types of the actions' arguments
     ("comm.nodes.handshake", "comm.context"),  # the type of the context that calls it
+    ("config.defaults", "config.load"),  # the type of the configuration that it completes
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
     ("data.sources.source", "data.sources.series_windows"),  # a source refers to its series

@@ -50,7 +50,8 @@ def times(count, hours=6):
 def draw_array(rng, samples=6):
     """Return a variable with time, 1 to 3 spatial axes and perhaps levels, in a random order."""
     space = SPACES[rng.integers(3)]
-    sizes = dict(zip(space, [4] * 3 if rng.random() < 0.5 else rng.permutation([3, 4, 5])))  # noqa: B905
+    lengths = [4] * 3 if rng.random() < 0.5 else rng.permutation([3, 4, 5])
+    sizes = dict(zip(space, lengths, strict=False))
     grid = {name: np.arange(size) * 2.5 + 10 for name, size in sizes.items()}
     if "lat" in grid and rng.random() < 0.5:
         grid["lat"] = grid["lat"][::-1]
