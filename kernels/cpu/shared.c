@@ -63,7 +63,8 @@ typedef struct {
     int64_t pid;
     int64_t is_direct_faster; /* as measured by rank 0 */
     int64_t place[2];         /* offset in common memory, or -1; for even and odd turns */
-    char pad[48];
+    uint64_t token;           /* the word at `address` during the probe */
+    char pad[40];
 } rank_line;
 
 /* A call of MPI_Iprobe. Calling it lets MPI progress pending messages, which a rank that this rank
@@ -492,27 +493,29 @@ static int blocks_direct(node_state *node, const request *call) {
     return wait_all(node, 3) | status;
 }
 
-/* Return whether this rank can read the memory of all other ranks. Collective. The status lines
- * must be zero before the first call. */
-int mpidl_shared_probe(node_state *node) {
-    uint64_t word = 0x6d7069646cu, copy = 0;
-    int status = OK;
-    node->lines[node->rank]->pid = getpid();
-    node->lines[node->rank]->address = (uint64_t)&word;
-    node->turn++;
-    if (arrive(node, (call_signature){0, 0}, 0)) return 0;
-    for (int64_t r = 0; r < node->size && !status; r++) {
-        status =
-            fetch(node, r, (char *)&copy, node->lines[r]->address, sizeof copy) || copy != word;
-    }
-    publish(node, 3);
-    return (wait_all(node, 3) | status) == OK;
-}
-
 static int64_t nanoseconds(void) {
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC, &now);
     return now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+/* Return whether this rank can read the memory of all other ranks. Collective. The status lines
+ * must be zero before the first call. Each rank has a word of its own: in separate PID namespaces,
+ * a peer's PID and address can name this very process. */
+int mpidl_shared_probe(node_state *node) {
+    uint64_t word = (uint64_t)nanoseconds() << 16 | (uint64_t)node->rank, copy = 0;
+    int status = OK;
+    node->lines[node->rank]->pid = getpid();
+    node->lines[node->rank]->address = (uint64_t)&word;
+    node->lines[node->rank]->token = word;
+    node->turn++;
+    if (arrive(node, (call_signature){0, 0}, 0)) return 0;
+    for (int64_t r = 0; r < node->size && !status; r++) {
+        status = fetch(node, r, (char *)&copy, node->lines[r]->address, sizeof copy);
+        status |= copy != node->lines[r]->token;
+    }
+    publish(node, 3);
+    return (wait_all(node, 3) | status) == OK;
 }
 
 /* Run the faster path, or time one of the two if that is not yet known. All ranks take the same

@@ -21,6 +21,7 @@ from mpidl.comm.context import Context
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest
 from mpidl.errors import DataError
+from mpidl.files.decoding import decode_tree
 from mpidl.task import FieldSpec, InputSpec
 
 
@@ -36,7 +37,7 @@ class Earlier:
             self._file = ckpt.find(path)
             with open_checkpoint(self._file) as checkpoint:
                 meta = read_meta(checkpoint, self._file)
-            self.spec = msgspec.convert(meta.inputs, InputSpec)
+            self.spec = decode_tree(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings
 
     def wish(self, wish: SampleOptions) -> SampleOptions:

@@ -20,6 +20,7 @@ from mpidl.checkpoint.retention import list_checkpoints, rename_checkpoint, step
 from mpidl.environment import SAVED
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files import sharedfs, write_file
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
 
@@ -86,7 +87,7 @@ class Restarts(msgspec.Struct, frozen=True):
 def read_restarts(folder: Path) -> Restarts:
     """Return the restart count of a checkpoint directory; zero if it is unreadable."""
     try:
-        return msgspec.json.decode((folder / NAME).read_bytes(), type=Restarts)
+        return decode_json((folder / NAME).read_bytes(), Restarts)
     except (OSError, *UNDECODABLE):
         return Restarts()
 
@@ -149,7 +150,7 @@ class Attempts(msgspec.Struct, frozen=True):
 def read_attempts(folder: Path) -> Attempts:
     """Return the attempt count of a checkpoint directory; zero if it is unreadable."""
     try:
-        return msgspec.json.decode((folder / ATTEMPTS).read_bytes(), type=Attempts)
+        return decode_json((folder / ATTEMPTS).read_bytes(), Attempts)
     except (OSError, *UNDECODABLE):
         return Attempts()
 

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from mpidl.errors import ConfigError
+from mpidl.files.decoding import decode_tree
 from mpidl.options import MebiBytes, Positive
 from mpidl.parallel.mesh import Mesh
 from mpidl.performance.machine import Machine
@@ -188,7 +189,7 @@ def _read_settings(facts: RunFacts) -> _Settings:
     if split := [name for name in axes if facts.settings.get(name, 1) != 1]:
         raise _error(f"{facts.folder} uses model parallelism ({split[0]})", remedy)
     try:
-        return msgspec.convert(facts.settings, _Settings)
+        return decode_tree(facts.settings, _Settings)
     except msgspec.ValidationError as error:
         raise _error(f"cannot model the settings of {facts.folder}: {error}", remedy) from error
 

@@ -18,6 +18,7 @@ from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.origin import JobOrigin, Text
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files import reading
+from mpidl.files.decoding import decode_json
 from mpidl.options import Place
 from mpidl.security.signing.envelope import AGAIN, IN_TOTO, MOST_BYTES, Envelope
 from mpidl.security.signing.signer import Signer
@@ -195,7 +196,7 @@ def open_bundle(path: Path, trusted: TrustedSigners) -> tuple[Provenance, Signat
     envelope = Envelope.decode(raw.removesuffix(b"\n"), str(path))
     signatory = trusted.verify(envelope, IN_TOTO, str(path))
     try:
-        return msgspec.json.decode(envelope.payload, type=Provenance), signatory
+        return decode_json(envelope.payload, Provenance), signatory
     except (ValueError, RecursionError) as error:
         raise SecurityError(
             "is not the provenance bundle of a training run", file=path, remedy=AGAIN

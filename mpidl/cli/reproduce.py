@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from mpidl.cli.arguments import Overrides, TrustedFiles
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import Context, init
+from mpidl.files.decoding import decode_json
 from mpidl.log import current_writer, logger, print_line, print_messages
 from mpidl.storage.settings import open_channel, site_security
 
@@ -92,7 +93,7 @@ def _read(args: ReproduceCommand, context: Context) -> Provenance:
         return msgspec.json.encode(provenance), signatory.name
 
     encoded, name = context.on_root(read, f"reading {args.bundle}", tuple[bytes, str])
-    provenance = msgspec.json.decode(encoded, type=Provenance)
+    provenance = decode_json(encoded, Provenance)
     logger.status(
         f"step {provenance.chosen.step} of {provenance.subject[0].name}, signed by {name}"
     )

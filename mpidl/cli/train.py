@@ -324,6 +324,8 @@ def describe_report(report: dict[str, Any]) -> str:
     parts = []
     if report.get("sent_bytes", 0) >= MIB:
         parts.append(f"{report['sent_bytes'] / MIB:,.1f} MiB sent by a rank")
+    if report.get("link_bytes", 0) >= MIB:
+        parts.append(f"about {report['link_bytes'] / MIB:,.1f} MiB on the first node's link")
     if "shard_bytes" in report:
         parts.append(
             f"a rank holds {report['parameter_bytes'] / MIB:,.2f} MiB of parameters, "

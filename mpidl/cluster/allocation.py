@@ -27,6 +27,7 @@ from mpidl.cluster.work import SavedWork
 from mpidl.compat import differences
 from mpidl.environment import job_id
 from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
+from mpidl.files.decoding import decode_json
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult, decide_restart
@@ -94,7 +95,7 @@ class SupervisorState(msgspec.Struct, frozen=True):
 def read_supervisor_state(notes: JobNotes) -> SupervisorState | None:
     """Return the state that an earlier allocation has left, if any."""
     with suppress(*UNDECODABLE):
-        return msgspec.json.decode(notes.read("attempts") or "", type=SupervisorState)
+        return decode_json(notes.read("attempts") or "", SupervisorState)
     return None
 
 

@@ -11,6 +11,7 @@ import msgspec
 from mpidl.environment import JOBS
 from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sharedfs, write_file
+from mpidl.files.decoding import decode_json
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import FormatStamp, add_version, check_version
@@ -141,7 +142,7 @@ def load_records() -> Iterator[Submission]:
             with open(path, "rb") as file:
                 raw = file.read(LONGEST)
             check_version(raw, "job record", path)
-            yield msgspec.json.decode(raw, type=Submission)
+            yield decode_json(raw, Submission)
         except DataError as error:
             logger.notice(f"{path} is skipped: {error.what}; {error.remedy}")
         except (OSError, *UNDECODABLE) as error:

@@ -145,10 +145,16 @@ class Window:
         self.win = allocate(count * self.dtype.itemsize, self.dtype.itemsize, MPI.INFO_NULL, comm)
         if count:
             np.frombuffer(self.win.tomemory(), self.dtype)[...] = 0
-        comm.Barrier()
         self.win.Lock_all()
+        self._synchronize()
         self._open = True
         mpi.before_finalize(self.free)
+
+    def _synchronize(self) -> None:
+        """Make each rank's direct stores visible to all ranks. Collective."""
+        self.win.Sync()
+        self.comm.Barrier()
+        self.win.Sync()
 
     def shared_memory(self, rank: int) -> NDArray[Any]:
         """Return a direct (count,) view of the memory of `rank`. Requires `shared=True`."""

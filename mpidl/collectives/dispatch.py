@@ -32,6 +32,7 @@ from mpidl.comm.journal import ALGORITHM, algorithm_words, latest
 from mpidl.comm.transport import CHUNK, current_stream, host_view, in_chunks, is_device
 from mpidl.environment import TUNE
 from mpidl.errors import UNDECODABLE
+from mpidl.files.decoding import decode_json
 
 TABLE_VERSION = 1
 SHORT, LONG = 64 << 10, 1 << 20  # bytes
@@ -69,7 +70,7 @@ def load_table(path: Path) -> dict[str, list[tuple[int, str]]]:
         another version.
     """
     try:
-        table = msgspec.json.decode(path.read_bytes(), type=_Table)
+        table = decode_json(path.read_bytes(), _Table)
     except (OSError, *UNDECODABLE):
         return {}
     if table.version == TABLE_VERSION:
@@ -121,19 +122,20 @@ def choose(
     if nbytes <= SHORT and not tcp:
         return "native"
     if shared and count < size:
-        return "hierarchical" if _suits_ring(nbytes, count) else "hierarchical_rabenseifner"
-    is_long = nbytes >= LONG or (tcp and is_uneven)
-    return "ring" if is_long and _suits_ring(nbytes, size) else "rabenseifner"
+        return "hierarchical" if _suits_ring(nbytes, count, tcp) else "hierarchical_rabenseifner"
+    is_long = nbytes >= LONG or tcp or is_uneven
+    return "ring" if is_long and _suits_ring(nbytes, size, tcp) else "rabenseifner"
 
 
-def _suits_ring(nbytes: int, members: int) -> bool:
+def _suits_ring(nbytes: int, members: int, tcp: bool) -> bool:
     """Return whether a message is large enough for a ring all-reduce on `members` ranks.
 
     A ring needs 2 (members - 1) rounds, so its latency dominates for small messages. At the
     thresholds, the cost model gives `ring` and `rabenseifner` about equal times at 100 Gbit/s. If
     `members` is not a power of two, `rabenseifner` sends twice as much, so the threshold is lower.
+    It is lower over TCP too, where each change of the partner leaves the link idle for a while.
     """
-    block = UNEVEN_RING_BLOCK if members & (members - 1) else RING_BLOCK
+    block = UNEVEN_RING_BLOCK if tcp or members & (members - 1) else RING_BLOCK
     return members <= SMALL_RING or nbytes >= members * block
 
 

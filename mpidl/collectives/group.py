@@ -127,6 +127,7 @@ class Group(Activity):
         checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
+        subgroups: Groups that are freed with this one.
     """
 
     def __init__(self, comm: MPITypes.Comm, *, name: str = "world") -> None:
@@ -145,6 +146,7 @@ class Group(Activity):
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
         self.scratch = Scratch()
+        self.subgroups: list[Group] = []
 
     def _connect(self, comm: MPITypes.Comm) -> None:
         MPI = mpi.load()
@@ -250,6 +252,8 @@ class Group(Activity):
         global _latest
         _latest = (None, None)
         self.forget()
+        while self.subgroups:
+            self.subgroups.pop().free()
         if self.shared is not None:
             self.shared.free()
         for route in self._routes.values():

@@ -23,6 +23,7 @@ from msgspec.msgpack import Ext
 from numpy.typing import NDArray
 
 from mpidl.errors import CollectiveError
+from mpidl.files.decoding import analyzed, decode_msgpack
 from mpidl.messages import MessageText
 
 _TUPLE, _SET, _FROZENSET, _PAIRS, _INTEGER, _COMPLEX, _ARRAY, _SCALAR = range(1, 9)
@@ -135,7 +136,7 @@ def unpack_buffer(buffer: NDArray[np.uint8], kind: Any) -> Any:
     with _reading():
         end = _INDEX_SIZE.size + _INDEX_SIZE.unpack_from(buffer.data)[0]
         index = buffer.data[_INDEX_SIZE.size : end]
-        return msgspec.msgpack.decode(index, type=kind, dec_hook=_convert, ext_hook=view)
+        return msgspec.msgpack.decode(index, type=analyzed(kind), dec_hook=_convert, ext_hook=view)
 
 
 def _align(size: int) -> int:
@@ -210,7 +211,7 @@ def _pack_array(code: int, array: NDArray[Any]) -> Ext:
 
 
 def _unpack_array(data: memoryview) -> NDArray[Any]:
-    array = msgspec.msgpack.decode(msgspec.msgpack.decode(data, type=Ext).data, type=_Array)
+    array = decode_msgpack(decode_msgpack(data, Ext).data, _Array)
     if not _DTYPE.fullmatch(array.dtype) or any(length < 0 for length in array.shape):
         raise ValueError("invalid array dtype or shape")
     dtype = np.dtype(array.dtype)
@@ -222,7 +223,7 @@ def _unpack_array(data: memoryview) -> NDArray[Any]:
 
 @cache
 def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(kind, dec_hook=_convert, ext_hook=_extension)
+    return msgspec.msgpack.Decoder(analyzed(kind), dec_hook=_convert, ext_hook=_extension)
 
 
 _EXTENSIONS: dict[int, Callable[[memoryview], Any]] = {

@@ -16,6 +16,7 @@ from mpidl.config.features import RunFeatures
 from mpidl.config.sync import needs_no_recipe
 from mpidl.errors import ConfigError
 from mpidl.files import write_value
+from mpidl.options.unset import Unset
 
 if TYPE_CHECKING:
     from mpidl.compat.differences import Difference
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Default:
-    """The recommended value of a setting that is None unless the user sets it.
+    """The recommended value of a setting that has a special value until the user sets it.
 
     Attributes:
         runs: Completes "applies to runs ...".
@@ -32,8 +33,9 @@ class Default:
         is_relevant: Tests the condition in `runs`. It must not depend on the ranks or the device,
             which may change when a run resumes.
         min_ranks: A run on fewer ranks gains nothing, and so gets no note.
-        depends_on_data: Whether only the dataset shows if the value matters. The code that reads
-            the setting then logs the note.
+        depends_on_data: Whether only the dataset or the nodes show if the value matters. The code
+            that reads the setting then logs the note.
+        unset: That special value. If it is not None, the setting is an option of the strategy.
     """
 
     setting: str
@@ -43,14 +45,22 @@ class Default:
     is_relevant: Callable[[Config], bool]
     min_ranks: int = 1
     depends_on_data: bool = False
+    unset: Any = None
 
     def is_set(self, config: Config) -> bool:
         section, _, key = self.setting.partition(".")
+        if self.unset is not None:
+            return getattr(config.sync.options, key, self.unset) is not self.unset
         return getattr(getattr(config, section), key) is not None
 
     def assign(self, config: Config, value: Any) -> Config:
         section, _, key = self.setting.partition(".")
-        return replace(config, **{section: replace(getattr(config, section), **{key: value})})
+        if self.unset is None:
+            return replace(config, **{section: replace(getattr(config, section), **{key: value})})
+        if not hasattr(config.sync.options, key):
+            return config
+        options = replace(config.sync.options, **{key: value})
+        return replace(config, sync=replace(config.sync, options=options))
 
     def describe(self) -> str:
         return f"{self.setting} = {write_value(self.value)}"
@@ -78,6 +88,23 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             "keeps the loss close to that of an exact all-reduce",
             _has_recipe,
             min_ranks=2,
+        ),
+        Default(
+            "sync.by_node",
+            True,
+            "with compression or `gossip`",
+            "sends one message per node instead of one per rank",
+            lambda config: config.sync._knows_nodes,
+            depends_on_data=True,
+        ),
+        Default(
+            "sync.average_every",
+            1,
+            "with `hogwild`",
+            "lets several nodes converge, for as many bytes as `allreduce` sends",
+            lambda config: config.sync.strategy == "hogwild",
+            depends_on_data=True,
+            unset=Unset.AVERAGE_EVERY,
         ),
         Default(
             "data.named_axes",
@@ -131,7 +158,7 @@ def apply_defaults(config: Config, written: Config | None = None) -> Config:
     for entry in _list_entries(NEWEST):
         if not entry.is_set(written):
             applies = entry in selected and entry.is_relevant(config)
-            config = entry.assign(config, entry.value if applies else None)
+            config = entry.assign(config, entry.value if applies else entry.unset)
     return config
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from enum import IntEnum
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
@@ -30,6 +29,7 @@ from mpidl.options import (
     Share,
     check_keys,
 )
+from mpidl.options.unset import Unset
 from mpidl.registry import Choice, Registry
 from mpidl.task import AUTO
 from mpidl.task import TaskConfig as TaskConfig
@@ -252,15 +252,6 @@ class OptimConfig(Choice, frozen=True):
         return self.lr * (ratio if self.scaling == "linear" else math.sqrt(ratio))
 
 
-class _Unset(IntEnum):
-    """Defaults that act as plain integers, but can be distinguished from a value that was set."""
-
-    MICRO_BATCHES = 4
-
-    def __repr__(self) -> str:
-        return str(self.value)
-
-
 class TrainConfig(Section, frozen=True):
     """Length, batch size, precision and output of training.
 
@@ -306,7 +297,7 @@ class TrainConfig(Section, frozen=True):
 
     epochs: Positive = 1
     global_batch: Positive = 128
-    micro_batches: Positive = _Unset.MICRO_BATCHES
+    micro_batches: Positive = Unset.MICRO_BATCHES
     precision: Literal["float32", "float16", "bfloat16"] = "float32"
     seed: NotNegative = 0
     output: str = "runs/default"
@@ -336,7 +327,7 @@ class TrainConfig(Section, frozen=True):
     @property
     def sets_micro_batches(self) -> bool:
         """Whether `micro_batches` is set. If not, `Trainer.config` has the value that is chosen."""
-        return self.micro_batches is not _Unset.MICRO_BATCHES
+        return self.micro_batches is not Unset.MICRO_BATCHES
 
     def next_validation(self, step: int, epoch_steps: int) -> int:
         """Return the first step after `step` that ends an epoch or a `validate_every` interval."""

@@ -31,20 +31,27 @@ class SyncConfig(Choice, frozen=True):
         warmup_steps: Steps with an exact all-reduce of the gradients before compression, local_sgd
             or gossip begins. By default 0, or the recipe's fraction of the run.
         warmup_epochs: The length of that warmup in epochs, instead of warmup_steps.
+        by_node: Combine the ranks of each node exactly, and compress or gossip only between nodes.
+            For parameters in host memory. True by default with defaults = "0.8".
     """
 
     KEY: ClassVar[str] = "strategy"
     REGISTRY: ClassVar[Registry[Any]] = STRATEGIES
-    _OVERRIDABLE: ClassVar[tuple[str, ...]] = ("recipe", *WARMUP_LENGTHS)
+    _OVERRIDABLE: ClassVar[tuple[str, ...]] = ("recipe", "by_node", *WARMUP_LENGTHS)
 
     strategy: Annotated[str, OneOf(STRATEGIES)] = "allreduce"
     watchdog: NotNegativeNumber | Literal["auto"] = "auto"
     recipe: bool | None = None
     warmup_steps: NotNegative | None = None
     warmup_epochs: Annotated[float, Meta(ge=0, le=LARGEST)] | None = None
+    by_node: bool | None = None
 
     def check(self, place: Place) -> None:
         """Reject two lengths of the warmup, and note the settings that the method does not use."""
+        if self.by_node and not self._knows_nodes:
+            place.note(
+                f"{place.name('by_node')} has no effect: it works with compression and gossip only"
+            )
         lengths = [name for name in WARMUP_LENGTHS if getattr(self, name) is not None]
         if self._recipe_warmup is None:
             unused = ["recipe", *lengths] if self.recipe else lengths
@@ -69,6 +76,12 @@ class SyncConfig(Choice, frozen=True):
     def _recipe_warmup(self) -> float | None:
         fraction: float | None = self.chosen._recipe_warmup(self.options)
         return fraction
+
+    @property
+    def _knows_nodes(self) -> bool:
+        """Whether `by_node` applies to the method."""
+        is_compressed = self.strategy == "allreduce" and self._method != "none"
+        return is_compressed or self.strategy == "gossip"
 
     @property
     def _start_epoch(self) -> float:
@@ -127,9 +140,10 @@ def _unknown_length(name: str, what: str, remedy: str) -> ConfigError:
 
 
 def add_warmup(sync: SyncConfig, run: RunInfo) -> RunInfo:
-    """Return `run` with the warmup and the recipe that `sync` selects."""
+    """Return `run` with the warmup, the recipe and the rule for nodes that `sync` selects."""
     steps = count_warmup_steps(sync, run.epoch_steps, run.total_steps, run.optimizer)
-    return replace(run, warmup_steps=steps, recipe=bool(sync.recipe and sync._recipe_warmup))
+    recipe = bool(sync.recipe and sync._recipe_warmup)
+    return replace(run, warmup_steps=steps, recipe=recipe, by_node=bool(sync.by_node))
 
 
 def recommend_recipe(sync: SyncConfig, ranks: int) -> Iterator[str]:

@@ -22,6 +22,7 @@ from mpidl.comm.context import Context
 from mpidl.errors import UNDECODABLE
 from mpidl.fault.flight import FOLDER
 from mpidl.files import write_atomically
+from mpidl.files.decoding import decode_json
 
 # Minimum timeout of each part in seconds. Set-up may verify every shard of the datasets, and the
 # first step has to load its samples.
@@ -98,7 +99,7 @@ class Limits:
 def load(path: Path) -> dict[str, float]:
     """Load the durations saved by earlier jobs; return {} if the file is missing or corrupt."""
     try:
-        durations = msgspec.json.decode(path.read_bytes(), type=dict[str, float])
+        durations = decode_json(path.read_bytes(), dict[str, float])
     except (OSError, *UNDECODABLE):
         return {}
     return {part: seen for part, seen in durations.items() if math.isfinite(seen) and seen >= 0}

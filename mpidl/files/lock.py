@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from mpidl.environment import job_id, restart_count
 from mpidl.errors import UNDECODABLE, CheckpointError, as_unicode
 from mpidl.files import sharedfs
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
 Name = Annotated[str, msgspec.Meta(max_length=256, pattern=r"^[^\x00-\x1f\x7f]*\Z")]
@@ -85,7 +86,7 @@ class LockHolder(msgspec.Struct, frozen=True):
     def parse(cls, content: bytes) -> Self | None:
         """Parse a lock file; return None if it is incomplete or corrupt."""
         try:
-            return msgspec.json.decode(content, type=cls)
+            return decode_json(content, cls)
         except UNDECODABLE:
             return None
 

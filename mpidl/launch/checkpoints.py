@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
 from mpidl.files import sharedfs, write_file
+from mpidl.files.decoding import decode_json
 from mpidl.launch import identity
 from mpidl.launch.files import runs
 from mpidl.launch.files.contents import find_defect, holds_optimizer
@@ -109,7 +110,7 @@ class CheckpointTracker:
         self.latest = LatestCheckpoint()
         with suppress(OSError, *UNDECODABLE):
             raw = read_versioned(self._path)
-            self.latest = msgspec.json.decode(raw, type=LatestCheckpoint)
+            self.latest = decode_json(raw, LatestCheckpoint)
         if self.latest.path and not self.latest.history:  # written by 0.5.0
             saved = SavedFile(self.latest.path, self.latest.step, self.latest.count)
             self.latest = replace(self.latest, history=(saved,), furthest=saved)

@@ -13,6 +13,7 @@ import msgspec
 from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
 from mpidl.files import publish_new
+from mpidl.files.decoding import decode_json
 from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "ending.json"
@@ -56,7 +57,7 @@ def claim(path: Path, ending: JobEnding) -> bool:
 def read_job_ending(job: Path) -> JobEnding | None:
     """Return the ending in the folder of a job, or None if no rank has claimed one."""
     try:
-        return msgspec.json.decode(read_versioned(job / NAME), type=JobEnding)
+        return decode_json(read_versioned(job / NAME), JobEnding)
     except (OSError, *UNDECODABLE):
         return None
 

@@ -19,6 +19,7 @@ from mpidl.comm import launcher
 from mpidl.compat import differences
 from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
+from mpidl.files.decoding import decode_json
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
@@ -87,7 +88,7 @@ def read_run_record(path: Path) -> RunRecord:
     if differences.RUN_RECORDS.is_restored:
         return RunRecord()
     with suppress(OSError, ValueError, *UNDECODABLE):
-        record = msgspec.json.decode(read_versioned(path), type=RunRecord)
+        record = decode_json(read_versioned(path), RunRecord)
         existing = tuple(
             msgspec.structs.replace(saved, path=os.path.normpath(file))
             for saved in record.checkpoints
@@ -172,7 +173,7 @@ def report_queued_edits(notes: JobNotes, now: RunCommand) -> None:
     """Warn if the code was edited while its job waited in the queue."""
     text = JobNotes(notes.prefix.removesuffix(f".{now.task}")).read("code")
     with suppress(*UNDECODABLE):
-        if edited := _list_edits(msgspec.json.decode(text or "", type=dict[str, str]), now.code):
+        if edited := _list_edits(decode_json(text or "", dict[str, str]), now.code):
             logger.warning(f"the job runs code that was edited after its submission: {edited}")
 
 

@@ -25,6 +25,7 @@ from mpidl.comm import launcher
 from mpidl.comm.mpi import set_limit
 from mpidl.errors import UNDECODABLE, PlatformError
 from mpidl.files import sharedfs, write_file
+from mpidl.files.decoding import decode_json
 from mpidl.files.sharedfs.kinds import is_local
 
 # The first of these groups that a launcher sets is equal on all ranks, and differs between jobs.
@@ -132,7 +133,7 @@ def _follow(entry: Path, size: int, confirm: Callable[[bytes], None]) -> bytes:
 def _read_answer(path: Path) -> _Answer:
     """Return rank 0's answer, or one without entries if the file is missing or damaged."""
     with suppress(FileNotFoundError, *UNDECODABLE):
-        return msgspec.json.decode(sharedfs.read_current(path), type=_Answer)
+        return decode_json(sharedfs.read_current(path), _Answer)
     return _Answer([], b"")
 
 

@@ -23,8 +23,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-import msgspec
-
 from mpidl.accelerator.gpus import current_gpu, device_module
 from mpidl.comm import phases
 from mpidl.errors import LOST, STOPPED, UNDECODABLE, ConfigError
@@ -32,6 +30,7 @@ from mpidl.fault import flight
 from mpidl.fault.flight import NodeSlot
 from mpidl.fault.recorder import Recorder
 from mpidl.files import sharedfs, write_file
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
@@ -84,8 +83,8 @@ def count_jobs(run: Path) -> int:
     """Return the number of jobs that have begun in a run directory."""
     with suppress(OSError, *UNDECODABLE):
         raw = read_versioned(run / "config.json")
-        config = msgspec.json.decode(raw, type=dict[str, dict[str, Any]])
-        return msgspec.convert(config.get("script", {}).get("jobs"), int)
+        config = decode_json(raw, dict[str, dict[str, Any]])
+        return decode_tree(config.get("script", {}).get("jobs"), int)
     return 0
 
 

@@ -18,6 +18,7 @@ from mpidl.comm.nodes import software
 from mpidl.environment import BIND, SAVED
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
 from mpidl.fault.flight import NodeSlot
+from mpidl.files.decoding import decode_json
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.files.rules import resolve_rules
@@ -64,7 +65,7 @@ class JobPlan(msgspec.Struct, frozen=True):
     def decode(cls, answer: bytes) -> JobPlan:
         """Return the plan in rank 0's answer, or raise PlatformError."""
         try:
-            return msgspec.json.decode(answer, type=cls)
+            return decode_json(answer, cls)
         except UNDECODABLE as error:
             raise PlatformError(
                 f"node {socket.gethostname()} cannot read the start-up data of rank 0: {error}",

@@ -11,6 +11,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from mpidl.errors import UNDECODABLE, PlatformError
+from mpidl.files.decoding import decode_tree
 
 RUNS = "mpidl-runs"  # contains the default run directories
 PLACEHOLDER = "{checkpoint}"
@@ -107,7 +108,7 @@ class ScriptLaunch(msgspec.Struct, frozen=True, omit_defaults=True):
     def decode(cls, word: str) -> ScriptLaunch:
         """Return the settings in the last word of `rank_command`, or raise PlatformError."""
         try:
-            return msgspec.convert(json.loads(unquote(word)), cls)
+            return decode_tree(json.loads(unquote(word)), cls)
         except (ValueError, *UNDECODABLE) as error:
             raise PlatformError(
                 f"cannot read the settings in the command of this rank: {error}",

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from mpidl.files.decoding import decode_tree
 from mpidl.migrations import Tree, settings_1
 from mpidl.migrations.data_set_1 import plain_name
 from mpidl.migrations.parameters_1 import rename
@@ -53,7 +54,7 @@ class Meta(msgspec.Struct):
 
 def migrate(tree: Tree) -> Tree:
     """Convert version 1 metadata to version 4."""
-    old = msgspec.convert(tree, Meta)
+    old = decode_tree(tree, Meta)
     return {
         "version": 4,
         "step": old.step,

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from mpidl.files.decoding import decode_tree
 from mpidl.migrations import Tree
 
 MOST_CLASSES = 1 << 20  # of version 3; a label with larger numbers has no classes
@@ -57,7 +58,7 @@ class Manifest(msgspec.Struct, forbid_unknown_fields=True):
 
 def migrate(tree: Tree) -> Tree:
     """Convert a version 1 manifest to version 3."""
-    old = msgspec.convert(tree, Manifest)
+    old = decode_tree(tree, Manifest)
     names = {name: plain_name(name) for name in old.fields}
     fields = {names[name]: _field(field) for name, field in old.fields.items()}
     manifest = {**msgspec.to_builtins(old), "version": 3, "fields": fields}

@@ -16,6 +16,7 @@ import msgspec
 import mpidl
 from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sharedfs
+from mpidl.files.decoding import analyzed
 
 STAMP_VERSION = 1  # of all these formats
 
@@ -48,7 +49,7 @@ def check_version(
     """
     stamp = FormatStamp()
     with suppress(*UNDECODABLE):
-        stamp = decode(raw, type=_Stamped).mpidl
+        stamp = decode(raw, type=analyzed(_Stamped)).mpidl
     if stamp.format != STAMP_VERSION:
         from mpidl.migrations.opening import refuse
 

@@ -22,6 +22,7 @@ from mpidl.data.schema.missing import find_missing, mask_name
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import UNDECODABLE, CheckpointError, is_out_of_memory
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs
 from mpidl.models.summary import summarize
@@ -139,7 +140,7 @@ class EpochAverage:
         saved = state.take("terms")
         try:
             data = b"{}" if saved is None else saved.tobytes()
-            self._terms = msgspec.json.decode(data, type=dict[str, tuple[float, Rate]])
+            self._terms = decode_json(data, dict[str, tuple[float, Rate]])
         except UNDECODABLE as error:
             what = f"cannot read the epoch's running metrics from the checkpoint: {error}"
             raise CheckpointError(what, remedy="use an earlier checkpoint") from error

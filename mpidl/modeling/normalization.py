@@ -13,6 +13,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError
+from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
 from mpidl.nn import Model
 from mpidl.task import InputSpec, Task
@@ -84,7 +85,7 @@ def _read_normalization(
     pairs = set()
     for settings in filter(None, declared):
         try:
-            processor = msgspec.convert(settings, _ImageProcessor)
+            processor = decode_tree(settings, _ImageProcessor)
         except msgspec.ValidationError:
             continue
         scale = processor.rescale_factor if processor.do_rescale else 1.0

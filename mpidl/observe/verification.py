@@ -9,6 +9,7 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import write_file
+from mpidl.files.decoding import decode_json
 from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "verification.json"
@@ -47,7 +48,7 @@ class RunVerification(msgspec.Struct, frozen=True):
 def read_verification(run: Path) -> RunVerification:
     """Return the findings in a run directory, which are empty if it has none."""
     try:
-        return msgspec.json.decode(read_versioned(run / NAME), type=RunVerification)
+        return decode_json(read_versioned(run / NAME), RunVerification)
     except (OSError, DataError, *UNDECODABLE):
         return RunVerification()
 

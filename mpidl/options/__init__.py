@@ -21,6 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.errors import ConfigError, nearest
+from mpidl.files.decoding import decode_tree
 from mpidl.messages import MessageText, Option, SettingName
 
 CORRECT = "correct that value (see docs/reference/settings.md)"
@@ -270,7 +271,7 @@ def check_value(name: str, value: Any, kind: Any, where: str, remedy: str = CORR
     finite = all(math.isfinite(number) for number in _numbers(value))
     names = choices_of(kind)
     try:
-        converted = msgspec.convert(value, kind)
+        converted = decode_tree(value, kind)
         if finite and not ((known := _one_of(kind)) and converted not in known):
             return converted
     except msgspec.ValidationError:

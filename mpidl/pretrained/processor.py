@@ -18,6 +18,7 @@ import numpy as np
 from mpidl.comm import launcher
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.log import logger
 from mpidl.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
 from mpidl.pretrained.hub import read_json_config
@@ -147,7 +148,7 @@ class Processor:
     @classmethod
     def from_files(cls, files: Mapping[str, bytes]) -> Processor:
         """Rebuild a processor from the result of `files`, on a rank that has no model."""
-        settings = msgspec.json.decode(files[_SETTINGS], type=ProcessorSettings)
+        settings = decode_json(files[_SETTINGS], ProcessorSettings)
         with tempfile.TemporaryDirectory() as folder:
             for name, content in files.items():
                 Path(folder, Path(name).name).write_bytes(content)
@@ -453,7 +454,7 @@ def read_messages(value: Any) -> list[dict[str, Any]]:
         if isinstance(value, str) and (problem := find_nesting_problem(value.encode())):
             raise ValueError(f"their text {problem}")
         value = json.loads(value) if isinstance(value, str) else value
-        objects = msgspec.convert(value, list[dict[str, Any]])
+        objects = decode_tree(value, list[dict[str, Any]])
         messages = [{key: item for key, item in m.items() if item is not None} for m in objects]
         for message in messages or [{}]:
             content = message.get("content", "" if "tool_calls" in message else None)

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from mpidl.errors import ConfigError
+from mpidl.files.decoding import decode_tree
 from mpidl.pretrained.hub import read_json_config
 
 MODULES = "modules.json"
@@ -92,16 +93,16 @@ def read_recipe(folder: Path) -> EmbeddingRecipe:
 
 
 def _read_recipe(folder: Path) -> EmbeddingRecipe:
-    entries = msgspec.convert(read_json_config(folder / MODULES, list), list[_ModuleEntry])
+    entries = decode_tree(read_json_config(folder / MODULES, list), list[_ModuleEntry])
     kinds = [_class_name(entry.type, "sentence_transformers") for entry in entries]
     if kinds[:2] != ["Transformer", "Pooling"] or not {*kinds[2:]} <= {"Dense", "Normalize"}:
         raise ValueError(f"expected Transformer, Pooling, then Dense or Normalize, got {kinds}")
     if entries[0].path or not all(entry.path.replace("_", "").isalnum() for entry in entries[1:]):
         raise ValueError("the encoder must be in the model's folder, and the rest in subfolders")
     files = sorted(folder.glob("sentence_*_config.json"))
-    encoder = msgspec.convert(read_json_config(files[0]) if files else {}, _EncoderSettings)
+    encoder = decode_tree(read_json_config(files[0]) if files else {}, _EncoderSettings)
     settings = read_json_config(folder / "config_sentence_transformers.json")
-    model = msgspec.convert(settings, _SentenceSettings)
+    model = decode_tree(settings, _SentenceSettings)
     is_plain = encoder.transformer_task == "feature-extraction" and not encoder.processing_kwargs
     if not is_plain or model.model_type != "SentenceTransformer":
         raise ValueError("expected a SentenceTransformer with a plain text encoder")
@@ -126,7 +127,7 @@ def _read_pooling(file: Path, *, has_prompt: bool) -> tuple[str, ...]:
     if has_prompt and not config.get("include_prompt", True):
         raise ValueError("its pooling excludes the default prompt")
     former = [mode for key, mode in _POOLING_KEYS.items() if config.get(key)]
-    chosen = msgspec.convert(config.get("pooling_mode") or former or "mean", str | list[str])
+    chosen = decode_tree(config.get("pooling_mode") or former or "mean", str | list[str])
     modes = (chosen,) if isinstance(chosen, str) else tuple(chosen)
     if not {*modes} <= {*_POOLING_KEYS.values()}:
         raise ValueError(f"unknown pooling mode in {modes}")
@@ -138,7 +139,7 @@ def _read_stage(folder: Path, kind: str) -> EmbeddingStage:
     if kind == "Dense" and not config:
         raise ValueError(f"{folder / 'config.json'} is missing")
     location = str(folder) if kind == "Dense" else ""
-    stage = msgspec.convert(config | {"folder": location}, EmbeddingStage)
+    stage = decode_tree(config | {"folder": location}, EmbeddingStage)
     stage.activation_function = _class_name(stage.activation_function, "torch.nn")
     names = {stage.module_input_name, stage.module_output_name or _EMBEDDING}
     if stage.use_residual or names != {_EMBEDDING} or stage.activation_function not in _ACTIVATIONS:

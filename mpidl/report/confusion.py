@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import msgspec
 
 from mpidl.errors import UNDECODABLE
+from mpidl.files.decoding import decode_json
 from mpidl.storage import write_output
 
 FILE = "confusion.json"
@@ -40,7 +41,7 @@ def write_confusion(folder: Path, confusion: Confusion) -> None:
 def read_confusion(folder: Path, records: Sequence[Mapping[str, Any]]) -> Confusion | None:
     """Return the stored matrix; None if it is absent, unreadable, or from an overwritten run."""
     try:
-        confusion = msgspec.json.decode((folder / FILE).read_bytes(), type=Confusion)
+        confusion = decode_json((folder / FILE).read_bytes(), Confusion)
     except (OSError, *UNDECODABLE):
         return None
     is_square = all(len(row) == len(confusion.counts) for row in confusion.counts)

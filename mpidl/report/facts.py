@@ -10,8 +10,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import msgspec
-
 from mpidl.checkpoint.file.format import Meta
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import list_checkpoints
@@ -21,6 +19,7 @@ from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.errors import DataError, MpidlError
 from mpidl.fault import flight
 from mpidl.fault.flight import Flight
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.migrations.stamps import read_versioned
 from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
@@ -85,9 +84,9 @@ def read_run_settings(folder: Path, *, locate: bool = False) -> dict[str, Any]:
     """
     try:
         raw = read_versioned(folder / "config.json")
-        config = msgspec.json.decode(raw, type=dict[str, Any])
+        config = decode_json(raw, dict[str, Any])
         sections = {name: value for name, value in config.items() if name != "defaults"}
-        msgspec.convert(sections, dict[str, dict[str, Any]])
+        decode_tree(sections, dict[str, dict[str, Any]])
     except (OSError, ValueError, RecursionError) as error:  # includes msgspec's errors
         raise _not_a_run(folder, error) from error
     if "options" in config.get("model", {}):

@@ -53,6 +53,7 @@ class RunInfo:
         total_steps: Number of steps of the run; 0 if unknown.
         warmup_steps: Steps with an exact all-reduce before a lossy method begins.
         recipe: Whether a lossy method applies the corrections of `sync.recipe`.
+        by_node: Whether a lossy method applies between nodes only, as with `sync.by_node`.
     """
 
     ranks: int = 0
@@ -76,6 +77,7 @@ class RunInfo:
     total_steps: int = 0
     warmup_steps: int = 0
     recipe: bool = False
+    by_node: bool = False
 
     @property
     def exact(self) -> bool:

@@ -29,6 +29,7 @@ from mpidl.step import passes_per_rank
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.train.assemble import Parts, assemble
+from mpidl.train.cost_notes import find_costs
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.former_release import (
     follow_defaults,
@@ -155,6 +156,8 @@ class Assembler:
     def log_notes(self, parts: Parts) -> None:
         """Log the notes on the settings, and warn of those that 0.6.0 has applied differently."""
         _log_setting_notes(parts)
+        for text in find_costs(parts, self._original):
+            logger.info(text)
         if not self._context.is_root:
             return
         plan = parts.plan

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from mpidl.checkpoint.lock.job import RunLock
+from mpidl.checkpoint.origin import code_digest
 from mpidl.comm import phases
 from mpidl.comm.context import Context, init
 from mpidl.comm.nodes.handshake import confirm_inputs
@@ -184,6 +185,8 @@ class Trainer(TrainingLoop):
         with self._closing_if_failed():
             self.with_fallback(prepare, prepare)
             self._assembler.log_notes(self.parts)
+            if self.context.is_root:
+                code_digest()  # is cached, so its file calls do not delay the first checkpoint
 
     def _prepare(
         self, resume: bool, auto_resume: bool, resume_from: Path | None, overwrite: bool

@@ -53,6 +53,7 @@ bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench sparse 900 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 600 python scripts/bench/data/shards.py
+bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
@@ -61,6 +62,9 @@ bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
 bench loop-apis 300 bash -c 'for api in horovod paddle; do
     mpirun -n 2 python scripts/bench/collectives/loop_apis.py "$api" || exit
 done'
+if [ "${HOROVOD_ENV:-}" ]; then
+    bench horovod 600 python scripts/bench/collectives/beside_horovod.py
+fi
 if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps

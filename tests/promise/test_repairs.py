@@ -175,7 +175,7 @@ def test_the_plateau_schedule_with_validations_within_epochs(run, compat, monkey
         model = {name = "mlp", hidden = [4]}
         optim = {lr = 1e-3, schedule = "plateau", plateau = {patience=0, factor=0.5, threshold=0.9}}
         train = {epochs = 3, global_batch = 16, validate_every = 1, log_every = 1, output = "run"}
-    """)  # noqa: E501
+    """)
     assert (REMEDY in run("train run.toml")) == (not compat)
     records = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
     rate = [record["lr"] for record in records if record["kind"] == "step"][-1]

@@ -136,6 +136,13 @@ def test_no_module_imports_itself_through_others() -> None:
         visit(module, ())
 
 
+def test_types_are_analyzed_before_msgspec_decodes_them() -> None:
+    """Two threads that decode a type for the first time would crash; see `files.decoding`."""
+    unsafe = re.compile(r"msgspec\.convert\(|decode\([^()]*\btype=(?!analyzed)")
+    sources = [path for path in PYTHON if path.is_relative_to(ROOT / "mpidl")]
+    assert [path.name for path in sources if unsafe.search(path.read_text())] == ["decoding.py"]
+
+
 def test_no_module_imports_from_a_test_module() -> None:
     """Shared code belongs in tests/support."""
     imported = [

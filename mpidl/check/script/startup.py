@@ -5,18 +5,17 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-import msgspec
-
 from mpidl.check.script.guard import WriteGuard
 from mpidl.check.script.records import TrialPlan
 from mpidl.environment import TRIAL
+from mpidl.files.decoding import decode_json
 from mpidl.launch.files.access import observe_native_files
 from mpidl.launch.steps import after_import
 
 
 def enter_trial() -> None:
     """Guard this process's writes, and record its steps once it imports PyTorch."""
-    guard = WriteGuard(msgspec.json.decode(TRIAL.value, type=TrialPlan))
+    guard = WriteGuard(decode_json(TRIAL.value, TrialPlan))
     sys.addaudithook(guard.audit)
 
     def on_torch(torch: Any) -> None:

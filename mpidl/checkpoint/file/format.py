@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.data.schema.plan import has_selection
 from mpidl.errors import CheckpointError, SecurityError
+from mpidl.files.decoding import decode_tree
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
@@ -300,4 +301,4 @@ def read_input_spec(meta: Meta, where: str) -> InputSpec:
             file=where,
             remedy=remedy,
         )
-    return msgspec.convert(meta.inputs, InputSpec)
+    return decode_tree(meta.inputs, InputSpec)

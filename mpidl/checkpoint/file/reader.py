@@ -33,6 +33,7 @@ from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError
 from mpidl.files import reading
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.messages import MessageText
 from mpidl.models.defaults import add_former_defaults
 from mpidl.optim import RunState
@@ -267,14 +268,14 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
         CheckpointError: The metadata is malformed or has an unsupported version.
     """
     try:
-        if msgspec.json.decode(encoded, type=_Version).version in COMPATIBLE_VERSIONS:
-            return _completed(msgspec.json.decode(encoded, type=Meta))
+        if decode_json(encoded, _Version).version in COMPATIBLE_VERSIONS:
+            return _completed(decode_json(encoded, Meta))
         from mpidl.migrations.opening import open_tree
 
-        tree = msgspec.json.decode(encoded, type=dict[str, Any])
+        tree = decode_json(encoded, dict[str, Any])
         other = ", or name another checkpoint with --resume-from FILE"
         migrated = open_tree("checkpoint", tree, VERSION, str(path), CheckpointError, other)
-        return _completed(msgspec.convert(migrated, Meta))
+        return _completed(decode_tree(migrated, Meta))
     except UNDECODABLE as error:
         raise damaged(path, f"has metadata that cannot be read: {error}") from error
 

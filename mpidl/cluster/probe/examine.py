@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from mpidl.cluster.jobs import read_reason
@@ -25,6 +24,7 @@ from mpidl.cluster.script import Script, render_head, render_launcher
 from mpidl.doctor.finding import Finding
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
 from mpidl.files import sharedfs
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger, route_notes
 
 MODULES = re.compile(r"^\S*(?:mpi|hdf5|cuda|python)\S*$", re.IGNORECASE | re.MULTILINE)
@@ -248,7 +248,7 @@ def _wait(scheduler: Scheduler, job: str, report: Path, seconds: float) -> None:
 def _read(report: Path, log: Path, job: str) -> Report:
     try:
         with open(report, "rb") as file:
-            return msgspec.json.decode(file.read(LONGEST), type=Report)
+            return decode_json(file.read(LONGEST), Report)
     except (OSError, *UNDECODABLE) as error:
         lines: list[str] = []
         with suppress(OSError):

@@ -19,6 +19,7 @@ from mpidl.cluster.schedulers.base import (
     ask,
 )
 from mpidl.errors import PlatformError
+from mpidl.files.decoding import decode_json
 
 PHASES: dict[str, Phase] = {
     "RUN": "running",
@@ -137,7 +138,7 @@ def _count_nodes(queue: str) -> Counter[tuple[int, int]]:
     nodes: Counter[tuple[int, int]] = Counter()
     with suppress(PlatformError, ValueError, RecursionError):
         text = ask(["flux", "resource", "R", "-q", queue])
-        for group in msgspec.json.decode(text, type=Resources).execution.R_lite:
+        for group in decode_json(text, Resources).execution.R_lite:
             kind = tuple(count(group.children.get(name, "")) for name in ("core", "gpu"))
             nodes[kind[0], kind[1]] += count(group.rank)
     return nodes

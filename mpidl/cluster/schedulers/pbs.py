@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import msgspec
-
 from mpidl.cluster.schedulers.base import (
     BY_HAND,
     Gap,
@@ -28,6 +26,7 @@ from mpidl.cluster.schedulers.base import (
     parse_count,
 )
 from mpidl.errors import PlatformError
+from mpidl.files.decoding import decode_tree
 
 PHASES: dict[str, Phase] = {
     "Q": "waiting",
@@ -178,8 +177,8 @@ def _listed(command: Sequence[str], key: str) -> list[tuple[str, dict[str, Any]]
     """
     text = ask(command, absent="(?i)unknown job|job history")
     try:
-        tree = msgspec.convert(json.loads(text.strip() or "{}"), dict[str, Any])
-        return list(msgspec.convert(tree.get(key, {}), dict[str, dict[str, Any]]).items())
+        tree = decode_tree(json.loads(text.strip() or "{}"), dict[str, Any])
+        return list(decode_tree(tree.get(key, {}), dict[str, dict[str, Any]]).items())
     except (ValueError, RecursionError) as error:
         what = f"{shlex.join(command)} prints no valid JSON: {error}"
         raise PlatformError(what, remedy="ask the batch system itself: qstat") from error

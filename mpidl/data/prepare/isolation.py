@@ -13,6 +13,7 @@ import msgspec
 
 from mpidl.comm.objects import ErrorRecord
 from mpidl.errors import DataError, MpidlError, wrap
+from mpidl.files.decoding import decode_tree
 
 
 def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, Any]:
@@ -38,7 +39,7 @@ def run_apart(function: Callable[[], dict[str, Any]], where: str) -> dict[str, A
         raise DataError("the child process that read this file has failed", file=where)
     answer: dict[str, Any] = json.loads(raw)
     if "error" in answer:
-        raise msgspec.convert(answer["error"], ErrorRecord).error()
+        raise decode_tree(answer["error"], ErrorRecord).error()
     result: dict[str, Any] = answer["result"]
     return result
 

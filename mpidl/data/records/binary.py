@@ -14,6 +14,7 @@ from mpidl.comm import phases
 from mpidl.data.records.reader import END, Entry, FileReader
 from mpidl.data.records.record import FileRecord
 from mpidl.data.tables.arrow_file import ArrowTable
+from mpidl.files.decoding import decode_tree
 
 _BATCH_BYTES = 1 << 18  # that are decoded at a time
 _ROWS = 64  # that are converted to Python objects at a time
@@ -33,7 +34,7 @@ def read_column_features(schema: Any) -> dict[str, ColumnFeature]:
         listed = msgspec.json.decode((schema.metadata or {})[b"huggingface"])["info"]["features"]
         for name, entry in listed.items():
             with suppress(msgspec.ValidationError):  # nested columns have other descriptions
-                features[name] = msgspec.convert(entry, ColumnFeature)
+                features[name] = decode_tree(entry, ColumnFeature)
     return features
 
 

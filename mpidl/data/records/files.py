@@ -44,6 +44,7 @@ from mpidl.data.tables.text.dialect import parse_separator
 from mpidl.data.tables.text.opening import TextHints
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import reading
+from mpidl.files.decoding import analyzed
 from mpidl.log import logger
 from mpidl.storage import current_operation
 
@@ -184,7 +185,7 @@ class RecordFiles:
         with together(context, self._activity):
             hints = _read_hints(options, expected)
             local = msgspec.msgpack.encode([_detect(path, hints) for path in inputs[rank::ranks]])
-        decoder = msgspec.msgpack.Decoder(list[Format])
+        decoder = msgspec.msgpack.Decoder(analyzed(list[Format]))
         parts = [decoder.decode(part) for part in gather_ranks(context, local, bytes)]
         return [parts[n % ranks][n // ranks].open(path) for n, path in enumerate(inputs)]
 

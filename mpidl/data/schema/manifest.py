@@ -20,6 +20,7 @@ from mpidl.data.schema.plan import ReadingPlan, has_selection
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import meant, read_error, reading
+from mpidl.files.decoding import decode_tree
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.storage import unseal_bytes, write_sealed
 
@@ -298,7 +299,7 @@ def parse_manifest(raw: bytes, path: Path) -> Manifest:
             from mpidl.migrations.opening import open_tree
 
             head = open_tree("data set", head, PLAIN_VERSION, str(path), DataError)
-        manifest = msgspec.convert(head, Manifest)
+        manifest = decode_tree(head, Manifest)
     except DataError as error:  # of a `PackedArray`, which does not know its file
         raise (error if error.where else error.replace(file=path)) from None
     except msgspec.MsgspecError as error:

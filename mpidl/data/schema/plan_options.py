@@ -23,6 +23,7 @@ from mpidl.data.schema.plan import (
 )
 from mpidl.errors import ConfigError, at_place, nearest
 from mpidl.files import read_toml, write_comment, write_value
+from mpidl.files.decoding import decode_tree
 
 # How each kind of column is used unless its role overrides it
 OUTCOME = {
@@ -44,7 +45,7 @@ def load_plan(path: Path) -> ReadingPlan:
     """
     tree = read_toml(path)
     try:
-        return msgspec.convert(tree, ReadingPlan)
+        return decode_tree(tree, ReadingPlan)
     except msgspec.ValidationError as error:
         raise ConfigError(
             " in ".join(at_place(error)),

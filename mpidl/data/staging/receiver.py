@@ -58,7 +58,7 @@ class WorkerThread:
         self._thread.join()
 
 
-Verify = Callable[[int, Path], None]  # takes a file's index and the path of its copy
+Verify = Callable[[int, Path], object]  # takes a file's index and the path of its copy
 
 
 class CopyTask:

@@ -12,7 +12,6 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
@@ -27,12 +26,14 @@ from mpidl.data.schema.manifest import (
     parse_manifest,
     read_stored_manifest,
 )
-from mpidl.data.schema.ragged import Ragged, join_samples
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges, list_indices
 from mpidl.data.schema.views import SampleView
+from mpidl.data.storage.arrays.latency import RangeTask
 from mpidl.data.storage.arrays.shard_index import index_file_name
-from mpidl.data.storage.arrays.tasks import run_tasks
+from mpidl.data.storage.arrays.tasks import WAITING_THREADS, run_tasks
 from mpidl.data.storage.hdf5 import is_parallel
+from mpidl.data.storage.results import allocate_array, with_ragged
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
 from mpidl.data.storage.shard_file import ShardFile
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
 RECENT_READS = 16
 EAGER_BYTES = 64 << 20  # a dataset up to this size is hashed when opened, in about 50 ms
+MAX_EAGER_FILES, SAMPLED_FILES = 32, 8  # per rank; of more files, only a sample is checked at once
 
 
 class Reader:
@@ -64,6 +66,7 @@ class Reader:
             often), or "auto" (posix).
         verify: Check the SHA-256 of each block when it is first read. Datasets up to 64 MiB, and
             those from before 0.6.0, are checked at once, with the work split among the ranks.
+            With more than 32 files per rank, most files are checked when they are first read.
         fields: Names of the fields to read; None for all.
         verification: Lets a training run defer the checksums of a large dataset, or skip those
             that an earlier job has verified.
@@ -88,6 +91,7 @@ class Reader:
 
     _deferred: ShardVerifier | None = None  # verifies each shard when it is first opened
     _verifies_blocks = False
+    _checks_on_open = False  # whether `_check_shards` has left out files
     _cheap_reads = RECENT_READS  # since a read from a shard last had to decode or hash
 
     def __init__(
@@ -167,13 +171,14 @@ class Reader:
         """Verify this rank's share of the shard files, except for checks left to the first read."""
         rank, size = (self.context.rank, self.context.size) if self.context else (0, 1)
         shards, verifier = self.manifest.shards, None
+        is_job = self.context is None or self.context.is_connected
+        is_long = is_job and len(shards) > MAX_EAGER_FILES * size
         is_original = self.copy is None  # copies were compared when they were made
         if verify and is_original and all(shard.index for shard in shards):
             eager = min(EAGER_BYTES, verification.min_bytes if verification else EAGER_BYTES)
-            self._verifies_blocks = sum(shard.bytes for shard in shards) > eager
+            self._verifies_blocks = is_long or sum(shard.bytes for shard in shards) > eager
         elif verify and is_original and verification is not None:
             if len(self) * self.manifest.sample_bytes > verification.min_bytes:
-                is_job = self.context is None or self.context.is_connected
                 verifier = ShardVerifier(stored, verification.folder if is_job else None)
                 if not is_job and verification.folder is not None:  # unsigned, on a login node
                     for index, shard in enumerate(shards):
@@ -182,7 +187,12 @@ class Reader:
             has_many = size == 1 or len(shards) >= max(size, verification.min_shards)
             if verification.on_first_read and has_many and self.driver == "posix":
                 self._deferred = verifier
-        for index in range(rank, len(shards), size):
+        own = range(rank, len(shards), size)
+        has_digests = verify and is_original and any(shard.sha256 for shard in shards)
+        if is_long and (self.verifies_on_read or not has_digests):
+            self._checks_on_open = is_original
+            own = own[:: len(own) // SAMPLED_FILES]
+        for index in own:
             path, shard = self.path(index), shards[index]
             if self.verifies_on_read:
                 check_shard_size(path, shard)
@@ -351,25 +361,30 @@ class Reader:
     def read_ragged(
         self, pieces: Sequence[tuple[int, int]], *, threads: int = 1
     ) -> dict[str, list[Ragged]]:
-        """Read sample ranges of the variable-size fields; each field gets one result per file."""
+        """Read sample ranges of the variable-size fields; each field gets a list of parts."""
         parts: dict[str, list[Ragged]] = {n: [] for n, field in self.fields.items() if field.ragged}
         if parts and self.manifest.table:
             numbers = self.manifest.table.numbers.take(list_indices(pieces))
             return {name: [self.open_slices(name, threads).read_ragged(numbers)] for name in parts}
-        for index, ranges in self._by_shard(pieces).items() if parts else ():
+        split = self._split(self._by_shard(pieces)) if parts else []
+        results: dict[tuple[str, int], Ragged] = {}
+
+        def read_shard(number: int, threads: int) -> None:
+            index, ranges = split[number]
             with self._using(index, self._stored) as file:
-                for name, samples in parts.items():
-                    samples.append(
-                        file.read_ragged(
-                            name, ranges, collective=self._is_collective, threads=threads
-                        )
+                for name in parts:
+                    results[name, number] = file.read_ragged(
+                        name, ranges, collective=self._is_collective, threads=threads
                     )
-        return parts
+
+        if split:
+            self._run([(partial(read_shard, n), len(at[1])) for n, at in enumerate(split)], threads)
+        return {name: [results[name, n] for n in range(len(split))] for name in parts}
 
     def allocate(self, samples: int, memory: Arrays | None = None) -> Arrays:
         """Return arrays for the dense fields, reusing `memory` if it is large enough."""
         return {
-            name: _allocate(memory, name, (samples, *field.shape), field.dtype)
+            name: allocate_array(memory, name, (samples, *field.shape), field.dtype)
             for name, field in self.fields.items()
             if not field.ragged
         }
@@ -405,7 +420,7 @@ class Reader:
         self._verify_new(by_shard, threads)
         names = self._stored
 
-        def read_shard(index: int, ranges: Ranges, rows: slice) -> None:
+        def read_shard(index: int, ranges: Ranges, rows: slice, threads: int) -> None:
             with self._using(index, names) as file:
                 for name, array in arrays.items():
                     file.read(
@@ -418,13 +433,31 @@ class Reader:
                         part=parts.get(name, WHOLE),
                     )
 
-        tasks = []
+        tasks: list[RangeTask] = []
         row = 0
-        for index, ranges in by_shard.items():
+        for index, ranges in self._split(by_shard):
             count = sum(stop - start for start, stop in ranges)
-            tasks.append(partial(read_shard, index, ranges, slice(row, row + count)))
+            tasks.append((partial(read_shard, index, ranges, slice(row, row + count)), len(ranges)))
             row += count
-        run_tasks(tasks, threads if self.is_cpu_bound else 1)
+        self._run(tasks, threads)
+
+    def _split(self, by_shard: Mapping[int, Ranges]) -> list[tuple[int, Ranges]]:
+        """Return the shard and the row ranges of each task of a read, in order."""
+        if self.uses_mpi:
+            return list(by_shard.items())
+        step = self._cache.memory.latency.choose_task_ranges(sum(map(len, by_shard.values())))
+        return [
+            (index, ranges[first : first + step])
+            for index, ranges in by_shard.items()
+            for first in range(0, len(ranges), step)
+        ]
+
+    def _run(self, tasks: list[RangeTask], threads: int) -> None:
+        if self.uses_mpi:
+            for task, _ in tasks:
+                task(threads)
+        else:
+            self._cache.memory.latency.run(tasks, threads, is_cpu_bound=self.is_cpu_bound)
 
     @cached_property
     def table(self) -> SampleTable | None:
@@ -443,8 +476,8 @@ class Reader:
         assert self.table is not None
         stored = self.table.slices[name]
         field = replace(self._view.stored[name], dtype=self.manifest.fields[name].dtype)
-        blocks = self.table.blocks[stored.blocks]
-        return SliceReader(name, field, stored, blocks, self._use_file, threads)
+        blocks, latency = self.table.blocks[stored.blocks], self._cache.memory.latency
+        return SliceReader(name, field, stored, blocks, self._use_file, threads, latency)
 
     def take_rows(
         self,
@@ -526,6 +559,11 @@ class Reader:
         memory = self._cache.memory
         if stamp := self._stamps.get(index) or self._verified.get(index):
             memory.stamps.setdefault(shard.file, stamp)
+        if self._checks_on_open and shard.file not in memory.stamps:
+            if self._verifies_blocks:
+                memory.stamps[shard.file] = check_shard_size(path, shard)
+            else:
+                memory.stamps[shard.file] = verify_shard(path, shard, checksum=False)
         checksums = None
         if self._verifies_blocks:
             checksums = self.folder / index_file_name(index) if self.manifest.in_place else path
@@ -540,8 +578,9 @@ class Reader:
 
     def check_unchanged(self) -> None:
         """Raise a `DataError` if a file has changed since this rank opened it."""
-        for file in [self._shared_file] if self._shared_file else self._cache.open_files():
-            file.check_unchanged()
+        files = [self._shared_file] if self._shared_file else self._cache.open_files()
+        is_slow = self._cache.memory.latency.is_slow
+        run_tasks([file.check_unchanged for file in files], WAITING_THREADS if is_slow else 1)
 
     def close(self) -> None:
         """Close all files; collective if the reader uses mpio."""
@@ -556,45 +595,3 @@ class Reader:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None or self.driver == "posix":  # closing an mpio file is collective
             self.close()
-
-
-def with_ragged(
-    fields: Mapping[str, Field],
-    dense: Arrays,
-    parts: dict[str, list[Ragged]],
-    place: Indices | None,
-) -> Arrays:
-    """Return the arrays of all fields of a read, joining the per-file results of ragged fields.
-
-    Args:
-        dense: The arrays of the fixed-size fields.
-        parts: The per-file results of each ragged field. Emptied, so that at most two copies of a
-            field exist at a time.
-        place: Position of each ragged sample in the result; None keeps the order.
-    """
-    if not parts:
-        return dense
-    order = None if place is None else np.argsort(place)
-    ragged = {}
-    for name in list(parts):
-        field = fields[name]
-        values = np.empty((0, *field.row_shape), field.dtype)
-        empty = Ragged(values, np.empty((0, len(field.axes)), np.int64), field.axes)
-        ragged[name] = join_samples(parts.pop(name) or [empty])
-        if order is not None:
-            ragged[name] = ragged[name][order]
-    return {name: ragged[name] if name in ragged else dense[name] for name in fields}
-
-
-def _allocate(memory: Arrays | None, name: str, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
-    """Return an array of `shape`, reusing `memory[name]` if it is large enough.
-
-    Reuse saves time: the page faults of new memory cost as much as reading the data.
-    """
-    buffer: NDArray[Any] | None = memory.get(name) if memory else None
-    while buffer is not None and isinstance(buffer.base, np.ndarray):
-        buffer = buffer.base
-    if buffer is not None and len(buffer) >= shape[0]:
-        buffer.flags.writeable = True
-        return buffer[: shape[0]]
-    return np.empty(shape, dtype)

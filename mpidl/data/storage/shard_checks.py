@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -67,8 +68,8 @@ def _format_time(stamp: Stamp) -> str:
 
 def verify_shard(
     path: Path, shard: Shard, *, checksum: bool, digest_of: Callable[[Path], str] | None = None
-) -> None:
-    """Check a file's size, modification time and checksum against its manifest entry.
+) -> Stamp:
+    """Check a file's size, time and checksum against its manifest entry, and return its stamp.
 
     The modification time matters only for files that `mpidl index` uses in place, and only if their
     SHA-256 is not compared.
@@ -85,11 +86,11 @@ def verify_shard(
     checksum = checksum and shard.sha256 is not None
     what = "shard" if shard.mtime_ns is None else "file"
     with reading(path, remedy):
-        if not path.is_file():
+        if (now := _stat_file(path)) is None:
             raise DataError(f"the {what} is missing", file=path, remedy=remedy)
-        now = Stamp.of(path)
-        in_place = shard.mtime_ns is not None
-        size = content_size(path, now.bytes) if checksum and not in_place else now.bytes
+        size = now.bytes
+        if checksum and shard.mtime_ns is None and size != shard.bytes:  # it may be encrypted
+            size = content_size(path, size)
         digest = (digest_of or content_sha256)(path) if checksum and size == shard.bytes else ""
     if size != shard.bytes and (checksum or shard.mtime_ns is not None):
         raise DataError(
@@ -105,11 +106,21 @@ def verify_shard(
             remedy=remedy,
         )
     if shard.mtime_ns is None or checksum:
-        return
+        return now
     if change := Stamp(shard.bytes, shard.mtime_ns).difference(now):
         if shard.sha256 is not None:
             remedy += "; or set data.verify = true to compare its SHA-256 instead"
         raise DataError(f"has changed since it was indexed: {change}", file=path, remedy=remedy)
+    return now
+
+
+def _stat_file(path: Path) -> Stamp | None:
+    """Return the stamp of a regular file with one call, or None if there is no such file."""
+    try:
+        status = path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return Stamp(status.st_size, status.st_mtime_ns) if stat.S_ISREG(status.st_mode) else None
 
 
 def check_layout(path: Path, shard: Shard, fields: Mapping[str, Field]) -> None:

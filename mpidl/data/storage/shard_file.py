@@ -24,6 +24,7 @@ from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
 from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
+from mpidl.data.storage.arrays.latency import LatencyGauge
 from mpidl.data.storage.arrays.shard_index import list_arrays, read_index
 from mpidl.data.storage.arrays.slabs import SlabArray
 from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
@@ -67,6 +68,7 @@ class ShardMemory:
         verified: The verified byte ranges of each file; see `VerifiedBytes`.
         arrays: The located HDF5 datasets, by file, HDF5 path and `is_sample`.
         lock: Protects changes to `arrays`.
+        latency: Whether the files are slow to answer.
     """
 
     def __init__(self) -> None:
@@ -74,6 +76,7 @@ class ShardMemory:
         self.verified: dict[str, list[int]] = {}
         self.arrays: OrderedDict[tuple[str, str, bool], StoredArray] = OrderedDict()
         self.lock = Lock()
+        self.latency = LatencyGauge()
         self._bytes = 0
         # Beyond `MAX_OBJECTS`, a contiguous array is one integer: its address and its form.
         self._contiguous: dict[str, dict[str, int]] = {}
@@ -166,7 +169,7 @@ class ShardFile:
         if self._arriving is not None:
             return Stamp(self._arriving.about.size, self._arriving.about.mtime_ns)
         if self.shard.mtime_ns is not None and self.shard.sha256 is None:
-            verify_shard(self.path, self.shard, checksum=False)
+            return verify_shard(self.path, self.shard, checksum=False)
         return self._stat()
 
     def _read_index(self, checksums: Path | None) -> None:
@@ -287,8 +290,10 @@ class ShardFile:
         return self._slabs[path, members]
 
     def _open_dataset(self, path: str, *, records: bool = False) -> Any:
-        if self._hdf5 is None and self._verifier is not None:
-            self._hdf5 = open_stream(OffsetStream(self._verifier.read, self._verifier.size))
+        # An open by name waits under HDF5's global lock, which would stop all other reads.
+        is_streamed = self._verifier is not None or self._memory.latency.is_slow
+        if self._hdf5 is None and is_streamed:
+            self._hdf5 = open_stream(OffsetStream(self._bytes.read, self._bytes.size))
         elif self._hdf5 is None:
             self._hdf5 = open_file(self.path, chunk_cache=False)
         return trusted_dataset(self._hdf5, path, self.path, records=records)
@@ -401,8 +406,9 @@ class ShardFile:
 
         decodes = any(array.chunks is not None for array in arrays)
         self._decoded_reads += decodes
+        latency = self._memory.latency
         tasks = (partial(read, *pair) for pair in zip(arrays, rows, strict=True))
-        run_tasks(tasks, threads if decodes else 1)
+        run_tasks(tasks, threads if decodes else 1, is_waiting=lambda: latency.is_slow)
 
     def _read_rows(
         self,
@@ -429,7 +435,7 @@ class ShardFile:
             if self._verifier is not None:
                 # A rank that failed alone would leave the others in the next collective read.
                 with self._together() if collective else nullcontext(), self._reading():
-                    array.verify(self._verifier, rows, threads)
+                    array.verify(self._verifier, rows, buffer, part, threads)
         elif buffer.size:
             buffer.fill(0)  # HDF5 skips unwritten chunks if the dataset has no fill value
             self._datasets[name].read_into(rows, buffer, part)

@@ -31,6 +31,7 @@ from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.native import read_rows, runs
 from mpidl.errors import DataError
 from mpidl.files import reading, write_file
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
 PIECE = 1 << 18  # bytes
@@ -149,9 +150,7 @@ class NodeCopy:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         with reading(folder / STATE / FILES):
-            self.about = msgspec.json.decode(
-                (folder / STATE / FILES).read_bytes(), type=CopyDescription
-            )
+            self.about = decode_json((folder / STATE / FILES).read_bytes(), CopyDescription)
         self.stream = PieceStream([file.size for file in self.about.files])
         self.numbers = {file.name: number for number, file in enumerate(self.about.files)}
         with reading(folder / STATE / MAP):
@@ -242,7 +241,7 @@ class NodeCopy:
                 file=self.folder,
                 remedy="free space on that disk, then start again",
             ) from None
-        raise msgspec.json.decode(raw, type=ErrorRecord).error()
+        raise decode_json(raw, ErrorRecord).error()
 
     def forget_failure(self) -> None:
         """Clear the recorded copy error and the readers' requests before copying is tried again."""

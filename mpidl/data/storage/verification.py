@@ -94,9 +94,9 @@ class ShardVerifier:
                 os.pwrite(file.fileno(), entry, index * PAGE)
 
 
-def check_shard_size(path: Path, shard: Shard) -> None:
+def check_shard_size(path: Path, shard: Shard) -> Stamp:
     """Check that a shard file exists and has the size in the manifest, without hashing it."""
-    verify_shard(path, shard, checksum=True, digest_of=lambda path: shard.sha256 or "")
+    return verify_shard(path, shard, checksum=True, digest_of=lambda path: shard.sha256 or "")
 
 
 def _compute_digest(path: Path) -> str:

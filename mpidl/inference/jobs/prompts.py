@@ -15,6 +15,7 @@ from mpidl.compat import differences
 from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.template import show_content
 from mpidl.errors import MpidlError
+from mpidl.files.decoding import decode_msgpack
 from mpidl.generation.completion import Completion, PromptRequest, RunningCompletions, TextGenerator
 from mpidl.generation.decoder import ROWS, CacheKind
 from mpidl.generation.engine import BatchingEngine
@@ -290,7 +291,7 @@ class _CompletionStream:
     def _find_answer(self, item: RecordInput) -> Completion | None:
         if (data := self._answers.take(item.row)) is None:
             return None
-        answer = msgspec.msgpack.decode(data, type=_Answer)
+        answer = decode_msgpack(data, _Answer)
         return answer.completion if answer.digest == self._digest(item) else None
 
     def step(self) -> list[Computed | Failed]:

@@ -28,6 +28,7 @@ from mpidl.errors import (
     as_unicode,
 )
 from mpidl.files import partial_path, reading, sharedfs, writing
+from mpidl.files.decoding import decode_json
 from mpidl.inference.jobs.job import PredictionJob, PredictionResult, hdf5_beside
 from mpidl.inference.results.store import OtherPrediction, remove_partial
 from mpidl.log import logger
@@ -172,7 +173,7 @@ def read_report(path: Path) -> list[FileReport]:
     with reading(path), open(path, "rb") as file:
         while line := file.readline(LINE_BYTES):
             with suppress(*UNDECODABLE):
-                records.append(msgspec.json.decode(line, type=FileReport))
+                records.append(decode_json(line, FileReport))
     return records
 
 

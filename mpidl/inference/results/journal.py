@@ -19,6 +19,7 @@ import mpidl
 from mpidl.comm import phases
 from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sharedfs, sync
+from mpidl.files.decoding import decode_msgpack
 from mpidl.migrations.opening import refuse
 from mpidl.pretrained.preview import TokenCounts
 
@@ -145,7 +146,7 @@ def read_entries(journal: Path, chunks: int) -> Iterator[JournalEntry]:
             position += _FRAME.size + size
             data = os.pread(handle, size, position - size) if position <= end else b""
             try:
-                entry = msgspec.msgpack.decode(data, type=_JournalHeader)
+                entry = decode_msgpack(data, _JournalHeader)
             except UNDECODABLE:
                 return
             if zlib.crc32(data) != crc or not all(0 <= chunk < chunks for chunk in entry.chunks):

@@ -31,6 +31,7 @@ from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import UNDECODABLE, DataError, UnreadableError
 from mpidl.files import partial_path, reading, reserve, sharedfs, sync, write_atomically, writing
+from mpidl.files.decoding import decode_msgpack
 from mpidl.inference.results import journal
 from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
@@ -152,7 +153,7 @@ class PredictionFile:
         """Return the notes of the finished chunks, in order. Call it on rank 0."""
         try:
             return {
-                chunk: msgspec.msgpack.decode(self._decode(NOTE, chunk, note), type=ChunkNote)
+                chunk: decode_msgpack(self._decode(NOTE, chunk, note), ChunkNote)
                 for chunk, note in sorted(self._encoded_notes().items())
                 if 0 <= chunk < self.layout.chunks
             }

@@ -15,6 +15,7 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE
 from mpidl.files import sharedfs
+from mpidl.files.decoding import decode_tree
 from mpidl.migrations.stamps import add_version, check_version
 
 FOLDER = "file-events"
@@ -74,7 +75,7 @@ class RunFiles:
                     check_version(line, "file event", path)
                     self._offsets[path] += len(line)
                     with suppress(ValueError, *UNDECODABLE):
-                        event = msgspec.convert(json.loads(line), FileEvent)
+                        event = decode_tree(json.loads(line), FileEvent)
                         self._apply(path.name.partition("+")[0], event)
         return self
 

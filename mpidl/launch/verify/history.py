@@ -9,6 +9,7 @@ from typing import ClassVar
 import msgspec
 
 from mpidl.errors import UNDECODABLE
+from mpidl.files.decoding import decode_json
 
 WEIGHTS = "weights"
 OPTIMIZER = "optimizer"
@@ -110,7 +111,7 @@ class FingerprintHistory(msgspec.Struct):
     def decode(cls, raw: bytes) -> FingerprintHistory:
         """Return the history in a JSON text, or an empty one if the text is malformed."""
         try:
-            return msgspec.json.decode(raw, type=cls)
+            return decode_json(raw, cls)
         except UNDECODABLE:
             return cls()
 

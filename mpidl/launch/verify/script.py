@@ -21,6 +21,7 @@ import msgspec
 
 from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.files import partial_path
+from mpidl.files.decoding import decode_json
 from mpidl.launch.observer import count_jobs, note_verified_step, report_finding
 from mpidl.launch.steps import after_import, count_callers
 from mpidl.launch.verify.history import CheckpointFingerprint, FingerprintHistory
@@ -188,7 +189,7 @@ class _RunConfig(msgspec.Struct, frozen=True):
 
 
 def _read_command(run: Path) -> _Command:
-    return msgspec.json.decode(read_versioned(run / "config.json"), type=_RunConfig).script
+    return decode_json(read_versioned(run / "config.json"), _RunConfig).script
 
 
 def _find_earlier_run(run: Path) -> Path | None:

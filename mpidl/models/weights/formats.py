@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.files.decoding import decode_json
 from mpidl.models.defaults import add_former_defaults
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
@@ -58,7 +59,7 @@ def parse_token_ids(text: str) -> tuple[int, ...]:
     if text == "None":
         return ()
     try:
-        ids = msgspec.json.decode(text, type=TokenId | tuple[TokenId, ...])
+        ids = decode_json(text, TokenId | tuple[TokenId, ...])
     except UNDECODABLE as error:
         raise CheckpointError(
             f"eos_token_id must be a token id or a list of token ids, got {text[:80]}",

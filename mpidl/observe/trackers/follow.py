@@ -25,8 +25,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TextIO, cast
 
-import msgspec
-
+from mpidl.files.decoding import decode_json
 from mpidl.observe.metrics import parse_record
 from mpidl.observe.trackers.clients import CLIENTS, MetricPoint, Outcome, TrackerClient, TrackerSpec
 
@@ -138,7 +137,7 @@ def _main() -> int:
     warnings = open(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)
     with open(0, "rb", buffering=0, closefd=False) as orders:
-        spec = msgspec.json.decode(orders.readline(), type=TrackerSpec)
+        spec = decode_json(orders.readline(), TrackerSpec)
     job = _Job(spec.timeout)
     with open(Path(spec.folder, TRACKER_FOLDER, f"{spec.name}.lock"), "w") as lock:
         with suppress(OSError):  # not every file system has locks

@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from mpidl.errors import MpidlError
 from mpidl.files import reading
+from mpidl.files.decoding import decode_json
 from mpidl.security.signing.envelope import Envelope
 from mpidl.security.signing.trusted import TrustedSigners
 
@@ -87,7 +88,7 @@ def decode(line: bytes) -> tuple[Record, str]:
     if hashlib.sha256(body).hexdigest() != digest:
         raise ValueError("the line was altered: it does not match its checksum")
     try:
-        record = msgspec.json.decode(body, type=Record)
+        record = decode_json(body, Record)
     except (ValueError, RecursionError) as error:
         raise ValueError("the line is not an audit record") from error
     return record, digest
@@ -255,7 +256,7 @@ def read_heads(path: Path, name: str, trusted: TrustedSigners | None) -> SignedH
             envelope = Envelope.decode(line[:-1], where)
             if envelope.encode() != line[:-1]:
                 raise ValueError("the signed head is not in its canonical encoding")
-            head = msgspec.json.decode(envelope.payload, type=LogHead)
+            head = decode_json(envelope.payload, LogHead)
             if trusted is not None:
                 at = datetime.fromisoformat(head.time)
                 heads.signatories[trusted.verify(envelope, HEAD_TYPE, where, at=at).name] = None

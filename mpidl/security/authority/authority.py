@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError, nearest
+from mpidl.files.decoding import decode_json
 from mpidl.security.identity import jws, keystore, revocation
 from mpidl.security.identity.certificates import CertificateTemplate, Issuer, dump_chain, make_root
 from mpidl.security.identity.identity import FILE, TYPE
@@ -221,7 +222,7 @@ def open_authority(passphrase: bytes | None = None) -> Authority:
 def _read_record(folder: Path) -> RevocationRecord:
     path = folder / "record.json"
     try:
-        return msgspec.json.decode(keystore.read_private(path, MOST_RECORD), type=RevocationRecord)
+        return decode_json(keystore.read_private(path, MOST_RECORD), RevocationRecord)
     except UNDECODABLE as error:
         raise SecurityError(
             "the revocation database is damaged",

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.security.identity import jws, keystore
 from mpidl.security.identity.certificates import MOST_HOSTS, Key
 from mpidl.security.identity.keystore import PrivateKey
@@ -106,7 +107,7 @@ class NewKeys(dict[str, PrivateKey]):
         """Return the signed certificate request for these keys; see `CertificateRequest`."""
         asked = {"kind": kind, "name": name, "hosts": hosts, "tokens": tokens}
         asked |= {key_name: public_hex(key.public_key()) for key_name, key in self.items()}
-        content = msgspec.json.encode(msgspec.convert(asked, CertificateRequest))
+        content = msgspec.json.encode(decode_tree(asked, CertificateRequest))
         key = self["key"]
         assert isinstance(key, Ed25519PrivateKey)
         return jws.sign(TYPE, content, key)
@@ -136,7 +137,7 @@ def read_request(content: bytes, where: str) -> CertificateRequest:
     """Parse a certificate request. Raises SecurityError unless the requested key has signed it."""
     message = jws.parse(content.strip(), TYPE, Path(where))
     try:
-        request = msgspec.json.decode(message.payload, type=CertificateRequest)
+        request = decode_json(message.payload, CertificateRequest)
         key = request.public()["certificate"]
     except (ValueError, RecursionError) as error:
         raise jws.malformed(message.where) from error

@@ -21,6 +21,7 @@ from msgspec import Meta
 
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
+from mpidl.files.decoding import decode_msgpack
 from mpidl.security.channel.aead import AES, CHACHA, SUITES, preferred_suites
 
 if TYPE_CHECKING:
@@ -235,7 +236,7 @@ def _read(raw: bytes, rank: int) -> Hello:
     if len(raw) > MOST_BYTES:
         raise refused(rank, "its hello is too long")
     try:
-        return msgspec.msgpack.decode(raw, type=Hello)
+        return decode_msgpack(raw, Hello)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise refused(rank, "its hello cannot be read") from error
 

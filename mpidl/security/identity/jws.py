@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
+from mpidl.files.decoding import decode_tree
 from mpidl.security.identity.certificates import MALFORMED, MOST_CERTIFICATES
 
 MOST_BYTES = 16 << 10
@@ -93,7 +94,7 @@ def parse(text: str | bytes, kind: str, where: str | Path) -> Message:
         raise malformed(where)
     try:
         parts = jwt.api_jws.decode_complete(raw, options={"verify_signature": False})
-        header = msgspec.convert(parts["header"], SignatureHeader)
+        header = decode_tree(parts["header"], SignatureHeader)
     except (jwt.PyJWTError, ValueError) as error:
         raise malformed(where) from error
     if header.typ != kind or len(parts["signature"]) != 64:

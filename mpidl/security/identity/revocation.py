@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID
 
 from mpidl.errors import UNDECODABLE, ExpiredError, SecurityError
+from mpidl.files.decoding import decode_json
 from mpidl.security.identity.certificates import MALFORMED, SKEW, signed_der
 from mpidl.security.identity.keystore import locked_folder, make_folder, read_public, write_private
 
@@ -179,7 +180,7 @@ class Seen:
             return {}
         content = read_public(self.file, MOST_STATE)
         try:
-            return msgspec.json.decode(content, type=dict[str, Annotated[int, msgspec.Meta(ge=0)]])
+            return decode_json(content, dict[str, Annotated[int, msgspec.Meta(ge=0)]])
         except UNDECODABLE as error:
             raise SecurityError(
                 "the rollback protection state is damaged",

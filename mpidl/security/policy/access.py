@@ -20,6 +20,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError
+from mpidl.files.decoding import decode_json
 from mpidl.security.authority.authority import Authority
 from mpidl.security.identity import jws
 from mpidl.security.identity.identity import FILE as FORMER_FILE
@@ -83,7 +84,7 @@ def load_policy(trust: SiteTrust, path: Path | None = None) -> Policy:
     key = trust.root.public_key()
     assert isinstance(key, Ed25519PublicKey)  # ensured by `SiteTrust.load`
     try:
-        statement = msgspec.json.decode(message.verify(key), type=PolicyStatement)
+        statement = decode_json(message.verify(key), PolicyStatement)
     except UNDECODABLE as error:
         raise jws.malformed(signature) from error
     if not hmac.compare_digest(statement.sha256, hashlib.sha256(content).hexdigest()):

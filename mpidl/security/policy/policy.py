@@ -36,6 +36,7 @@ import msgspec
 
 from mpidl.errors import ConfigError, SecurityError, at_place, nearest
 from mpidl.files import read_error
+from mpidl.files.decoding import decode_tree
 from mpidl.security.identity.subject import Subject
 
 LONGEST = 1024
@@ -358,7 +359,7 @@ def parse_policy(content: bytes, where: str) -> Policy:
     try:
         if len(content) > MOST_BYTES:
             raise ValueError(f"it has more than {MOST_BYTES} bytes")
-        rules = msgspec.convert(tomllib.loads(content.decode()), Rules)
+        rules = decode_tree(tomllib.loads(content.decode()), Rules)
     except msgspec.ValidationError as error:
         raise ConfigError(
             ": ".join(reversed(at_place(error))), file=where, remedy=DOCUMENTS

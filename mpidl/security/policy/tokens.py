@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from mpidl.errors import UNDECODABLE, ConfigError, SecurityError
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.security.identity import jws
 from mpidl.security.identity.certificates import SKEW
 from mpidl.security.identity.identity import SiteIdentity, SiteTrust
@@ -90,7 +91,7 @@ def make_token(
         "jti": f"{x509.random_serial_number():040x}",
     }
     try:
-        content = msgspec.json.encode(msgspec.convert(claims, Claims))
+        content = msgspec.json.encode(decode_tree(claims, Claims))
     except msgspec.ValidationError as error:
         raise ConfigError(
             f"invalid token claims: {error}",
@@ -149,7 +150,7 @@ class TokenVerifier:
         key = chain[0].public_key()
         assert isinstance(key, Ed25519PublicKey)  # ensured by `SiteTrust.verify`
         try:
-            claims = msgspec.json.decode(message.verify(key), type=Claims)
+            claims = decode_json(message.verify(key), Claims)
         except UNDECODABLE as error:
             raise jws.malformed(WHERE) from error
         self._check(claims, signer)

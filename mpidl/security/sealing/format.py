@@ -23,6 +23,7 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.errors import UNDECODABLE, DataError
+from mpidl.files.decoding import decode_msgpack
 from mpidl.storage.sealed import MAGIC as MAGIC
 from mpidl.storage.sealed import ROOM as ROOM
 
@@ -131,7 +132,7 @@ def decode_header(stored: bytes, where: Any) -> Header:
     if end > ROOM - MAC or any(stored[end : ROOM - MAC]):
         raise damaged_file(where, "its header is damaged")
     try:
-        header = msgspec.msgpack.decode(stored[_HEAD.size : end], type=Header)
+        header = decode_msgpack(stored[_HEAD.size : end], Header)
     except UNDECODABLE as error:
         raise damaged_file(where, "its header is damaged, or of another version") from error
     numbers = [segment.number for segment in header.rewritten]

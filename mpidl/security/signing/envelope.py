@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.errors import SecurityError
+from mpidl.files.decoding import decode_json
 
 MEDIA_TYPE: Final = "application/vnd.dev.sigstore.bundle.v0.3+json"
 IN_TOTO = "application/vnd.in-toto+json"
@@ -102,7 +103,7 @@ class Envelope:
             raise invalid_signature(f"has more than {MOST_BYTES >> 20} MiB", where)
         try:
             json.loads(raw, object_pairs_hook=_reject_duplicates)
-            bundle = msgspec.json.decode(raw, type=_Bundle)
+            bundle = decode_json(raw, _Bundle)
             material, dsse = bundle.verificationMaterial, bundle.dsseEnvelope
             key, chain = material.publicKey, material.x509CertificateChain
             if (key is None) == (chain is None):

@@ -18,6 +18,7 @@ from msgspec import Meta
 from mpidl.compat import provide_former_names
 from mpidl.errors import UNDECODABLE, SecurityError
 from mpidl.files import reading
+from mpidl.files.decoding import decode_json
 from mpidl.security.signing.envelope import AGAIN, invalid_signature
 
 STATEMENT: Final = "https://in-toto.io/Statement/v1"
@@ -109,7 +110,7 @@ def describe(path: Path, *, signature: Path) -> bytes:
 def parse(payload: bytes, where: str) -> Statement:
     """Parse a signed payload. Raises SecurityError if it is malformed or inconsistent."""
     try:
-        statement = msgspec.json.decode(payload, type=Statement)
+        statement = decode_json(payload, Statement)
     except UNDECODABLE as error:
         raise invalid_signature("is not a model-signing v1.0 statement", where) from error
     resources = statement.predicate.resources

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from mpidl.data.sources.source import unusable
 from mpidl.errors import UNDECODABLE, ConfigError, DataError, PlatformError
 from mpidl.files import reading, sharedfs, write_atomically, writing
+from mpidl.files.decoding import decode_json
 from mpidl.serving.client.query import DAMAGED, read_npz
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.endpoint import FILE, MODELS
@@ -126,7 +127,7 @@ def _decode(path: Path, kind: Any) -> Any:
     with reading(path), open(path, "rb") as file:
         content = file.read(MOST_BYTES)
     try:
-        return msgspec.json.decode(content, type=kind)
+        return decode_json(content, kind)
     except UNDECODABLE as error:
         what = f"was not written by an mpidl server: {str(error)[:300]}"
         raise DataError(what, file=path, remedy="start the server again") from error

@@ -17,6 +17,7 @@ from mpidl.data.formats import detect_format, open_source
 from mpidl.data.sources.source import MALFORMED, unusable
 from mpidl.errors import DataError, MpidlError, PlatformError
 from mpidl.files import reading
+from mpidl.files.decoding import decode_json
 from mpidl.inference.inputs.samples import open_raw
 from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.tensors import BYTES, NAMES, TensorSpec
@@ -86,7 +87,7 @@ def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
 
 def _task_of(model: ModelDescription) -> Task:
     try:
-        spec = msgspec.json.decode(model.spec, type=InputSpec)
+        spec = decode_json(model.spec, InputSpec)
         return TASKS[spec.task](TASKS[spec.task].Options(), spec)
     except (msgspec.MsgspecError, KeyError) as error:  # from a newer server
         raise PlatformError(

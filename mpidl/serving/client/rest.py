@@ -16,6 +16,7 @@ import msgspec
 from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
+from mpidl.files.decoding import decode_json
 from mpidl.serving.access.tls import Login, PinnedConnection
 from mpidl.serving.protocol.errors import TIMED_OUT, ServingError
 from mpidl.serving.protocol.tensors import (
@@ -268,7 +269,7 @@ class Client:
         if status == http.client.OK:
             return text, size
         try:
-            what = msgspec.json.decode(text, type=_Error).error[:2000]
+            what = decode_json(text, _Error).error[:2000]
         except UNDECODABLE:
             what = f"HTTP status {status}"
         if status >= http.client.INTERNAL_SERVER_ERROR:
@@ -316,7 +317,7 @@ class Client:
 
     def _decode(self, text: bytes | memoryview, kind: type[T]) -> T:
         try:
-            return msgspec.json.decode(text, type=kind)
+            return decode_json(text, kind)
         except UNDECODABLE as error:
             raise self.malformed(str(error)[:300]) from error
 

@@ -22,6 +22,7 @@ import numpy as np
 
 from mpidl.errors import DataError, wrap
 from mpidl.files import write_atomically, write_file, writing
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.serving.client.query import (
     DAMAGED,
@@ -90,7 +91,7 @@ class FileEndpoint:
     def _list(self) -> list[tuple[Path, str]]:
         """Return the waiting request files with their model names, oldest first."""
         requests = []
-        for model in msgspec.json.decode(self._models_json, type=list[ModelDescription]):
+        for model in decode_json(self._models_json, list[ModelDescription]):
             with os.scandir(self._folder / "in" / model.name) as entries:
                 for entry in entries:
                     if entry.name.endswith(SUFFIX) and not entry.name.startswith("."):

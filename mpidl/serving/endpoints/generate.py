@@ -17,6 +17,7 @@ from typing import Annotated, Any
 import msgspec
 
 from mpidl.errors import ConfigError, MpidlError
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.generation import Sampling
 from mpidl.generation.text import Coder, Stream
 from mpidl.pretrained.processor import Processor
@@ -221,13 +222,13 @@ class _Body(msgspec.Struct, forbid_unknown_fields=True):
 
 def _decode(body: bytes | bytearray) -> _Body:
     """Parse a request. Parameters may also be top-level keys, as Triton's clients send them."""
-    tree = msgspec.json.decode(body, type=dict[str, Any])
+    tree = decode_json(body, dict[str, Any])
     beside = {key: tree.pop(key) for key in [*tree] if key not in _Body.__struct_fields__}
-    nested = msgspec.convert(tree.get("parameters"), dict[str, Any] | None) or {}
+    nested = decode_tree(tree.get("parameters"), dict[str, Any] | None) or {}
     # Many clients send null for each parameter that the user did not set
     given = (*beside.items(), *nested.items())
     tree["parameters"] = {key: value for key, value in given if value is not None}
-    return msgspec.convert(tree, _Body)
+    return decode_tree(tree, _Body)
 
 
 def parse_text(body: bytes | bytearray, model: str, version: str) -> TextRequest:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from mpidl.errors import wrap
+from mpidl.files.decoding import decode_json
 from mpidl.serving.access.rules import sees
 from mpidl.serving.endpoints.generate import (
     collect_text,
@@ -336,7 +337,7 @@ def _options(body: bytearray) -> dict[str, Any]:
     if not body.strip():
         return {}
     with parsing_json(body):
-        return msgspec.json.decode(body, type=dict[str, Any])
+        return decode_json(body, dict[str, Any])
 
 
 def _page(path: str) -> Answer:

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.serving.endpoints.generate import (
     GenerationOptions,
     TextRequest,
@@ -133,7 +134,7 @@ B = TypeVar("B", bound=msgspec.Struct)
 def parse_openai(body: bytes | bytearray, kind: type[B]) -> B:
     """Parse a JSON request. Raises InvalidRequest, whose `column` is the parameter at fault."""
     with parsing_json(body):
-        tree = msgspec.json.decode(body, type=dict[str, Any])
+        tree = decode_json(body, dict[str, Any])
     tree = _keep_supported(tree, kind.__struct_fields__)
     if "stream_options" in tree:
         fields = StreamOptions.__struct_fields__
@@ -144,7 +145,7 @@ def parse_openai(body: bytes | bytearray, kind: type[B]) -> B:
             for index, message in enumerate(messages[: MOST_TEXTS + 1])
         ]
     try:
-        return msgspec.convert(tree, kind)
+        return decode_tree(tree, kind)
     except msgspec.ValidationError as error:
         place = re.search(r"`\$\.([^`]+)`$|required field `(\w+)`$", str(error))
         name = (place[1] or place[2]) if place else ""

@@ -15,6 +15,7 @@ import msgspec
 
 from mpidl.data.admission import DataAccess
 from mpidl.errors import MpidlError, SecurityError, wrap
+from mpidl.files.decoding import decode_json
 from mpidl.generation.text import BYTES, Coder
 from mpidl.inference.source import ModelOptions, ModelSource, locate_model
 from mpidl.log import logger
@@ -307,7 +308,7 @@ class Repository:
             if not all(_is_same_model(about, other) for other in others):
                 raise Unavailable(f"the files of {name!r} changed while they were loaded")
             await self._read_files(self._log_loaded, source, name, number)
-            spec = msgspec.json.decode(about.spec, type=InputSpec) if about.spec else None
+            spec = decode_json(about.spec, InputSpec) if about.spec else None
             coder = await self._read_files(self._open_coder, name, load, about, spec)
             table = await self._read_files(open_table_input, spec)
             undo.pop_all()

@@ -17,6 +17,7 @@ import msgspec
 
 from mpidl.errors import ConfigError, DataError, wrap
 from mpidl.files import read_error, write_atomically, writing
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
 FILE = "endpoint.json"
@@ -205,7 +206,7 @@ def read_endpoint(path: Path) -> Endpoint:
     try:
         if len(content) > MOST_BYTES:
             raise ValueError(f"it has more than {MOST_BYTES} bytes")
-        return msgspec.json.decode(content, type=Endpoint)
+        return decode_json(content, Endpoint)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         what = f"is not a valid {FILE}: {wrap(error, 'reading').what}"
         raise DataError(what, file=path, remedy=remedy) from error

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm import codec
 from mpidl.errors import UNDECODABLE, MpidlError, wrap
+from mpidl.files.decoding import decode_json
 from mpidl.inference.source import ModelOptions
 from mpidl.serving.protocol.tensors import TensorOrigin, TensorSpec
 
@@ -242,6 +243,6 @@ def unpack_message(message: Buffer) -> tuple[Head, Buffer]:
 def unpack_object(body: Buffer, kind: type[T]) -> T:
     """Decode a JSON message body as type `kind`."""
     try:
-        return msgspec.json.decode(body.tobytes(), type=kind)
+        return decode_json(body.tobytes(), kind)
     except UNDECODABLE as error:
         raise MpidlError(f"a message cannot be read by the receiving rank: {error}") from error

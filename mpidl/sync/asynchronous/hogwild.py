@@ -9,21 +9,25 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.api import Window
-from mpidl.comm import mpi
+from mpidl.collectives.levels import split_leaders
 from mpidl.comm.context import Context
 from mpidl.comm.transport import is_device
+from mpidl.log import logger
 from mpidl.nn import FlatParameters, WholeStorage
 from mpidl.nn.rows import TableRows
 from mpidl.optim import SGD
 from mpidl.options import Positive, Section
+from mpidl.options.unset import Unset
 from mpidl.sync.asynchronous.mirror import HostMirror
-from mpidl.sync.asynchronous.node_average import average_nodes, repeat_when_due
+from mpidl.sync.asynchronous.node_average import DeferredAverage, repeat_when_due
 from mpidl.sync.asynchronous.node_rows import ChangedRows
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
 from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
+
+MIN_JUDGED_AVERAGES = 32  # fewer say little about the fraction that is skipped
 
 
 class Hogwild(AsynchronousStrategy):
@@ -50,11 +54,17 @@ class Hogwild(AsynchronousStrategy):
 
         Attributes:
             sparse: Update only elements with a nonzero gradient (plain SGD only).
-            average_every: Number of steps between parameter averages across nodes.
+            average_every: Number of steps between parameter averages across nodes; 1 by default
+                with defaults = "0.8".
         """
 
         sparse: bool = False
-        average_every: Positive = 16
+        average_every: Positive = Unset.AVERAGE_EVERY
+
+        @property
+        def sets_average_every(self) -> bool:
+            """Whether the user or `defaults` has chosen `average_every`."""
+            return self.average_every is not Unset.AVERAGE_EVERY
 
     options: Options
 
@@ -74,13 +84,9 @@ class Hogwild(AsynchronousStrategy):
         run: RunInfo | None = None,
     ) -> None:
         super().__init__(parameters, context, options, run)
-        MPI = mpi.load()
-        self.node: Any  # declared apart, or mypy narrows it to Comm, which is no Intracomm
-        self.node = context.comm.Split_type(MPI.COMM_TYPE_SHARED, context.rank)
+        self.node: Any = self.group.node_comm
         self.leads = self.node.Get_rank() == 0
-        leaders = context.comm.Split(0 if self.leads else MPI.UNDEFINED, context.rank)
-        several = self.leads and self.group.node_count > 1
-        self.leaders = Group(leaders, name="node leaders") if several else None
+        self.leaders = split_leaders(self.group) if self.group.node_count > 1 else None
         self._engine = ProgressEngine(context, self.group)
         self._node_counters = Tickets(self._engine, node=self.node)
         self._tickets = Tickets(self._engine) if self._engine.is_threaded else self._node_counters
@@ -91,7 +97,7 @@ class Hogwild(AsynchronousStrategy):
         self._mirror = HostMirror(parameters)
         if self.leads:
             self._shared[...] = self._mirror.download()
-        self.node.Barrier()
+        self._memory._synchronize()
         # The parameters that the GPU's current step has started from
         self._before = self._shared.copy() if self._mirror.is_copy else None
         if self._before is None:
@@ -102,6 +108,9 @@ class Hogwild(AsynchronousStrategy):
         self._round_limit = 0
         self._has_ended = False
         self._seen = 0
+        self._average = DeferredAverage(self._shared)
+        self._done_averages = self._due_averages = 0  # in the background, in all epochs
+        self._has_warned = False
 
     def start(self) -> None:
         start = self._mirror.download().copy()
@@ -111,7 +120,7 @@ class Hogwild(AsynchronousStrategy):
     def load_values(self, whole: Any) -> None:
         if self.leads:
             self._shared[...] = self._to_host(whole)
-        self.node.Barrier()
+        self._memory._synchronize()
         self._read_shared()
 
     def _to_host(self, array: Any) -> Any:
@@ -168,6 +177,7 @@ class Hogwild(AsynchronousStrategy):
             self.parameters.tables.rate_divisor = lr / rate if rate else 1.0
             update(rate)
         self._write_shared()
+        self._average.apply()
         if self._changed is not None:
             self._changed.mark()
         self.staleness[self._node_counters.count_update() - self._seen] += 1
@@ -194,6 +204,27 @@ class Hogwild(AsynchronousStrategy):
         self._has_ended = True
         self._average_blocking(self._round_limit)
         self._engine.finish()
+        self._average.apply()
+        if self.leaders is not None and self._engine.is_threaded:
+            self._due_averages += self._averages_due(self._tickets.budget)
+            self._warn_if_skipping()
+
+    @property
+    def _skipped_fraction(self) -> float:
+        if not self._due_averages:
+            return 0.0
+        return max(1 - self._done_averages / self._due_averages, 0.0)
+
+    def _warn_if_skipping(self) -> None:
+        if self._has_warned or self._due_averages < MIN_JUDGED_AVERAGES:
+            return
+        if self._skipped_fraction > 0.5 and self.context.is_root:
+            self._has_warned = True
+            logger.warning(
+                f"hogwild has skipped {self._skipped_fraction:.0%} of the averages between nodes, "
+                "because each takes several steps; the loss may stay higher than with "
+                'sync.strategy = "allreduce". A larger batch gives them more time'
+            )
 
     def _averages_due(self, steps: int) -> int:
         return steps // (self.options.average_every * self._sharers)
@@ -203,14 +234,16 @@ class Hogwild(AsynchronousStrategy):
         while self._rounds < rounds:
             self._rounds += 1
             self._engine.run(self._average_nodes(), "the parameters of other nodes")
+            self._average.apply()
 
     def _average_nodes(self) -> Transfer[None]:
         assert self.leaders is not None
         values = self._shared
         for start, stop in self.parameters.tables.dense_ranges:
-            yield from average_nodes(values[start:stop], self.leaders)
+            yield from self._average.run(start, stop, self.leaders)
             self.count_all_reduce(values[start:stop], self.leaders)
         yield from self._average_rows(self.leaders)
+        self._done_averages += 1
 
     def _average_rows(self, leaders: Group) -> Transfer[None]:
         if self._changed is not None:
@@ -222,11 +255,25 @@ class Hogwild(AsynchronousStrategy):
         return synchronized
 
     def synchronize(self) -> StepScalars:
-        self.context.barrier()
+        self._barrier()
         if self.leaders is not None:
             self._engine.run(self._average_rows(self.leaders), "the rows of other nodes")
             all_reduce(self._shared, comm=self.leaders, op="mean", name="parameters of nodes")
         self.average_optimizers()
-        self.context.barrier()
+        self._barrier()
         self._read_shared()
         return StepScalars()
+
+    def _barrier(self) -> None:
+        """Wait for all ranks, and make their stores to the shared parameters visible."""
+        self._memory.win.Sync()
+        self.context.barrier()
+        self._memory.win.Sync()
+
+    def report(self) -> dict[str, Any]:
+        report = super().report()
+        if self.group.node_count > 1:
+            local = self.sent, self._skipped_fraction
+            sent, skipped = self.context.bcast_object(local, tuple[int, float])
+            report |= {"link_bytes": sent, "skipped_averages": skipped}
+        return report

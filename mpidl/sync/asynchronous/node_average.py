@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from threading import Lock
 from typing import Any
 
 import numpy as np
@@ -36,6 +37,38 @@ def average_nodes(values: NDArray[Any], leaders: Group) -> Transfer[None]:
         total /= leaders.size
         total -= snapshot
         values[start:stop] += total
+
+
+class DeferredAverage:
+    """Averages `values` (n,) in the background, but changes them only in `apply`.
+
+    A change during a pass would give the backward pass other weights than the forward pass. An
+    average counts the corrections that are still pending, so it never has to wait for a pass.
+    """
+
+    def __init__(self, values: NDArray[Any]) -> None:
+        self._values = values
+        self._pending: dict[tuple[int, int], NDArray[Any]] = {}  # corrections, by block
+        self._lock = Lock()
+
+    def run(self, start: int, stop: int, leaders: Group) -> Transfer[None]:
+        """Compute the correction of a range. Collective."""
+        for block in segments((start, stop), BLOCK // self._values.itemsize):
+            with self._lock:
+                snapshot = self._values[slice(*block)] + self._pending.get(block, 0)
+            change = snapshot.copy()
+            yield from average_nodes(change, leaders)
+            change -= snapshot
+            with self._lock:
+                change += self._pending.get(block, 0)
+                self._pending[block] = change
+
+    def apply(self) -> None:
+        """Add the pending corrections to the values. Call it between passes."""
+        with self._lock:
+            while self._pending:
+                block, change = self._pending.popitem()
+                self._values[slice(*block)] += change
 
 
 def repeat_when_due(

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from mpidl.collectives import Group
 from mpidl.collectives.dispatch import exchange_by_nccl, goes_by_nccl
+from mpidl.collectives.levels import NodeLevels
 from mpidl.collectives.transfer import transfer_all
+from mpidl.comm import objects
 from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.context import Context
 from mpidl.comm.transport import array_module, host_view
@@ -33,7 +37,7 @@ class Gossip(ParameterAveraging):
     et al., 2019).
 
     Attributes:
-        graph: The communication graph.
+        graph: The communication graph, of nodes with `sync.by_node` and otherwise of ranks.
         exchanges: Number of gossip rounds done; selects the edges of a time-varying graph.
         weight: The push-sum weight of this rank.
     """
@@ -69,12 +73,27 @@ class Gossip(ParameterAveraging):
     ) -> None:
         super().__init__(parameters, context, options, run)
         directed = self.options.push_sum
-        self.graph = self.options.build(context.size, self.run.seed, directed=directed)
+        has_levels = 1 < self.group.node_count < context.size and not self.by_node_obstacle
+        self._levels = NodeLevels(self.group) if self.run.by_node and has_levels else None
+        members = context.size if self._levels is None else self.group.node_count
+        self._link_bytes = 0  # that this rank has sent to other nodes
+        self.graph = self.options.build(members, self.run.seed, directed=directed)
         self._start_step = self.run.warmup_steps
         self.count = 0
         self.exchanges = 0
         self.weight = 1.0
         self._inbox: Any = np.empty((0, 0), parameters.dtype)
+
+    @property
+    def by_node_obstacle(self) -> str:
+        """Return why nodes cannot take the place of ranks in the graph, or ""."""
+        if self.options.graph == "custom":
+            return "the edges of a custom graph connect ranks"
+        if self.parameters.ops.xp is not np or self.run.mixed:
+            return "the parameters are on GPUs"
+        if len(set(Counter(self.group.nodes).values())) > 1:
+            return "the nodes have different numbers of ranks"
+        return ""
 
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         self.count += 1
@@ -92,22 +111,26 @@ class Gossip(ParameterAveraging):
 
     def _mix(self) -> None:
         """Replace the parameters with a weighted average of this rank's and its neighbors'."""
-        mixing = self.graph.mixing(self.group.rank, self.exchanges)
-        values = self.parameters.values
+        if (levels := self._levels) is None:
+            self._mix_among(self.group)
+        else:
+            levels.combine(self.parameters.values, self._mix_among, "mean", "parameters")
+            if self.options.push_sum:
+                self.weight = objects.bcast(levels.node.comm, self.weight, float)
         self.exchanges += 1
-        if self.group.size > 1 and goes_by_nccl(values, self.group):
-            call = CollectiveCall("gossip", values, "mean", "parameters")
-            self._exchange(values, mixing, partial(exchange_by_nccl, call, self.group))
-        elif mixing.sends or mixing.receives:
-            with (
-                self.group.during("gossip", values, "mean", "parameters"),
-                host_view(values) as host,
-            ):
-                self._exchange(host, mixing, self._transfer)
-        self.sent += len(mixing.sends) * (values.nbytes + values.itemsize)
 
-    def _transfer(self, sends: Messages, receives: Messages) -> None:
-        transfer_all(self.group, receives, sends, TAG)
+    def _mix_among(self, group: Group) -> None:
+        mixing = self.graph.mixing(group.rank, self.exchanges)
+        values = self.parameters.values
+        if group.size > 1 and goes_by_nccl(values, group):
+            call = CollectiveCall("gossip", values, "mean", "parameters")
+            self._exchange(values, mixing, partial(exchange_by_nccl, call, group))
+        elif mixing.sends or mixing.receives:
+            with group.during("gossip", values, "mean", "parameters"), host_view(values) as host:
+                self._exchange(host, mixing, partial(_transfer, group))
+        size, own = values.nbytes + values.itemsize, group.nodes[group.rank]
+        self.sent += len(mixing.sends) * size
+        self._link_bytes += size * sum(group.nodes[dest] != own for dest, _ in mixing.sends)
 
     def _exchange(
         self, values: Any, mixing: MixingWeights, transfer: Callable[[Messages, Messages], None]
@@ -160,7 +183,15 @@ class Gossip(ParameterAveraging):
         self.weight = state.take_number("weight", 1.0)
 
     def report(self) -> dict[str, Any]:
-        return super().report() | {
+        report = super().report() | {
             "exchanges": self.exchanges,
             "spectral_gap": self.graph.spectral_gap(),
         }
+        if self.group.node_count > 1:
+            local = self._link_bytes if self.group.nodes[self.group.rank] == 0 else 0
+            report["link_bytes"] = sum(self.context.allgather_object(local, int))
+        return report
+
+
+def _transfer(group: Group, sends: Messages, receives: Messages) -> None:
+    transfer_all(group, receives, sends, TAG)

@@ -23,6 +23,7 @@ from mpidl.nn import FlatParameters, ParameterSpec
 from mpidl.nn.parameters import WholeStorage
 from mpidl.patches import private
 from mpidl.sync import RunInfo, StepScalars, SynchronousStrategy
+from mpidl.torch.gradients.rows import make_sparse
 
 # Without these private functions of PyTorch, gradients are copied out of the buffer.
 _CAN_LEND = bool(private.swap_storage and private.storage_use_count)
@@ -114,15 +115,20 @@ class GradientSlot:
         Args:
             indices: Unique and sorted, of shape (sparse dimensions, entries).
         """
-        tensor = self.tensor
-        values = self.view[tuple(indices.to(self.view.device))].to(tensor)
-        tensor.grad = torch.sparse_coo_tensor(
-            indices.to(tensor.device),
-            values,
-            tensor.shape,
-            is_coalesced=True,
-            check_invariants=False,
-        )
+        values = self.view[tuple(indices.to(self.view.device))]
+        self.tensor.grad = make_sparse(self.tensor, indices, values)
+
+
+class RowSlot(GradientSlot):
+    """The slot of a parameter whose gradient is sent as rows. Its one element stays zero."""
+
+    def __init__(self, tensor: Any) -> None:
+        self.tensor = tensor
+        self.view = tensor.new_zeros(1)
+        self._loan = None
+
+    def store(self, factor: float) -> None:
+        """Leave the gradient where it is."""
 
 
 WIDE = (torch.float64, torch.complex128)
@@ -150,6 +156,7 @@ class GradientBuffer:
 
     Args:
         named: The parameters by name, in the order of the layers.
+        by_rows: The names of those whose gradients are sent as rows, outside the buffer.
 
     Attributes:
         positions: The index of each parameter, by its `id`.
@@ -157,7 +164,13 @@ class GradientBuffer:
         gpu: The device of the buffer, if all ranks have theirs on a GPU; else None.
     """
 
-    def __init__(self, named: Mapping[str, Any], settings: SyncConfig, context: Context) -> None:
+    def __init__(
+        self,
+        named: Mapping[str, Any],
+        settings: SyncConfig,
+        context: Context,
+        by_rows: Container[str] = (),
+    ) -> None:
         tensors = list(named.values())
         device, on_gpu = tensors[0].device, is_on_accelerator(tensors[0])
         ops = TorchOps(device) if on_gpu else create_ops("numpy")
@@ -165,7 +178,10 @@ class GradientBuffer:
         on_host, mixed = placements == {False}, len(placements) > 1
         self.gpu = None if on_host or mixed else device
         self.parameters = parameters = FlatParameters(
-            [parameter_spec(name, tensor) for name, tensor in named.items()],
+            [
+                ParameterSpec(name, (1,)) if name in by_rows else parameter_spec(name, tensor)
+                for name, tensor in named.items()
+            ],
             ops,
             "float64" if any(tensor.dtype in WIDE for tensor in tensors) else "float32",
             spare=StepScalars.NUMBER + 2 + 2 * len(tensors),
@@ -182,7 +198,10 @@ class GradientBuffer:
             report_device(device, strategy.group)
         self._ranges = [slice(slot.start, slot.stop) for slot in parameters.slots.values()]
         pairs = list(zip(tensors, self._ranges, strict=True))
-        self.slots = [GradientSlot(tensor, parameters.gradients[part]) for tensor, part in pairs]
+        self.slots = [
+            RowSlot(tensor) if name in by_rows else GradientSlot(tensor, parameters.gradients[part])
+            for name, (tensor, part) in zip(named, pairs, strict=True)
+        ]
         self.positions = {id(tensor): index for index, tensor in enumerate(tensors)}
         self.signature = signature_of(tensors)
         # Blocking all-reduces between layers gain nothing, and can deadlock with batch norm.

@@ -11,7 +11,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterable
 from typing import Any
 
-import numpy as np
 import torch
 
 from mpidl import distributed as dist
@@ -29,7 +28,8 @@ from mpidl.sync import AllReduce, StepScalars, SynchronousStrategy
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.adam_steps import ADAMS
-from mpidl.torch.gradients.buffer import Flags, GradientBuffer, signature_of
+from mpidl.torch.gradients.buffer import Flags, GradientBuffer, RowSlot, signature_of
+from mpidl.torch.gradients.rows import RowParameters, sum_rows, unite_indices
 from mpidl.torch.gradients.tracking import TrackedParameters, owner_of
 from mpidl.torch.joining import members
 from mpidl.torch.ranks import ProcessSet, context_of, group_of
@@ -86,6 +86,9 @@ class GradientExchange(ABC):
         self._spans_world = self.context.size == dist.size()
         self._is_weighted = average and self._spans_world and not self.averages_locally
         self._buffer: GradientBuffer | None = None
+        is_plain = not self.averages_locally and settings.chosen.sums_gradients(settings.options)
+        is_masked = getattr(settings.options, "masked", False)
+        self._rows = RowParameters(is_allowed=is_plain and not is_masked and self.context.size > 1)
         self._member: int | None = None
         self._norm_calls = NormReduction.gpu_calls
         self._sends_early = False
@@ -174,12 +177,13 @@ class GradientExchange(ABC):
         self._broadcast(new)
         local = [name for name, tensor in named.items() if self._is_buffered(tensor)]
         trainable = set().union(*self.context.allgather_object(local, list[str]))
+        self._rows.update(named, self.context)
         previous, self._buffer = self._buffer, None
         if previous is not None:
             previous.strategy.synchronize()
             previous.close()
         if chosen := {name: tensor for name, tensor in named.items() if name in trainable}:
-            self._buffer = GradientBuffer(chosen, self.settings, self.context)
+            self._buffer = GradientBuffer(chosen, self.settings, self.context, self._rows.names)
             if previous is not None and self.averages_locally:  # keeps the averaging schedule
                 vars(self._buffer.strategy)["count"] = vars(previous.strategy)["count"]
             elif previous is not None and isinstance(self._buffer.strategy, AllReduce):
@@ -273,7 +277,7 @@ class GradientExchange(ABC):
             self._rebuild()
         while (buffer := self._buffer) is not None:
             buffer.reclaim()
-            if self._is_outdated():
+            if self._is_outdated() or self._rows.is_outdated(self.tracked.named):
                 flags = buffer.empty_flags(outdated=True)
             else:
                 flags = buffer.store(self._factor, contributing)
@@ -283,30 +287,30 @@ class GradientExchange(ABC):
                 self._rebuild()
             elif not flags.modified:
                 is_uneven = sums.count < self.context.size and sums.present
+                scale = 1.0
                 if is_uneven and self.average and not self.counts_joined_ranks:
-                    buffer.parameters.gradients *= self.context.size / sums.present
-                self._deliver(buffer, flags)
+                    scale = self.context.size / sums.present
+                    buffer.parameters.gradients *= scale
+                self._deliver(buffer, flags, scale)
                 return sums
         return StepScalars(count=self.context.size)
 
-    def _deliver(self, buffer: GradientBuffer, flags: Flags) -> None:
+    def _deliver(self, buffer: GradientBuffer, flags: Flags, scale: float = 1.0) -> None:
         for slot, dense, sparse in zip(buffer.slots, flags.dense, flags.sparse, strict=True):
-            if sparse and not dense and self._keeps_sparse():
-                slot.deliver_sparse(self._gather_indices(slot.tensor.grad))
+            tensor = slot.tensor
+            if sparse and isinstance(slot, RowSlot):
+                total = sum_rows(tensor, self._factor * scale, group_of(self.process_set))
+                tensor.grad = total if self._keeps_sparse() else total.to_dense()
+            elif sparse and not dense and self._keeps_sparse():
+                is_sparse = tensor.grad is not None and tensor.grad.is_sparse
+                local = tensor.grad.coalesce() if is_sparse else None
+                slot.deliver_sparse(unite_indices(tensor, local, group_of(self.process_set))[0])
             elif dense or sparse:
                 slot.deliver()
 
     def _keeps_sparse(self) -> bool:
         """Return whether sparse gradients stay sparse after the exchange."""
         return True
-
-    def _gather_indices(self, gradient: Any) -> Any:
-        """Return the union of the ranks' indices of a sparse gradient. Collective."""
-        has_indices = gradient is not None and gradient.is_sparse
-        local = gradient.coalesce().indices().cpu().numpy() if has_indices else None
-        gathered = dist.all_gather_object(local, group=group_of(self.process_set))
-        indices = np.concatenate([part for part in gathered if part is not None], axis=1)
-        return torch.from_numpy(np.unique(indices, axis=1))
 
     def reduce_loss(self, loss: Any) -> Any:
         """All-reduce the loss in the same way as the gradients, so that line searches agree."""

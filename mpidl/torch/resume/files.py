@@ -27,6 +27,7 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm import codec
 from mpidl.comm.context import Context
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.files.decoding import decode_msgpack
 from mpidl.nn.torch.snapshot.codec import Bytes, DonatedBytes
 from mpidl.optim import RunState
 from mpidl.torch.resume import sharded
@@ -135,7 +136,7 @@ def _count_uses(by_rank: dict[int, Arrays]) -> Counter[tuple[int, str]] | None:
     for rank, arrays in by_rank.items():
         if ckpt.TORCH in arrays:
             try:
-                index = msgspec.msgpack.decode(arrays[ckpt.TORCH].tobytes(), type=Index)
+                index = decode_msgpack(arrays[ckpt.TORCH].tobytes(), Index)
             except UNDECODABLE:
                 return None
             places = chain(*index.entries.values())
@@ -202,7 +203,7 @@ def read(first: Arrays, local: Arrays, path: Path) -> Stored:
     """
 
     def entries_of(arrays: Arrays) -> tuple[Entries, list[str]]:
-        index = msgspec.msgpack.decode(arrays[ckpt.TORCH].tobytes(), type=Index)
+        index = decode_msgpack(arrays[ckpt.TORCH].tobytes(), Index)
         if not 2 <= index.version <= VERSION:
             raise ValueError(f"the format version is {index.version}, expected {VERSION}")
         entries = {

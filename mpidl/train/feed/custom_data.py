@@ -16,6 +16,7 @@ from mpidl.data.custom.names import find_object
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.prepare.custom import LABEL, first_fields, scan_fields
 from mpidl.data.schema.field import Field
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.datasets import check_supported, open_reader, open_split
 from mpidl.storage import choose_protection, read_bytes, write_output
@@ -177,7 +178,7 @@ def _read_scan(path: Path, samples: int, first: dict[str, Field]) -> dict[str, F
     if not ckpt.list_checkpoints(path.parent / "checkpoints"):
         return {}
     try:
-        scan = msgspec.json.decode(read_bytes(path), type=DatasetScan)
+        scan = decode_json(read_bytes(path), DatasetScan)
     except (OSError, ValueError, RecursionError):
         return {}
     layouts = [

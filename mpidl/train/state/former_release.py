@@ -18,6 +18,7 @@ from mpidl.config.defaults import read_release
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
+from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
 from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.defaults import ADDED, as_option
@@ -115,12 +116,12 @@ def _read_settings_file(config: Config) -> Any:
 
 
 def _stored_micro_batches(tree: Any) -> int:
-    count: int = msgspec.convert(tree["train"]["micro_batches"], Positive)
+    count: int = decode_tree(tree["train"]["micro_batches"], Positive)
     return count
 
 
 def _has_legacy_seeds(tree: Any) -> bool:
-    return msgspec.convert(tree["data"], DataConfig).has_legacy_seeds
+    return decode_tree(tree["data"], DataConfig).has_legacy_seeds
 
 
 def _follows_seeds(data: DataConfig) -> bool:

@@ -34,7 +34,7 @@ def write_years(folder, xarray):
     commands="mpirun",
     shown="shapes:",
 )
-def test_a_forecast_beats_persistence(terminal, index, net, config, commands, shown):
+def test_a_forecast_beats_its_baselines(terminal, index, net, config, commands, shown):
     xarray = pytest.importorskip("xarray")
     truth = write_years(terminal.folder / "era", xarray).sel(level=[500, 850], lat=slice(60, -60))
     terminal.save("net.py", net)
@@ -42,7 +42,7 @@ def test_a_forecast_beats_persistence(terminal, index, net, config, commands, sh
     output = terminal.run(index) + terminal.run(commands)
     terminal.assert_shown(shown, output)
     assert "warning" not in output
-    assert "persistence" in output
+    assert "model beats" in output
     path = terminal.folder / "forecast.nc"
     forecast = xarray.load_dataset(path, engine="h5netcdf", decode_timedelta=True).value_t
     assert forecast.dims == ("sample", "step", "level", "lat", "lon") and forecast.units == "K"

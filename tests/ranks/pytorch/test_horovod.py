@@ -12,6 +12,7 @@ from mpidl.errors import CheckpointError, CollectiveError, ConfigError
 
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
+from mpidl.torch.gradients.tracking import owner_of  # noqa: E402
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.default_device]
 REFERENCES = {
@@ -307,6 +308,29 @@ def test_sparse_gradients_train_like_one_process(name, as_dense):
             optimizer.step()
     torch.testing.assert_close(tables[1].weight, tables[0].weight)
     assert tables[1].weight.grad.is_sparse == (name == "SparseAdam" or not as_dense)
+
+
+def test_a_table_is_sent_as_rows_until_it_gets_a_dense_gradient():
+    tables = [torch.nn.Embedding.from_pretrained(draw(0, 99, 2), False, sparse=True) for _ in "ab"]
+    plain, shared = (torch.optim.SGD(table.parameters(), 0.1) for table in tables)
+    hvd.DistributedOptimizer(shared)
+
+    def loss(table, step, rank):
+        if rank == 0 and step != 1:  # it uses no rows at first, and later all of them
+            return table.weight.square().sum() if step == 3 else torch.zeros((), requires_grad=True)
+        return table(torch.tensor([rank, 7, 7, 20 + step])).square().sum()
+
+    lengths = []
+    for step in range(5):
+        plain.zero_grad()
+        shared.zero_grad()
+        (sum(loss(tables[0], step, rank) for rank in range(hvd.size())) / hvd.size()).backward()
+        loss(tables[1], step, hvd.rank()).backward()
+        plain.step()
+        shared.step()
+        torch.testing.assert_close(tables[1].weight, tables[0].weight)
+        lengths.append(owner_of(tables[1].weight).parameters.length)
+    assert max(lengths[:3]) < 99 < min(lengths[3:])
 
 
 def test_a_step_after_synchronize_averages_again_and_warns():

@@ -28,7 +28,13 @@ def configure(note=lambda text: None, **settings):
 
 def test_the_entries_of_a_release_never_change():
     assert {name: [each.describe() for each in DEFAULTS[name]] for name in DEFAULTS} == {
-        "0.8": ["sync.recipe = true"],
+        "0.8": [
+            "sync.recipe = true",
+            "sync.by_node = true",
+            "sync.average_every = 1",
+            "data.named_axes = true",
+            "data.share_scales = true",
+        ],
     }
     assert mpidl.__version__.startswith(f"{NEWEST}.")
     assert not any(each.is_set(configure()) for name in DEFAULTS for each in DEFAULTS[name])

@@ -23,6 +23,7 @@ from mpidl.backend.cuda.checks.verdict import (
 )
 from mpidl.environment import outside_job
 from mpidl.errors import UNDECODABLE, BackendError
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 
 COMMAND = (sys.executable, "-m", "mpidl.backend.cuda.checks.trials")
@@ -163,7 +164,7 @@ class _Trials:
         while (text := self._lines.get(timeout=PATIENCE)) is not None:
             if text.startswith(MARK):
                 with suppress(*UNDECODABLE):
-                    return msgspec.json.decode(text.removeprefix(MARK), type=_Line)
+                    return decode_json(text.removeprefix(MARK), _Line)
         return None
 
     def _describe_exit(self, status: int) -> str:

@@ -23,6 +23,7 @@ from mpidl.backend import kernels
 from mpidl.backend.cuda.checks.fast_paths import FAST_PATHS
 from mpidl.errors import UNDECODABLE
 from mpidl.files import write_file
+from mpidl.files.decoding import decode_json
 
 COMPILING = "compiling"  # name of the precompilation step, whose failure is ignored
 PATIENCE = 600  # seconds that ranks wait while another rank tests their GPU
@@ -163,7 +164,7 @@ def verdict_path(gpu: str) -> Path:
 def load_verdict(gpu: str) -> GpuVerdict | None:
     """Return the cached results of a GPU, or None if they are missing or invalid."""
     try:
-        cached = msgspec.json.decode(verdict_path(gpu).read_bytes(), type=GpuVerdict)
+        cached = decode_json(verdict_path(gpu).read_bytes(), GpuVerdict)
     except (OSError, *UNDECODABLE):
         return None
     return cached if cached.gpu == gpu and cached.findings else None

@@ -120,6 +120,18 @@ class VerifiedBytes:
         phases.note_progress()
         return data
 
+    def verify(self, offset: int, data: Bytes) -> None:
+        """Verify bytes that were read in another way. Only the rest of two blocks is read."""
+        if self.has_verified([(offset, len(data))]):
+            return
+        check_extent(offset, len(data), self.size)
+        start, stop = self._align(0, offset, len(data))
+        end, read = offset + len(data), self._file.read
+        head, tail = read(start, offset - start), read(end, stop - end)
+        self._compare(0, start, np.concatenate([head, data, tail]))
+        self._record(start, stop)
+        phases.note_progress()
+
     def _align(self, level: int, offset: int, size: int) -> tuple[int, int]:
         stop = -(-(offset + size) // BLOCK) * BLOCK
         return offset - offset % BLOCK, min(stop, self._sizes[level])
@@ -131,16 +143,20 @@ class VerifiedBytes:
         if blocks is None:
             read = self._tree.read if level else self._file.read
             blocks = read(self._offsets[level] + start, stop - start)
-            digests = hash_blocks(blocks)
-            expected = self._root
-            if level + 1 < len(self._sizes):
-                first = start // BLOCK * DIGEST
-                expected = self._read_level(level + 1, first, len(digests)).tobytes()
-            if digests != expected:
-                raise _mismatch(level, start, stop)
+            self._compare(level, start, blocks)
             if level > 1:
                 self._nodes[level, start, stop] = blocks
         return blocks[offset - start : offset - start + size]
+
+    def _compare(self, level: int, start: int, blocks: Bytes) -> None:
+        """Raise `OSError` unless whole blocks of one level match their digests."""
+        digests = hash_blocks(blocks)
+        expected = self._root
+        if level + 1 < len(self._sizes):
+            first = start // BLOCK * DIGEST
+            expected = self._read_level(level + 1, first, len(digests)).tobytes()
+        if digests != expected:
+            raise _mismatch(level, start, start + len(blocks))
 
     def _record(self, start: int, stop: int) -> None:
         with self._lock:

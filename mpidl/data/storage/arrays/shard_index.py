@@ -24,6 +24,7 @@ from mpidl.data.storage.arrays.hash_tree import hash_blocks, list_level_sizes
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.files import reading, sync, writing
+from mpidl.files.decoding import decode_json
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
@@ -66,7 +67,7 @@ def read_index(read: ReadBytes, location: IndexLocation) -> ShardIndex:
     if hashlib.sha256(encoded).hexdigest() != location.sha256:
         raise OSError("its index does not match the SHA-256 in the manifest")
     try:
-        return msgspec.json.decode(encoded, type=ShardIndex)
+        return decode_json(encoded, ShardIndex)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise OSError(f"its index is invalid: {error}") from error
 

@@ -100,8 +100,8 @@ class StoredArray:
         flat: Indices = np.array(ranges, np.int64).reshape(-1, 2)
         if self.chunks is None:
             chunk_rows = (header.chunks if header.is_chunked else header.shape)[0] * part.total
-            if part != WHOLE:  # treat each slice as a short row, and read every `total`-th of them
-                flat = list_indices(flat)[:, None] * part.total + np.array([0, 1]) + part.number
+            if part != WHOLE:
+                flat = _select_part(flat, part)
             table = out.reshape(len(out), math.prod(out.shape[1:])).view(np.uint8)
             file.read_rows(
                 flat, self._offsets, table, place, chunk_rows=chunk_rows, threads=threads
@@ -144,18 +144,23 @@ class StoredArray:
             )
         return out if self.dtype.isnative else out.byteswap(inplace=True)
 
-    def verify(self, file: VerifiedBytes, ranges: Ranges, threads: int) -> None:
-        """Verify rows of a contiguous array that were read in another way."""
+    def verify(
+        self, file: VerifiedBytes, ranges: Ranges, values: NDArray[Any], part: Part, threads: int
+    ) -> None:
+        """Verify the `values` that another library has read from rows of a contiguous array."""
         if self.header.access != "contiguous":
             raise OSError(f"{self.name!r} must be contiguous in a shared file")
-        width = self.dtype.itemsize * math.prod(self.shape[1:])
-        extents = runs(np.array(ranges).reshape(-1, 2), self._offsets, self.shape[0], width)
-        tasks = (
-            partial(file.read, offset + start, min(MAX_TASK_BYTES, size - start))
-            for offset, size in extents
-            if not file.has_verified([(offset, size)])
-            for start in range(0, size, MAX_TASK_BYTES)
-        )
+        flat: Indices = np.array(ranges, np.int64).reshape(-1, 2)
+        if part != WHOLE:
+            flat = _select_part(flat, part)
+        width = self.dtype.itemsize * math.prod(self.shape[1:]) // part.total
+        data = np.ascontiguousarray(values, self.dtype).reshape(-1).view(np.uint8)
+        tasks = []
+        for offset, size in runs(flat, self._offsets, self.shape[0] * part.total, width):
+            extent, data = data[:size], data[size:]
+            for start in range(0, size, MAX_TASK_BYTES):
+                piece = extent[start : start + MAX_TASK_BYTES]
+                tasks.append(partial(file.verify, offset + start, piece))
         run_tasks(tasks, threads)
 
     def _plan(self, rows: Indices, places: Indices, slab: _Slab) -> ChunkBatch:
@@ -221,6 +226,12 @@ class StoredArray:
             raise OSError(
                 f"the chunk of {self.name!r} at byte {offsets[index]:,} {fault}"
             ) from None
+
+
+def _select_part(ranges: Indices, part: Part) -> Indices:
+    """Return the ranges of one slice of each row, where every slice counts as a short row."""
+    starts = list_indices(ranges) * part.total + part.number
+    return np.stack([starts, starts + 1], axis=1)
 
 
 @lru_cache(maxsize=16)

@@ -12,6 +12,7 @@ from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.manifest import Manifest, described_version
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
+from mpidl.files.decoding import decode_msgpack
 from mpidl.migrations.stamps import add_version, check_version
 from mpidl.storage import unseal_bytes, write_sealed
 
@@ -51,7 +52,7 @@ def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
         raise DataError("does not match the SHA-256 in the manifest", file=path, remedy=remedy)
     check_version(encoded, "sample origins", path, msgspec.msgpack.decode)
     try:
-        origins = msgspec.msgpack.decode(encoded, type=SampleOrigins)
+        origins = decode_msgpack(encoded, SampleOrigins)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DataError(f"is invalid: {error}", file=path, remedy=remedy) from error
     if origins.numbers.length != manifest.samples:

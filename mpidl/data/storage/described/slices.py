@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -21,6 +22,7 @@ from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
+from mpidl.data.storage.arrays.latency import LatencyGauge, RangeTask
 from mpidl.data.storage.arrays.slabs import SlabArray, to_ranges
 from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.shard_file import ShardFile
@@ -46,6 +48,7 @@ class SliceReader:
     blocks: SampleBlocks
     use_file: UseFile
     threads: int = 1
+    latency: LatencyGauge = dataclasses.field(default_factory=LatencyGauge)
 
     def read_into(
         self, numbers: Indices, out: NDArray[Any], place: Indices | None = None, part: Part = WHOLE
@@ -122,22 +125,32 @@ class SliceReader:
     def _visit_blocks(self, numbers: Indices, visit: _Visit) -> None:
         places = self.blocks.locate(numbers)
 
-        def read(file: ShardFile, block: int, at: Indices) -> None:
-            with self._open(file, block) as array:
+        def read(file: ShardFile, block: int, at: Indices, threads: int) -> None:
+            with self._open(file, block, threads) as array:
                 visit(array, block, at, places.rows[at], places.steps[at])
 
-        by_file = sorted(_group(places.blocks), key=lambda entry: self.blocks.file(entry[0]))
-        for path, entries in groupby(by_file, lambda entry: self.blocks.file(entry[0])):
+        def read_file(path: str, entries: list[tuple[int, Indices]], threads: int) -> None:
             with self.use_file(path) as file:
-                tasks = (partial(read, file, *entry) for entry in entries)
-                run_tasks(tasks, self.threads if file.costly_reads else 1)
+                calls = (partial(read, file, *entry, threads) for entry in entries)
+                run_tasks(
+                    calls,
+                    threads if file.costly_reads else 1,
+                    is_waiting=lambda: self.latency.is_slow,
+                )
+
+        tasks: list[RangeTask] = []
+        by_file = sorted(_group(places.blocks), key=lambda entry: self.blocks.file(entry[0]))
+        for path, group in groupby(by_file, lambda entry: self.blocks.file(entry[0])):
+            entries = list(group)
+            tasks.append((partial(read_file, path, entries), len(entries)))
+        self.latency.run(tasks, self.threads, is_cpu_bound=False)
 
     @contextmanager
-    def _open(self, file: ShardFile, block: int) -> Iterator[SlabArray]:
+    def _open(self, file: ShardFile, block: int, threads: int = 1) -> Iterator[SlabArray]:
         path = f"{self.blocks.group(block)}/{self.stored.path}".strip("/")
         has_many = self.blocks.groups is not None
         try:
-            with file.open_array(path, self.stored, self.threads, has_many=has_many) as array:
+            with file.open_array(path, self.stored, threads, has_many=has_many) as array:
                 for axis, positions in self.stored.picks:
                     array = array.picked(axis, positions.values)
                 yield array

@@ -26,6 +26,7 @@ import torch
 from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.files.decoding import decode_msgpack
 from mpidl.nn.torch.snapshot import nodes
 from mpidl.nn.torch.snapshot.known import KnownCode, base_of, loaded_class
 from mpidl.nn.torch.snapshot.nodes import Node
@@ -493,7 +494,7 @@ def decode_parts(
             `known`.
     """
     try:
-        tree: nodes.Node = msgspec.msgpack.decode(parts[0].tobytes(), type=nodes.Node)
+        tree: nodes.Node = decode_msgpack(parts[0].tobytes(), nodes.Node)
         return NodeDecoder(parts[1:], known or KnownCode(), device).decode(tree)
     except _MALFORMED as error:
         raise _unreadable(path, error) from error
@@ -509,7 +510,7 @@ def encode(value: Any, path: str, known: KnownCode | None = None) -> Bytes:
 def decode(raw: Bytes, path: str, known: KnownCode | None = None, device: Any = None) -> Any:
     """Decode the byte array that `encode` returned; see `decode_parts` for the arguments."""
     try:
-        packed = msgspec.msgpack.decode(raw.tobytes(), type=nodes.Packed)
+        packed = decode_msgpack(raw.tobytes(), nodes.Packed)
     except UNDECODABLE as error:
         raise _unreadable(path, error) from error
     parts = [np.frombuffer(part, np.uint8) for part in (memoryview(packed.tree), *packed.arrays)]

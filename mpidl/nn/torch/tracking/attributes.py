@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.files.decoding import decode_msgpack
 from mpidl.nn.torch.snapshot import codec
 from mpidl.nn.torch.snapshot.inplace import restore_into
 from mpidl.nn.torch.snapshot.known import KnownCode
@@ -292,7 +293,7 @@ def decode_state(data: bytes, where: str) -> SavedState:
         CheckpointError: The bytes are malformed.
     """
     try:
-        return msgspec.msgpack.decode(data, type=SavedState) if data else SavedState()
+        return decode_msgpack(data, SavedState) if data else SavedState()
     except UNDECODABLE as error:
         raise CheckpointError(
             f"cannot read the saved attributes: {error}",

@@ -15,6 +15,7 @@ from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.cupy_view import cupy_on, has_cupy_view
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
+from mpidl.collectives.levels import NodeLevels
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
 from mpidl.comm.transport import CommunicationThread, SideStream, array_module, host_view
@@ -45,6 +46,7 @@ class BucketExchange:
         compressor: The gradient compressor, if any.
         overlap: See `choose_overlap`.
         warmup_steps: Number of first steps in which the compressor is not used.
+        levels: If given, the compressor gets the exact sum of each node, on its leader.
 
     Attributes:
         sent: Number of bytes that this rank has sent.
@@ -58,6 +60,7 @@ class BucketExchange:
     compressor: Compressor | None
     overlap: str
     warmup_steps: int = 0
+    levels: NodeLevels | None = None
 
     def __post_init__(self) -> None:
         overlap, on_device = self.overlap, self.parameters.ops.xp is not np
@@ -66,12 +69,39 @@ class BucketExchange:
         enter = self._side.enter if self._side is not None else None
         self.thread = CommunicationThread(enter) if overlap == "thread" else None
         self._sent = 0
+        self._summed = 0  # bytes of the buckets that were summed exactly
         self.count = 0
 
     @property
     def sent(self) -> int:
         """Return the number of bytes that this rank has sent."""
         return self._sent + (self.compressor.sent if self.compressor is not None else 0)
+
+    @property
+    def has_costly_order(self) -> bool:
+        """Return whether the fixed order of the sum keeps "auto" from using a ring."""
+        return self.exact and self.algorithm == "auto" and self.group.node_count > 2
+
+    def estimate_link_bytes(self) -> int:
+        """Return the bytes that the first node has sent to other nodes. Call it on rank 0."""
+        exact = all_reduce_bytes(self._summed, self.group.node_count)
+        if self.compressor is None:
+            return exact
+        return exact + round(self.compressor.sent * self._count_senders())
+
+    def estimate_link_ratio(self) -> float:
+        """Return a link's bytes with quantization over those without; 0 for other compressors."""
+        bits = getattr(self.compressor, "bits", 0)
+        size, nodes = self.group.size, self.group.node_count
+        return bits / 32 * self._count_senders() * (1 - 1 / size) / (1 - 1 / nodes)
+
+    def _count_senders(self) -> float:
+        """Return how many times one rank's compressed bytes leave the first node."""
+        if self.levels is not None or not hasattr(self.compressor, "bits"):
+            return 1.0
+        # Half of the bytes go from each rank to all others, and half around a ring.
+        local, size = self.group.nodes.count(0), self.group.size
+        return (local * (size - local) / (size - 1) + 1) / 2
 
     def begin(self, bucket: Bucket) -> None:
         """Start the all-reduce of a bucket."""
@@ -100,7 +130,11 @@ class BucketExchange:
         if compressor is None:
             self._sum_exactly(part, bucket.name)
         elif self.count >= self.warmup_steps:
-            self._sum_compressed(part, bucket, compressor)
+            compress = partial(self._sum_compressed, part, bucket, compressor)
+            if self.levels is None:
+                compress(self.group)
+            else:
+                self.levels.combine(part, compress, "sum", bucket.name)
         else:
             # `overlap` suits the compressor's transport, so the warmup must use the same one.
             on_device = compressor._stays_on_device(part, self.group)
@@ -109,19 +143,23 @@ class BucketExchange:
 
     def _sum_exactly(self, values: Array, name: str) -> None:
         self._sent += all_reduce_bytes(values.nbytes, self.group.size)
+        self._summed += values.nbytes
         all_reduce(values, comm=self.group, algorithm=self.algorithm, exact=self.exact, name=name)
 
-    def _sum_compressed(self, part: Array, bucket: Bucket, compressor: Compressor) -> None:
+    def _sum_compressed(
+        self, part: Array, bucket: Bucket, compressor: Compressor, group: Group
+    ) -> None:
         layouts = bucket.layouts(self.parameters)
-        on_device = compressor._stays_on_device(part, self.group)
+        on_device = compressor._stays_on_device(part, group)
         reduce: Callable[..., None] = compressor._enqueue if on_device else compressor.reduce
         with nullcontext(part) if on_device else _view_for(compressor, part) as values:
             if len(layouts) > 1:
                 for among, layout in layouts.items():
-                    self._sum_tensors(values, layout, f"{bucket.name}, part {among}", reduce)
+                    name = f"{bucket.name}, part {among}"
+                    self._sum_tensors(values, layout, name, reduce, group)
                 return
             layout = next(iter(layouts.values()), [])
-            reduce(values, self.group, bucket.name, layout)
+            reduce(values, group, bucket.name, layout)
             end = 0
             # padding is zero by contract, but a compressor without a zero (sign) has filled it
             for start, stop, _ in [*layout, (len(values), len(values), ())]:
@@ -130,7 +168,12 @@ class BucketExchange:
                 end = stop
 
     def _sum_tensors(
-        self, values: Any, layout: Sequence[Tensor], name: str, reduce: Callable[..., None]
+        self,
+        values: Any,
+        layout: Sequence[Tensor],
+        name: str,
+        reduce: Callable[..., None],
+        group: Group,
     ) -> None:
         """Compress and reduce a subset of a bucket's tensors separately.
 
@@ -142,7 +185,7 @@ class BucketExchange:
         places = [
             (*edges, shape) for edges, (_, _, shape) in zip(pairwise(ends), layout, strict=True)
         ]
-        reduce(packed, self.group, name, places)
+        reduce(packed, group, name, places)
         for (start, stop, _), (low, high, _) in zip(layout, places, strict=True):
             values[start:stop] = packed[low:high]
 

@@ -12,6 +12,7 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce, checks
 from mpidl.collectives.algorithms import ALL_REDUCE
+from mpidl.collectives.levels import NodeLevels
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.compression import CompressionChoice, Compressor
@@ -170,6 +171,7 @@ class AllReduce(SynchronousStrategy):
             compressor=self.compressor,
             overlap=self.overlap if context.size > 1 else "off",
             warmup_steps=0 if chosen.masked else self.run.warmup_steps,
+            levels=self._split_by_node(),
         )
         self.meter = None
         if chosen.noise_scale and context.size > 1:
@@ -187,6 +189,21 @@ class AllReduce(SynchronousStrategy):
         self._exchanges = 0
         self._cut(self.tuner.current if self.tuner else self._choose_bucket_bytes())
         self._started = time.monotonic()
+
+    @property
+    def by_node_obstacle(self) -> str:
+        """Return why gradients cannot be compressed between nodes only, or ""."""
+        if self.options.compression.name == "none":
+            return "nothing is compressed"
+        if self.parameters.ops.xp is not np or self.run.mixed:
+            return "the gradients are on GPUs"
+        return ""
+
+    def _split_by_node(self) -> NodeLevels | None:
+        has_levels = 1 < self.group.node_count < self.group.size
+        if self.run.by_node and has_levels and not self.by_node_obstacle:
+            return NodeLevels(self.group)
+        return None
 
     @property
     def _cuts_freely(self) -> bool:
@@ -337,7 +354,11 @@ class AllReduce(SynchronousStrategy):
             self.meter.load_state(state.take_section("noise"))
 
     def report(self) -> dict[str, Any]:
-        return super().report() | (self.meter.report() if self.meter is not None else {})
+        report = super().report() | (self.meter.report() if self.meter is not None else {})
+        if self.group.node_count > 1:
+            estimate = self.exchange.estimate_link_bytes() + self.sent
+            report["link_bytes"] = objects.bcast(self.group.comm, estimate, int)
+        return report
 
     def report_sent(self) -> int:
         return self.sent + self.exchange.sent
