@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from mpidl.config import Config
 from mpidl.config.defaults import NEWEST
+from mpidl.modeling.python_state import modules_of
 from mpidl.sync import AllReduce, Gossip, Hogwild, Strategy
 from mpidl.train.assemble import Parts
 
@@ -32,7 +33,7 @@ def _has_needless_passes(parts: Parts) -> bool:
     if plan.config.privacy.is_on:
         return False
     is_plain_sum = sync.strategy == "allreduce" and sync.chosen.sums_gradients(sync.options)
-    return parts.model.ops.name == "torch" or not is_plain_sum
+    return bool(modules_of(parts.model)) or not is_plain_sum
 
 
 def _find_node_costs(strategy: Strategy, config: Config) -> Iterator[str]:

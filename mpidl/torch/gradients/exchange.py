@@ -303,7 +303,7 @@ class GradientExchange(ABC):
                 tensor.grad = total if self._keeps_sparse() else total.to_dense()
             elif sparse and not dense and self._keeps_sparse():
                 is_sparse = tensor.grad is not None and tensor.grad.is_sparse
-                local = tensor.grad.coalesce() if is_sparse else None
+                local = tensor.grad if is_sparse else None
                 slot.deliver_sparse(unite_indices(tensor, local, group_of(self.process_set))[0])
             elif dense or sparse:
                 slot.deliver()

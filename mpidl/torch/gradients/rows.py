@@ -11,6 +11,8 @@ from torch import Tensor
 from mpidl import distributed as dist
 from mpidl.comm.context import Context
 from mpidl.distributed.groups import ProcessGroup
+from mpidl.nn.rows import unique_ids
+from mpidl.patches import private
 
 
 class RowParameters:
@@ -64,23 +66,26 @@ def unite_indices(
     """Return the sorted union of all ranks' indices, and where `local` is in it. Collective.
 
     Args:
-        local: This rank's coalesced sparse gradient. At least one rank must have one.
+        local: This rank's sparse gradient. At least one rank must have one.
     """
-    own = None if local is None else local.indices().cpu().numpy()
+    own = None if local is None else private.sparse_indices(local).cpu().numpy()
     gathered = [part for part in dist.all_gather_object(own, group=group) if part is not None]
     shape = parameter.shape[: len(gathered[0])]
-    union = np.unique(np.ravel_multi_index(tuple(np.concatenate(gathered, axis=1)), shape))
+    union = unique_ids(np.ravel_multi_index(tuple(np.concatenate(gathered, axis=1)), shape))
     places = union[:0] if own is None else union.searchsorted(np.ravel_multi_index(own, shape))
     return torch.from_numpy(np.stack(np.unravel_index(union, shape))), torch.from_numpy(places)
 
 
 def sum_rows(parameter: Tensor, factor: float, group: ProcessGroup | None) -> Tensor:
     """Return the sum of the ranks' sparse gradients times `factor`. Collective."""
-    local = None if parameter.grad is None else parameter.grad.coalesce()
+    local = parameter.grad
+    if local is not None and not local.is_cpu:  # where `index_add_` has no fixed order
+        local = local.coalesce()
     indices, places = unite_indices(parameter, local, group)
     dtype = torch.promote_types(parameter.dtype, torch.float32)
     values = parameter.new_zeros((indices.shape[1], *parameter.shape[len(indices) :]), dtype=dtype)
     if local is not None and factor:
-        values[places.to(values.device)] = local.values().to(values) * factor
+        rows = private.sparse_values(local).to(values)
+        values.index_add_(0, places.to(values.device), rows, alpha=factor)
     dist.all_reduce(values, "sum", group=group)
     return make_sparse(parameter, indices, values)

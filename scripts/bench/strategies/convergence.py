@@ -70,6 +70,7 @@ METHODS = {
     **{name: Method("synchronous", {"compression": name}) for name in ("bf16", "int8")},
     **{name: Method("synchronous", sync) for name, sync in RECIPES.items()},
     **{name: Method("asynchronous", {"strategy": name}) for name in ASYNCHRONOUS},
+    "hogwild": Method("asynchronous", {"strategy": "hogwild", "average_every": 1}),
     "PyTorch DDP": Method("peers", {}, "ddp", "PyTorch DDP"),
     "PyTorch PowerSGD": Method("peers", RECIPES["powersgd"], "powersgd", "PyTorch DDP"),
     "PyTorch post-local SGD": Method("peers", RECIPES["local_sgd"], "local_sgd", "PyTorch DDP"),

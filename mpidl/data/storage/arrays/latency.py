@@ -13,6 +13,7 @@ from functools import partial
 from mpidl.data.storage.arrays.tasks import WAITING_THREADS, run_tasks
 
 SLOW_RANGE = 1.5e-4  # seconds of waiting per range, above which a task counts as slow
+MIN_WAIT_RATIO = 3  # to its CPU time; a task waits about that time for other threads of Python
 # So many slow tasks in a row, or one that waits so many seconds, show that the file system is slow.
 SLOW_TASKS, LONG_WAIT = 3, 0.05
 MIN_WIDE_READS, MAX_WIDE_READS = 32, 2048  # between two measurements
@@ -33,7 +34,7 @@ class LatencyGauge:
         self._wide_reads = 0  # left before the next measurement
         self._interval = MIN_WIDE_READS
         self._slow_tasks = 0  # in a row
-        self._is_fast = False  # whether the last timed task was
+        self._is_fast = False  # by the latest measurement; False before the first
 
     @property
     def is_slow(self) -> bool:
@@ -69,13 +70,14 @@ class LatencyGauge:
     def _record(self, waited: float, busy: float, ranges: int) -> None:
         if self.is_slow:
             return
-        self._is_fast = waited <= max(SLOW_RANGE * ranges, busy)
-        if self._is_fast:
+        if waited <= max(SLOW_RANGE * ranges, MIN_WAIT_RATIO * busy):
+            self._is_fast = True
             self._slow_tasks = 0
             self._interval = MIN_WIDE_READS
             return
         self._slow_tasks += 1
         if self._slow_tasks >= SLOW_TASKS or waited > LONG_WAIT:
+            self._is_fast = False
             self._slow_tasks = 0
             self._wide_reads = self._interval
             self._interval = min(2 * self._interval, MAX_WIDE_READS)
