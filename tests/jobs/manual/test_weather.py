@@ -47,4 +47,6 @@ def test_a_forecast_beats_its_baselines(terminal, index, net, config, commands, 
     forecast = xarray.load_dataset(path, engine="h5netcdf", decode_timedelta=True).value_t
     assert forecast.dims == ("sample", "step", "level", "lat", "lon") and forecast.units == "K"
     expected = truth.sel(time=forecast.source_time[0] + forecast.step - forecast.step[0])
-    assert float(abs(forecast[0] - expected).mean()) < 0.3 * float(truth.std("time").mean())
+    errors = abs(forecast[0] - expected) / float(truth.std("time").mean())
+    # Persistence errs by 1.1. The model cannot know what enters at the western edge in each step.
+    assert errors[0].mean() < 0.2 and errors.mean() < 0.5

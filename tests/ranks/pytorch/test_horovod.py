@@ -310,7 +310,7 @@ def test_sparse_gradients_train_like_one_process(name, as_dense):
     assert tables[1].weight.grad.is_sparse == (name == "SparseAdam" or not as_dense)
 
 
-def test_a_table_is_sent_as_rows_until_it_gets_a_dense_gradient():
+def test_a_sparse_table_is_sent_as_rows_until_it_gets_a_dense_gradient():
     tables = [torch.nn.Embedding.from_pretrained(draw(0, 99, 2), False, sparse=True) for _ in "ab"]
     plain, shared = (torch.optim.SGD(table.parameters(), 0.1) for table in tables)
     hvd.DistributedOptimizer(shared)
