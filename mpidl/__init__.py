@@ -1,4 +1,16 @@
-"""mpidl: distributed deep learning on HPC clusters over MPI."""
+"""mpidl: distributed deep learning on HPC clusters over MPI.
+
+The core, in the order of a job (docs/architecture.md has a tour):
+
+    cluster/                    submits a batch script, and requeues the job at its time limit
+    data/storage/reader.py      reads a rank's samples from HDF5 shards, with POSIX or MPI-IO
+    train/loop.py               takes the steps, and evaluates and saves between them
+    train/step/passes.py        runs the forward and backward passes
+    backend/                    calls the CuPy, C or NumPy kernels
+    sync/                       combines the ranks' work: all-reduce, Hogwild!, gossip, servers
+    collectives/ring.py         the ring all-reduce
+    checkpoint/                 saves and restores a run
+"""
 
 from __future__ import annotations
 

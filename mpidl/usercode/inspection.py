@@ -17,8 +17,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import numpy as np
-
 Key = str | int
 ATOMS = frozenset({type(None), bool, int, float, str})
 _SCALARS: dict[type, Any] = {
@@ -60,7 +58,8 @@ def plain_scalar(value: Any) -> Any:
     returned unchanged.
     """
     kind = type(value)
-    if not issubclass(kind, tuple(_SCALARS)) or issubclass(kind, (bool, enum.Enum, np.generic)):
+    unchanged = bool, enum.Enum, loaded("numpy", "generic")  # `launch` must not import NumPy
+    if not issubclass(kind, tuple(_SCALARS)) or issubclass(kind, unchanged):
         return value
     return next(convert(value) for base, convert in _SCALARS.items() if issubclass(kind, base))
 

@@ -37,9 +37,9 @@ def test_only_the_windows_are_read(run, name):
     with Mixture([Reader(folder), Reader(folder)]) as reader:
         whole = reader.read([(0, len(reader))])["u"]
         assert choice.saves_reading(reader, samples)
-        choice.read(reader, samples, starts, 1)  # locates the arrays
+        choice.read(reader, samples, starts[:, None], 1)  # locates the arrays
         before = count_read_bytes()
-        windows = choice.read(reader, samples, starts, 2)["u"]
+        windows = choice.read(reader, samples, starts[:, None], 2)["u"]
         assert count_read_bytes() - before < 1.2 * windows.nbytes
     np.testing.assert_array_equal(windows, whole[samples[:, None], starts[:, None] + np.arange(3)])
 
