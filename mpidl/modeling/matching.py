@@ -68,7 +68,10 @@ def build_task_and_model(
     except ConfigError as error:
         if volumes and (corrected := build_for_volumes()):
             return corrected
-        raise _with_setting(error, config, features, labels) from error
+        explained = _with_setting(error, config, features, labels)
+        if explained is error:
+            raise
+        raise explained from error
     if volumes and _moves_last_axis(*built, is_certain=bool(config.data.named_axes)):
         built = build_for_volumes() or built
     _note_arrangement(*built, config, features, labels)

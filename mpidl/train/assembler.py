@@ -156,7 +156,7 @@ class Assembler:
     def log_notes(self, parts: Parts) -> None:
         """Log the notes on the settings, and warn of those that 0.6.0 has applied differently."""
         _log_setting_notes(parts)
-        for text in find_costs(parts, self._original):
+        for text in find_costs(parts, sets_micro_batches=self._original.train.sets_micro_batches):
             logger.info(text)
         if not self._context.is_root:
             return

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from mpidl.config import Config
 from mpidl.config.defaults import NEWEST
 from mpidl.modeling.python_state import modules_of
 from mpidl.sync import AllReduce, Gossip, Hogwild, Strategy
@@ -13,16 +12,16 @@ from mpidl.train.assemble import Parts
 _SELECT = f'(part of defaults = "{NEWEST}")'
 
 
-def find_costs(parts: Parts, written: Config) -> Iterator[str]:
-    """Yield the notes of a run. `written` is the configuration before the run's own choices."""
-    if not written.train.sets_micro_batches and _has_needless_passes(parts):
+def find_costs(parts: Parts, *, sets_micro_batches: bool) -> Iterator[str]:
+    """Yield the notes of a run. The flag tells whether the user has set `train.micro_batches`."""
+    if not sets_micro_batches and _has_needless_passes(parts):
         yield (
             f"train.micro_batches is not set, so each rank runs {parts.plan.passes} passes per "
             "step; train.micro_batches = 1 is faster if the samples fit into memory"
         )
     strategy = parts.strategy
     if isinstance(strategy, Strategy) and strategy.group.node_count > 1:
-        yield from _find_node_costs(strategy, parts.plan.config)
+        yield from _find_node_costs(strategy, by_node=parts.plan.config.sync.by_node)
 
 
 def _has_needless_passes(parts: Parts) -> bool:
@@ -36,8 +35,8 @@ def _has_needless_passes(parts: Parts) -> bool:
     return bool(modules_of(parts.model)) or not is_plain_sum
 
 
-def _find_node_costs(strategy: Strategy, config: Config) -> Iterator[str]:
-    group, by_node = strategy.group, config.sync.by_node
+def _find_node_costs(strategy: Strategy, *, by_node: bool | None) -> Iterator[str]:
+    group = strategy.group
     has_shared_links = group.size > group.node_count
     if isinstance(strategy, Hogwild):
         if not strategy.options.sets_average_every:

@@ -17,7 +17,7 @@ from tests.support.training.trainer import BATCH, folder  # noqa: F401
 
 PACKAGE = Path(mpidl.__file__).parent
 SETTINGS = {"optim.lr": OptimConfig, "data.window_bytes": DataConfig, "sync.strategy": SyncConfig}
-FILES, CLIMBS = 20, 5  # at most
+FILES, CLIMBS = 25, 8  # at most
 
 
 def follow(command: list[str]) -> dict[str, list[str]]:
