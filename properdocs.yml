@@ -51,6 +51,7 @@ nav:
   - I have data or a pretrained model:
       - Start here: start/own-data.md
       - HDF5 layouts: how-to/hdf5.md
+      - Weather and ocean fields: how-to/weather.md
       - Large datasets: how-to/large-datasets.md
       - Predict, generate, export: how-to/prediction.md
       - Fine-tuning: how-to/fine-tuning.md

@@ -12,10 +12,10 @@ from msgspec import UNSET
 from numpy.typing import NDArray
 
 from mpidl.comm.transport import array_module
+from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan import OPEN, ReadingPlan
-from mpidl.data.sources.series_windows import PAST
 from mpidl.task.metrics import Metric, Scored, Sums, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from mpidl.config.defaults import NEWEST
 from mpidl.modeling.python_state import modules_of
-from mpidl.sync import AllReduce, Gossip, Hogwild, Strategy
+from mpidl.sync import AllReduce, Strategy
 from mpidl.train.assemble import Parts
 
 _SELECT = f'(part of defaults = "{NEWEST}")'
@@ -36,6 +36,8 @@ def _has_needless_passes(parts: Parts) -> bool:
 
 
 def _find_node_costs(strategy: Strategy, *, by_node: bool | None) -> Iterator[str]:
+    from mpidl.sync import Gossip, Hogwild  # which a run on one node need not load
+
     group = strategy.group
     has_shared_links = group.size > group.node_count
     if isinstance(strategy, Hogwild):

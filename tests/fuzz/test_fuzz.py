@@ -23,7 +23,7 @@ SECONDS = 0.2  # of each target
 DECODES = re.compile(
     r"json\.decode|json\.loads|json\.Decoder|msgpack\.decode|msgpack\.Decoder|tomllib\.loads"
     r"|unpack_from|struct\.unpack|x509\.load|load_pem|load_der|FromString\(|np\.load\(|safe_open"
-    r"|tarfile\.open|csv\.reader|b64decode"
+    r"|tarfile\.open|csv\.reader|b64decode|decode_json\(|decode_msgpack\("
 )
 # Modules that decode, but nothing from outside, or nothing that is not decoded elsewhere first
 INSIDE = {
@@ -52,6 +52,7 @@ INSIDE = {
     "mpidl.serving.models.repository": "what a rank of the same server says of its model",
     "mpidl.serving.access.secured": "certificates, as mpidl.security.identity.certificates",
     "mpidl.cli.init": "a configuration that was just written",
+    "mpidl.files.decoding": "what its callers pass, which are listed themselves",
     "mpidl.cli.plan": "a file of the same user's bench",
     "mpidl.data.storage.staged_copy": "what processes of the same user on this node have written",
     "mpidl.cluster.schedulers.flux": "what a command of the site prints",

@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 from mpidl.data.schema.field import MAX_CHANNELS, Field, Shape, is_cut
 from mpidl.data.schema.plan import AxisNames
 
+PAST = "past_of"  # key in `Field.reference`: the label whose past values a feature holds
 MAP_AXES = ("y", "x")
 SPATIAL_AXES = (*MAP_AXES, "other")
 MAX_COLUMNS = 512  # limit for per-column statistics of a 2-D field

@@ -12,6 +12,7 @@ import numpy as np
 from msgspec import UNSET
 from numpy.typing import NDArray
 
+from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
 from mpidl.data.schema.manifest import Manifest, described_version
 from mpidl.data.schema.missing import stand_ins
@@ -26,7 +27,6 @@ from mpidl.data.sources.source import Roles, Source
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option
 
-PAST = "past_of"  # key in `Field.reference`: the label whose past values a feature holds
 WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
 MAX_GROWTH = 1.25  # larger samples are stored expanded only up to this multiple of their steps
 

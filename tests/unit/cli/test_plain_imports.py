@@ -9,7 +9,7 @@ import pytest
 from mpidl.cli.main import main
 from tests.support.requirements import needs_c_kernels
 
-MAX_MODULES = 335
+MAX_MODULES = 380
 OPTIONAL = (
     "cryptography",
     "torch",

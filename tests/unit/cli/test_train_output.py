@@ -30,7 +30,8 @@ def test_the_model_the_next_command_and_the_throughput(validation, capsys, monke
     Path("run.toml").write_text(RUN % validation)
     assert main(["train", "run.toml", "--json"]) == 0
     out, err = capsys.readouterr()
-    model, command = err.splitlines()[-2:]
+    model, command = (line for line in err.splitlines() if line.startswith(("model:", "next:")))
+    assert err.splitlines()[-1] == command
     path, kind, step = re.match(r"model: (\S+) \((\w+), step (\d+)\)", model).groups()
     predictor = mpidl.Predictor("run")
     assert Path(path) == predictor.path and int(step) == predictor.meta.step
