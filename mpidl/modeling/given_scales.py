@@ -11,9 +11,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.config import DataConfig
-from mpidl.data.schema.axes import FieldAxes, channel_shape
+from mpidl.data.schema.axes import PAST, FieldAxes, channel_shape
 from mpidl.data.schema.field import MAX_CHANNELS
-from mpidl.data.sources.series_windows import PAST
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.task.spec import FieldSpec, InputSpec, Numbers

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.admission import open_signed
 from mpidl.data.prepare.recall import open_as_planned
+from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest, new_manifest
@@ -22,7 +23,7 @@ from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.selection import order_columns
-from mpidl.data.sources.series_windows import PAST, Windows, cut_series
+from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
