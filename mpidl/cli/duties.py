@@ -53,7 +53,7 @@ def _with_expanded_patterns(command: Command) -> Command:
     for field in command.ACCESS.data:
         paths = getattr(command, field)
         if isinstance(paths, tuple) and any({*"*?["} & {*str(path)} for path in paths):
-            from mpidl.data.sources.file_order import expand_patterns
+            from mpidl.data.sources.layout.file_order import expand_patterns
 
             if (expanded := expand_patterns(paths)) != paths:
                 command = replace(command, **{field: expanded})

@@ -15,7 +15,7 @@ from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
 
 if TYPE_CHECKING:
-    from mpidl.report.comparison import Comparison
+    from mpidl.report.comparison import BaselineComparison
     from mpidl.report.facts import TrainingRun
 
 TEXT = 60  # characters of a value
@@ -39,7 +39,7 @@ class RunsCommand(Command, frozen=True):
         """Print a table with a line for each run."""
         from mpidl.files import check_folder
         from mpidl.observe.plot import check_plot
-        from mpidl.report.comparison import Comparison
+        from mpidl.report.comparison import BaselineComparison
         from mpidl.report.facts import differences, read_run
         from mpidl.report.stored import COMPARISON
 
@@ -56,14 +56,16 @@ class RunsCommand(Command, frozen=True):
         elif self.plot:
             _plot(runs, differing, self.plot)
         # Only now: decrypting a comparison would make the plot an encrypted file.
-        comparisons = [COMPARISON.read(folder) or Comparison() for folder in self.folders]
+        comparisons = [COMPARISON.read(folder) or BaselineComparison() for folder in self.folders]
         described = list(zip(runs, differing, comparisons, strict=True))
         if not self.json:
             print_table([_row(*run) for run in described])
         return {"runs": [_record(*run) for run in described]}
 
 
-def _record(run: TrainingRun, settings: dict[str, Any], comparison: Comparison) -> JsonObject:
+def _record(
+    run: TrainingRun, settings: dict[str, Any], comparison: BaselineComparison
+) -> JsonObject:
     from mpidl.observe.metrics import find_final_test
 
     record = {"run": str(run.folder), "best": run.best, "settings": settings}
@@ -90,7 +92,9 @@ def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path
     plot_charts(list(comparison_charts(facts, labels)), path, "")
 
 
-def _row(run: TrainingRun, settings: dict[str, Any], comparison: Comparison) -> dict[str, str]:
+def _row(
+    run: TrainingRun, settings: dict[str, Any], comparison: BaselineComparison
+) -> dict[str, str]:
     """Return a run's table cells by column name."""
     from mpidl.task import format_metric
 

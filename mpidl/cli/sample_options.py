@@ -83,7 +83,7 @@ class SampleFlags(OptionGroup, frozen=True):
         from mpidl.data.prepare.split_choice import SplitChoice
         from mpidl.data.schema.plan import OPEN, ReadingPlan
         from mpidl.data.schema.plan_options import read_picks
-        from mpidl.data.sources.file_order import expand_patterns
+        from mpidl.data.sources.layout.file_order import expand_patterns
 
         given = reading.for_source()
         selection = ReadingPlan(picks=read_picks(self.sel, self.isel), skips_gaps=self.skip_gaps)

@@ -21,10 +21,10 @@ from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
-from mpidl.modeling.arrangement import Arrangement, arrange_fields, takes_maps
-from mpidl.modeling.given_scales import KEYS, read_given, scale_targets
+from mpidl.modeling.fields.arrangement import Arrangement, arrange_fields, takes_maps
+from mpidl.modeling.fields.given_scales import KEYS, read_given, scale_targets
+from mpidl.modeling.fields.spatial_weights import with_spatial_weights
 from mpidl.modeling.normalization import may_take_pretrained
-from mpidl.modeling.spatial_weights import with_spatial_weights
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 SIZES = {"image": ("height", "width", "channels"), "series": ("steps", "channels")}
 
 
-def choose_fields(manifest: Manifest, config: Config) -> tuple[dict[str, Field], dict[str, Field]]:
+def choose_model_fields(
+    manifest: Manifest, config: Config
+) -> tuple[dict[str, Field], dict[str, Field]]:
     """Return the features and the labels of a run, by name.
 
     Raises:
@@ -86,7 +88,7 @@ def choose_task(
     """
     data = config.data
     where = ", ".join(data.folders)
-    stored = choose_fields(manifest, config)
+    stored = choose_model_fields(manifest, config)
     refuse_gaps(manifest, [*stored[0], *stored[1]], where)
     arrangement = Arrangement(arrange_fields(config, *stored, volumes=volumes), levels or {})
     features, labels = map(arrangement.view, stored)

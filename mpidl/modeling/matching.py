@@ -16,9 +16,9 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.log import logger, route_messages
-from mpidl.modeling.arrangement import arrange_fields, find_volumes, takes_maps
-from mpidl.modeling.inputs import choose_fields, choose_task
-from mpidl.modeling.levels import find_unmeasured, measure_levels
+from mpidl.modeling.fields.arrangement import arrange_fields, find_volumes, takes_maps
+from mpidl.modeling.fields.levels import find_unmeasured, measure_levels
+from mpidl.modeling.inputs import choose_model_fields, choose_task
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.losses.base import squeeze
@@ -34,7 +34,9 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
     """Return the statistics by level that `data.named_axes` needs. Collective."""
 
     def measure() -> dict[str, Statistics]:
-        arranged = arrange_fields(config, *choose_fields(reader.manifest, config), volumes=False)
+        arranged = arrange_fields(
+            config, *choose_model_fields(reader.manifest, config), volumes=False
+        )
         unmeasured = find_unmeasured(arranged, reader.manifest.fields)
         return measure_levels(reader, unmeasured) if unmeasured else {}
 
@@ -52,7 +54,7 @@ def build_task_and_model(
     axis is space: it fails, or it returns that axis in the place of the first spatial one.
     """
     manifest, first = reader.manifest, readers_of(reader)[0]
-    features, labels = choose_fields(manifest, config)
+    features, labels = choose_model_fields(manifest, config)
     volumes = find_volumes(config, features, labels)
     task = choose_task(manifest, config, first, levels=levels)
 

@@ -22,7 +22,7 @@ POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantitie
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
 
 
-class Comparison(msgspec.Struct, frozen=True):
+class BaselineComparison(msgspec.Struct, frozen=True):
     """The scores of a model and of its baselines on the same samples.
 
     Attributes:
@@ -49,7 +49,7 @@ class Comparison(msgspec.Struct, frozen=True):
     @staticmethod
     def of(
         task: Task, result: Evaluation, baselines: list[Baseline], loss: str, best: str
-    ) -> Comparison:
+    ) -> BaselineComparison:
         """Compare by the metric `best` if the baselines have it, or else by a usual one.
 
         Args:
@@ -58,7 +58,7 @@ class Comparison(msgspec.Struct, frozen=True):
         """
         wanted = [best, *[loss] * (loss in POOLED), *_DEFAULT_METRICS]
         known = [name for name in wanted if any(name in each.metrics for each in baselines)]
-        return Comparison(
+        return BaselineComparison(
             samples=result.samples,
             model=Baseline.of("", result.metrics).metrics,
             baselines=baselines,
@@ -200,7 +200,7 @@ class Comparison(msgspec.Struct, frozen=True):
         return [_printable(line) for line in lines]
 
 
-def list_causes(steps: int, rate: str) -> str:
+def list_likely_causes(steps: int, rate: str) -> str:
     """Return the likely causes of a model that has not learned, the most likely first.
 
     Args:

@@ -23,7 +23,7 @@ from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.migrations.stamps import read_versioned
 from mpidl.observe.metrics import History, Repeat, name_split, read_history, read_metrics
 from mpidl.options import full_names
-from mpidl.report.comparison import Comparison
+from mpidl.report.comparison import BaselineComparison
 from mpidl.report.stored import COMPARISON
 from mpidl.task import TASKS, is_larger_better
 
@@ -316,7 +316,7 @@ class RunFacts:
     exchanges: Sequence[flight.Collective] = ()
     meta: Meta | None = None
     data: Mapping[str, Manifest] = field(default_factory=dict)
-    comparison: Comparison | None = None
+    comparison: BaselineComparison | None = None
     # The results of `of_kind`; a run may have 100,000 records
     _cache: dict[Any, list[Record]] = field(default_factory=dict, init=False, compare=False)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from html import escape
 
-from mpidl.report.comparison import Comparison
+from mpidl.report.comparison import BaselineComparison
 from mpidl.report.facts import RunFacts
 from mpidl.report.pictures.maps import draw_maps
 from mpidl.report.stored import PICTURES
@@ -40,7 +40,7 @@ def describe_result(facts: RunFacts) -> str:
     return text
 
 
-def _list_rows(comparison: Comparison) -> Iterator[str]:
+def _list_rows(comparison: BaselineComparison) -> Iterator[str]:
     baselines = comparison.ranked
     names = ["metric", "model", *(baseline.title for baseline in baselines)]
     yield f"<tr>{''.join(f'<th>{escape(name)}</th>' for name in names)}</tr>"
@@ -50,7 +50,7 @@ def _list_rows(comparison: Comparison) -> Iterator[str]:
             yield f"<tr><th>{escape(label[:MAX_NAME])}</th>{_format_cells(key, columns)}</tr>"
 
 
-def _label_metrics(comparison: Comparison) -> dict[str, str]:
+def _label_metrics(comparison: BaselineComparison) -> dict[str, str]:
     """Return the label of each row by the key of its metric, with the deciding rows first."""
     labels = {}
     quantities = comparison.quantities

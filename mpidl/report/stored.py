@@ -13,7 +13,7 @@ from mpidl.comm.codec import pack, unpack
 from mpidl.errors import MpidlError
 from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.observe.chart import Pictures
-from mpidl.report.comparison import Comparison
+from mpidl.report.comparison import BaselineComparison
 from mpidl.storage import read_bytes, write_output
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class RunFile(Generic[T]):
         return content if version == VERSION else None
 
 
-COMPARISON = RunFile("comparison.bin", Comparison)
+COMPARISON = RunFile("comparison.bin", BaselineComparison)
 FITTED = RunFile("baselines.bin", FittedBaselines)
 PICTURES = RunFile("pictures.bin", Pictures)
 RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name)

@@ -102,13 +102,13 @@ def _draw_axes(across: _Scale, up: _Scale, label: str, *, is_whole: bool) -> Ite
     for number in up.ticks():
         y = f"{float(up(number)):.1f}"
         yield f'<path class="grid" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
-        yield f'<text x="{LEFT - 6}" y="{y}" dy=".35em" text-anchor="end">{shorten(number)}</text>'
+        yield f'<text x="{LEFT - 6}" y="{y}" dy=".35em" text-anchor="end">{shorten_label(number)}</text>'
     for number in across.ticks():
         if number == round(number) or not is_whole:
             x = float(across(number))
             anchor = "end" if x > WIDTH - RIGHT - 14 else "middle"
             place = f'x="{x:.1f}" y="{bottom + 15}" text-anchor="{anchor}"'
-            yield f"<text {place}>{shorten(number)}</text>"
+            yield f"<text {place}>{shorten_label(number)}</text>"
     yield f'<path class="axis" d="M{LEFT} {bottom}H{WIDTH - RIGHT}"/>'
     place = f'x="{(LEFT + WIDTH) // 2}" y="{HEIGHT - 3}" text-anchor="middle"'
     yield f"<text {place}>{escape(label)}</text>"
@@ -208,7 +208,7 @@ def draw_bars(rows: Sequence[tuple[str, Mapping[str, float]]], parts: Sequence[s
     return f'<div class="bars">{"".join(text)}<p class="keys">{keys}</p></div>'
 
 
-def shorten(number: float) -> str:
+def shorten_label(number: float) -> str:
     """Format a tick label compactly: 1.5M, 20k, 0.002."""
     if abs(number) >= 1e12:
         return f"{number:.0e}"

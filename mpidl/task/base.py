@@ -27,14 +27,14 @@ from mpidl.data.schema.missing import refuse_gaps
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
+from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.losses.base import WeightedLoss
-from mpidl.nn.tiled import Tiled
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
 from mpidl.task.metrics import Scored as Scored
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
-from mpidl.task.variables import Variable
+from mpidl.task.variables import TargetVariable
 
 
 @dataclass(frozen=True)
@@ -346,7 +346,7 @@ class Task(ABC):
         """Create the metrics for evaluation."""
         return []
 
-    def locate_variables(self) -> list[Variable]:
+    def locate_variables(self) -> list[TargetVariable]:
         """Return the place of each target field in the outputs, if they have its shape."""
         return []
 

@@ -23,7 +23,7 @@ from mpidl.task.base import Task, TaskData
 from mpidl.task.distill import SoftClasses, SoftLabels
 from mpidl.task.metrics import Accuracy, ConfusionMatrix, Metric, MultilabelF1, TopKAccuracy
 from mpidl.task.spec import OTHER_DATA, FieldSpec, Shape, TargetSpec
-from mpidl.task.variables import Variable
+from mpidl.task.variables import TargetVariable
 
 COUNTED = 1000  # maximum classes for a confusion matrix; more would take megabytes per evaluation
 
@@ -415,8 +415,8 @@ class Segmentation(ClassTask):
     def make_metrics(self) -> list[Metric]:
         return [ConfusionMatrix(self.classes, regions=True)]
 
-    def locate_variables(self) -> list[Variable]:
-        return [Variable.of_label(self.spec.target.fields[0])]
+    def locate_variables(self) -> list[TargetVariable]:
+        return [TargetVariable.of_label(self.spec.target.fields[0])]
 
 
 def _stray(number: int, classes: int, where: str) -> DataError:

@@ -35,7 +35,7 @@ from mpidl.task.spec import (
     join_shapes,
     normalization,
 )
-from mpidl.task.variables import Variable, VariableErrors
+from mpidl.task.variables import TargetVariable, VariableErrors
 
 
 class Regression(Task):
@@ -178,12 +178,14 @@ class Regression(Task):
         """Expand a statistic of each label field to one value per target channel."""
         return np.concatenate(list(map(np.resize, numbers, self._count_channels())))
 
-    def locate_variables(self) -> list[Variable]:
+    def locate_variables(self) -> list[TargetVariable]:
         fields, widths = self.spec.target.fields, self._count_channels()
         if len(fields) == 1:
-            return [Variable.of_label(fields[0])]
+            return [TargetVariable.of_label(fields[0])]
         parts = zip(fields, widths, accumulate(widths), strict=True)
-        return [Variable.of_label(field, slice(end - width, end)) for field, width, end in parts]
+        return [
+            TargetVariable.of_label(field, slice(end - width, end)) for field, width, end in parts
+        ]
 
     def _stored(self, arrays: Arrays, dtype: Any) -> NDArray[Any]:
         """Return the unnormalized targets, (n, *shape)."""

@@ -26,7 +26,7 @@ from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
 from mpidl.task.metrics import Metric, Sums, ratio, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
-from mpidl.task.variables import Variable, VariableErrors
+from mpidl.task.variables import TargetVariable, VariableErrors
 
 AUTO = -1
 Kind = Literal["variable", "static", "forcing"]
@@ -517,9 +517,11 @@ class Rollout(Task):
         by_name = VariableErrors(self.locate_variables(), self._channels)
         return [*metrics, by_name] if by_name.size else metrics
 
-    def locate_variables(self) -> list[Variable]:
+    def locate_variables(self) -> list[TargetVariable]:
         return [
-            Variable(v.spec, self._channels[v.spec.name], (self.ahead, *v.spec.shape[1:]), v.order)
+            TargetVariable(
+                v.spec, self._channels[v.spec.name], (self.ahead, *v.spec.shape[1:]), v.order
+            )
             for v in self._variables
         ]
 

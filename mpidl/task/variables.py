@@ -23,7 +23,7 @@ MAX_LEVELS = 256  # of a field; each adds a key to every record of metrics.jsonl
 
 
 @dataclass(frozen=True)
-class Variable:
+class TargetVariable:
     """The place of one target field in a task's outputs.
 
     Attributes:
@@ -38,10 +38,10 @@ class Variable:
     axes: tuple[int, ...]
 
     @staticmethod
-    def of_label(field: FieldSpec, channels: slice = slice(None)) -> Variable:
+    def of_label(field: FieldSpec, channels: slice = slice(None)) -> TargetVariable:
         """Return the variable of a label that `FieldSpec.to_model` arranges."""
         axes = field.order
-        return Variable(field, channels, tuple(field.shape[axis] for axis in axes), axes)
+        return TargetVariable(field, channels, tuple(field.shape[axis] for axis in axes), axes)
 
     def select(self, values: Any) -> Any:
         """Return the variable's part of host or device outputs or targets, as (n, *shape)."""
@@ -77,7 +77,9 @@ class Quantity(msgspec.Struct, frozen=True):
         return f"rmse[{self.name}]"
 
 
-def list_quantities(variables: Sequence[Variable], plan: ReadingPlan | None) -> list[Quantity]:
+def list_quantities(
+    variables: Sequence[TargetVariable], plan: ReadingPlan | None
+) -> list[Quantity]:
     """Return each named level or column, and each variable that has none."""
     plan = plan or OPEN
     quantities = []
@@ -163,10 +165,10 @@ class VariableErrors(Metric):
         size: 0 if there is nothing to add to the other metrics.
     """
 
-    def __init__(self, variables: Sequence[Variable], reported: Collection[str]) -> None:
+    def __init__(self, variables: Sequence[TargetVariable], reported: Collection[str]) -> None:
         self._reported = reported
         self._has_several = len(variables) > 1
-        self._parts: list[tuple[Variable, slice]] = []
+        self._parts: list[tuple[TargetVariable, slice]] = []
         count = 0
         for variable in variables:
             # The model of an earlier release keeps its sums, which its unfinished jobs have stored.

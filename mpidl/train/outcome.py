@@ -29,7 +29,7 @@ from mpidl.modeling.baselines.scoring import (
 from mpidl.modeling.evaluate import CheckedReader
 from mpidl.observe.chart import Pictures
 from mpidl.observe.metrics import read_metrics
-from mpidl.report.comparison import Comparison, list_causes
+from mpidl.report.comparison import BaselineComparison, list_likely_causes
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import COMPARISON, FITTED, PICTURES
@@ -94,19 +94,21 @@ class OutcomeObserver(Observer):
             self._best = next((e for e in self._unsaved if e.step == record.step), self._best)
         self._unsaved = [each for each in self._unsaved if each.step > record.step]
 
-    def judge(self, result: RunResult, should_stop: Callable[[], bool]) -> Comparison | None:
+    def judge(
+        self, result: RunResult, should_stop: Callable[[], bool]
+    ) -> BaselineComparison | None:
         """Compare the best checkpoint with the baselines, and store the results. Collective."""
         context = self._context
         if objects.largest(context.comm, int(should_stop())):
             return None
-        comparison = Comparison(reason=self._find_obstacle())
+        comparison = BaselineComparison(reason=self._find_obstacle())
         problem = ""
         try:
             if not comparison.reason:
                 comparison = self._compare(result, should_stop)
         except DataError as error:
             problem = str(error.what)
-            comparison = Comparison(reason=problem)
+            comparison = BaselineComparison(reason=problem)
         try:
             with failing_together(context, f"writing {COMPARISON.name}"):
                 if context.is_root:
@@ -140,7 +142,7 @@ class OutcomeObserver(Observer):
             return self._parts.task
         return evaluator.inputs.task
 
-    def _compare(self, result: RunResult, should_stop: Callable[[], bool]) -> Comparison:
+    def _compare(self, result: RunResult, should_stop: Callable[[], bool]) -> BaselineComparison:
         context, data = self._context, self._config.data
         reason = ""
         if self._config.privacy.is_on:
@@ -159,7 +161,7 @@ class OutcomeObserver(Observer):
             if context.is_root:
                 comparison = self._describe(result, baselines, reason)
                 comparison = msgspec.structs.replace(comparison, source=source)
-        return context.bcast_object(comparison, Comparison)
+        return context.bcast_object(comparison, BaselineComparison)
 
     def _identify(self, reason: str) -> str:
         assert self._parts.evaluator is not None
@@ -190,7 +192,9 @@ class OutcomeObserver(Observer):
             scorer.add_all(samples, context, should_stop)
         return scorer.finish(context, len(held_out))
 
-    def _describe(self, result: RunResult, baselines: list[Baseline], reason: str) -> Comparison:
+    def _describe(
+        self, result: RunResult, baselines: list[Baseline], reason: str
+    ) -> BaselineComparison:
         """Put the scores of the checkpoint that `mpidl predict` loads beside the baselines."""
         step, quality = result.steps, result.quality
         with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
@@ -205,11 +209,13 @@ class OutcomeObserver(Observer):
                 baselines = derive_baselines(task, self._latest.result)
             elif stored := COMPARISON.read(self._folder):  # this job had nothing left to do
                 baselines = stored.baselines
-        comparison = Comparison.of(task, quality, baselines, self._config.loss.name, result.metric)
+        comparison = BaselineComparison.of(
+            task, quality, baselines, self._config.loss.name, result.metric
+        )
         split = self._config.data.selection_split
         return msgspec.structs.replace(comparison, split=split, step=step, reason=reason)
 
-    def _store_pictures(self, comparison: Comparison) -> None:
+    def _store_pictures(self, comparison: BaselineComparison) -> None:
         """Write the pictures of this job's best evaluation. Collective."""
         context, shown = self._context, self._best or self._latest
         if self._latest is not None and self._latest.step == comparison.step:
@@ -226,7 +232,9 @@ class OutcomeObserver(Observer):
             elif context.is_root and self._omission:
                 PICTURES.write(self._folder, None)
 
-    def _draw(self, shown: _Evaluated, rows: list[KeptRows], judged: Comparison) -> Pictures | None:
+    def _draw(
+        self, shown: _Evaluated, rows: list[KeptRows], judged: BaselineComparison
+    ) -> Pictures | None:
         task = self._task
         if not task.locate_variables():
             return None
@@ -244,5 +252,5 @@ def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     if result.comparison is None:
         return
     rate = f"optim.lr ({config.optim.lr})" if parts.has_schedule else "in configure_optimizers"
-    for line in result.comparison.list_lines(list_causes(result.steps, rate)):
+    for line in result.comparison.list_lines(list_likely_causes(result.steps, rate)):
         logger.status(line)

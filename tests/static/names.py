@@ -68,7 +68,9 @@ def modules() -> tuple[list[Definition], dict[str, dict[str, tuple[str, str]]]]:
             if not isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
                 continue
             if not node.name.startswith("_") and not FORMER.match(module):
-                defined.append(Definition(module, node.name, isinstance(node, ast.ClassDef)))
+                definition = Definition(module, node.name, isinstance(node, ast.ClassDef))
+                if defined[-1:] != [definition]:  # overloads repeat a name
+                    defined.append(definition)
         for each in statements(tree):
             if isinstance(each, ast.ImportFrom) and (each.module or "").startswith("mpidl"):
                 for alias in each.names:

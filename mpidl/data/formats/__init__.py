@@ -31,7 +31,7 @@ from mpidl.data.sources.labels import (
     real_labels,
 )
 from mpidl.data.sources.layout.origins import with_places
-from mpidl.data.sources.picking import apply_picks
+from mpidl.data.sources.layout.picking import apply_picks
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files

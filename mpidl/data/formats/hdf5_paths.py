@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 from mpidl.data.formats.sample_list import SampleList
 from mpidl.data.schema.field import plain_name
-from mpidl.data.sources.file_order import natural_key
 from mpidl.data.sources.hdf5_discovery import list_variables, match_paths
+from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.source import name_files
 from mpidl.data.storage.hdf5 import follow_hard_links, h5py, is_hard_link, is_record, open_file
 from mpidl.errors import DataError, nearest

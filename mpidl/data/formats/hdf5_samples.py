@@ -20,7 +20,6 @@ from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import read_axes, sample_axis
-from mpidl.data.sources.file_order import natural_key
 from mpidl.data.sources.hdf5_attributes import packing_attributes, read_attributes
 from mpidl.data.sources.hdf5_discovery import (
     MEANING,
@@ -29,6 +28,7 @@ from mpidl.data.sources.hdf5_discovery import (
     field_names,
     list_variables,
 )
+from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.layout.hdf5_unpacking import unpack_in_place
 from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.samples import TEXT, ValueType, source_of_samples

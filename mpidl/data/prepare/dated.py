@@ -9,12 +9,12 @@ from contextlib import suppress
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.plan import OPEN, Pick
+from mpidl.data.schema.plan import OPEN, AxisPick
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.sources.layout.dates import DATE, Times, read_coordinate_times, read_period
-from mpidl.data.sources.picking import describe_axes
-from mpidl.data.sources.positions import Dimension, find_positions
+from mpidl.data.sources.layout.picking import describe_axes
+from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
 from mpidl.data.sources.series_order import find_clock, read_column, read_times
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import ConfigError, DataError
@@ -33,7 +33,7 @@ def find_times(source: Source, where: str) -> Times | None:
     return Times(read_times(source, clock, where), calendar or "standard" * is_dated)
 
 
-def select_samples(source: Source, picks: Sequence[Pick], where: str) -> NDArray[np.bool_]:
+def select_samples(source: Source, picks: Sequence[AxisPick], where: str) -> NDArray[np.bool_]:
     """Return a mask of the samples that all `picks` select."""
     is_kept = np.ones(source.samples, np.bool_)
     for pick in picks:
@@ -42,23 +42,25 @@ def select_samples(source: Source, picks: Sequence[Pick], where: str) -> NDArray
     return is_kept
 
 
-def _find_dimension(source: Source, pick: Pick, where: str) -> Dimension:
+def _find_dimension(source: Source, pick: AxisPick, where: str) -> SelectableDimension:
     name, plan = pick.dimension, source.plan or OPEN
     if not pick.field:
         is_clock = name == "time" or (plan.series and plan.series.order == (name,))
         if is_clock and (times := find_times(source, where)):
-            return Dimension(source.samples, *times)
+            return SelectableDimension(source.samples, *times)
         if plan.column(name).kind == "date" and (dates := read_column(source, name)) is not None:
-            return Dimension(source.samples, dates, "standard")
+            return SelectableDimension(source.samples, dates, "standard")
         if name in ("time", "sample"):
-            return Dimension(source.samples)
+            return SelectableDimension(source.samples)
         with suppress(KeyError):
             column = source.places and source.places.column
             values = column(name) if column and plan.column(name).kind != "number" else None
             values = read_keys(source, name) if values is None else values
             is_text = values.dtype.kind in "OUT"
             if len(values) == source.samples:
-                return Dimension(source.samples, to_utf8(map(str, values)) if is_text else values)
+                return SelectableDimension(
+                    source.samples, to_utf8(map(str, values)) if is_text else values
+                )
     raise DataError(
         f"{pick.written} names no axis; the samples have {describe_axes(source)}",
         file=where,
@@ -87,7 +89,7 @@ def assign_periods(steps: Source, text: str, where: str) -> Indices:
         starts = []
     periods = np.searchsorted(starts, times.values, "right")
     if not starts or len(np.unique(periods)) <= len(words) or starts != sorted(starts):
-        has = Dimension(steps.samples, np.sort(times.values), times.calendar).describe()
+        has = SelectableDimension(steps.samples, np.sort(times.values), times.calendar).describe()
         what = f"--split {text} does not divide the times of the files, which are {has}"
         raise ConfigError(what, option="--split", remedy=remedy)
     return periods

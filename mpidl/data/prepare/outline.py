@@ -16,9 +16,9 @@ from mpidl.data.prepare.planning import SampleChoice, plan_samples
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.array_files import plain_field
-from mpidl.data.sources.file_order import natural_key
 from mpidl.data.sources.hdf5_attributes import DAMAGED
 from mpidl.data.sources.hdf5_discovery import MOST_OBJECTS
+from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.storage.hdf5 import h5py, is_hard_link, is_record, kind_of, open_file
 from mpidl.errors import MpidlError

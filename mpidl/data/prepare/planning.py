@@ -23,8 +23,8 @@ from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.layout.picking import apply_picks
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
-from mpidl.data.sources.picking import apply_picks
 from mpidl.data.sources.samples import pad_ragged
 from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast

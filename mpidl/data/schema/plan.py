@@ -124,7 +124,7 @@ class FilePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     windows: tuple[int, int] | None = None
 
 
-class Pick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class AxisPick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One value of --sel or --isel.
 
     Attributes:
@@ -181,7 +181,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     lines: LinePlan | None = None
     template: tuple[str, ...] = ()
     files: FilePlan | None = None
-    picks: tuple[Pick, ...] = ()
+    picks: tuple[AxisPick, ...] = ()
     skips_gaps: bool = False
 
     def column(self, name: str) -> ColumnPlan:

@@ -14,9 +14,9 @@ from mpidl.data.schema.plan import (
     OPEN,
     ArrayPlan,
     Axis,
+    AxisPick,
     ColumnPlan,
     Kind,
-    Pick,
     ReadingPlan,
     Role,
     SeriesPlan,
@@ -139,7 +139,7 @@ _AXIS_SYNONYMS: dict[Axis, tuple[str, ...]] = {
 AXES |= {word: axis for axis, words in _AXIS_SYNONYMS.items() for word in words}
 
 
-def read_picks(by_value: Sequence[str], by_position: Sequence[str]) -> tuple[Pick, ...]:
+def read_picks(by_value: Sequence[str], by_position: Sequence[str]) -> tuple[AxisPick, ...]:
     """Return the values of --sel and --isel, each of the form [FIELD:]AXIS=SELECTION."""
     picks = []
     for option, texts in (("--sel", by_value), ("--isel", by_position)):
@@ -149,7 +149,7 @@ def read_picks(by_value: Sequence[str], by_position: Sequence[str]) -> tuple[Pic
             if not (dimension and selection) or len(name) > 1000 or len(selection) > 100_000:
                 remedy = "write AXIS=A, AXIS=A,B or AXIS=A:B, and FIELD:AXIS=A for one field"
                 raise _option_error(option, text, remedy)
-            picks.append(Pick(dimension, selection, option == "--isel", field))
+            picks.append(AxisPick(dimension, selection, option == "--isel", field))
     return tuple(picks)
 
 

@@ -20,11 +20,11 @@ from mpidl.compat import differences
 from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.sources.file_order import find_misplaced
 from mpidl.data.sources.layout.dates import read_coordinate_times
+from mpidl.data.sources.layout.file_order import find_misplaced
 from mpidl.data.sources.layout.places import TRAJECTORY
+from mpidl.data.sources.layout.skipped_steps import find_skips
 from mpidl.data.sources.questions import suggest_option
-from mpidl.data.sources.skipped_steps import find_skips
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import DataError, nearest
 

@@ -17,8 +17,8 @@ from mpidl.data.schema.manifest import NAME, Manifest, new_manifest
 from mpidl.data.schema.missing import stand_ins
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.storage.arrays.results import with_ragged
 from mpidl.data.storage.reader import Reader
-from mpidl.data.storage.results import with_ragged
 from mpidl.errors import DataError
 
 

@@ -30,10 +30,10 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges, list_indices
 from mpidl.data.schema.views import SampleView
 from mpidl.data.storage.arrays.latency import RangeTask
+from mpidl.data.storage.arrays.results import allocate_array, with_ragged
 from mpidl.data.storage.arrays.shard_index import index_file_name
 from mpidl.data.storage.arrays.tasks import WAITING_THREADS, run_tasks
 from mpidl.data.storage.hdf5 import is_parallel
-from mpidl.data.storage.results import allocate_array, with_ragged
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
 from mpidl.data.storage.shard_file import ShardFile

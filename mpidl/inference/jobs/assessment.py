@@ -16,7 +16,7 @@ from mpidl.log import logger
 from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.modeling.baselines.scoring import BaselineScorer
 from mpidl.observe.chart import Pictures
-from mpidl.report.comparison import Comparison
+from mpidl.report.comparison import BaselineComparison
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import FITTED
@@ -61,11 +61,11 @@ class Assessment:
         if self._keeper is not None:
             self._keeper.add(start, scored)
 
-    def compare(self, result: Evaluation) -> Comparison:
+    def compare(self, result: Evaluation) -> BaselineComparison:
         """Return the model's result beside the baselines, if its run has stored them."""
         predictor, baselines = self._predictor, []
         if self._work is None:
-            return Comparison()
+            return BaselineComparison()
         try:
             if self._scorer is not None:
                 baselines = self._scorer.finish(self._context, result.samples)
@@ -74,10 +74,12 @@ class Assessment:
                 logger.notice(f"there is no baseline: {error.what}")
         config = predictor.config
         best = predictor.task.best if config.task.best == "auto" else config.task.best
-        comparison = Comparison.of(predictor.task, result, baselines, config.loss.name, best)
+        comparison = BaselineComparison.of(
+            predictor.task, result, baselines, config.loss.name, best
+        )
         return msgspec.structs.replace(comparison, step=predictor.meta.step)
 
-    def draw(self, result: Evaluation, comparison: Comparison) -> Pictures:
+    def draw(self, result: Evaluation, comparison: BaselineComparison) -> Pictures:
         """Return the pictures on rank 0."""
         if self._work is None or self._keeper is None:
             return Pictures()

@@ -10,13 +10,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.loading.survey import read_survey
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.modeling.baselines.ridge import LinearModel, fit_ridge, group_by_mask
+from mpidl.modeling.fields.survey import read_survey
 from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel

@@ -26,7 +26,7 @@ from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import spread_ranges
 from mpidl.errors import MpidlError
 from mpidl.fault.flight import SAMPLE
-from mpidl.report.comparison import list_causes
+from mpidl.report.comparison import list_likely_causes
 from mpidl.report.facts import STEP, Rank, RunFacts
 
 
@@ -233,7 +233,7 @@ def loses_to_baseline(facts: RunFacts) -> Advice | None:
     """Report a model that loses to a baseline, or only ties a naive one."""
     if facts.comparison is None or not facts.comparison.has_failed:
         return None
-    return Advice(facts.comparison.describe(), list_causes(facts.last_step, _rate(facts)))
+    return Advice(facts.comparison.describe(), list_likely_causes(facts.last_step, _rate(facts)))
 
 
 def diverges(facts: RunFacts) -> Advice | None:

@@ -17,7 +17,7 @@ from mpidl.errors import wrap
 from mpidl.task import Scored, Task
 from mpidl.task.classification import ClassTask
 from mpidl.task.rollout import Rollout
-from mpidl.task.variables import Quantity, Variable, list_quantities
+from mpidl.task.variables import Quantity, TargetVariable, list_quantities
 
 MAX_QUANTITIES = 6
 MAX_PIXELS = 200  # along an axis of a map; larger fields are subsampled
@@ -37,7 +37,7 @@ class View:
 
     kind: Literal["scatter", "series", "profile", "map"]
     quantity: Quantity
-    variable: Variable
+    variable: TargetVariable
     index: tuple[int | slice, ...]
     samples: Ranges
 
@@ -123,7 +123,7 @@ def _spread(count: int, most: int) -> list[int]:
     return sorted(set(np.linspace(0, count - 1, min(most, count)).round().astype(int).tolist()))
 
 
-def _choose_axes(variable: Variable, quantity: Quantity) -> Sequence[int]:
+def _choose_axes(variable: TargetVariable, quantity: Quantity) -> Sequence[int]:
     """Return the axes that a picture spans: those named y and x, or else the last two."""
     stored = variable.field.axis_names or ("other",) * len(variable.shape)
     names = [stored[axis] for axis in variable.axes]
@@ -140,7 +140,12 @@ def _choose_axes(variable: Variable, quantity: Quantity) -> Sequence[int]:
 
 
 def _make_index(
-    variable: Variable, quantity: Quantity, axes: Sequence[int], most: int, *, is_rollout: bool
+    variable: TargetVariable,
+    quantity: Quantity,
+    axes: Sequence[int],
+    most: int,
+    *,
+    is_rollout: bool,
 ) -> tuple[int | slice, ...]:
     index: list[int | slice] = []
     for axis, size in enumerate(variable.shape):

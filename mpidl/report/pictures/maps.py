@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.observe.chart import MapAxis, Maps, Panel
-from mpidl.report.svg import shorten
+from mpidl.report.svg import shorten_label
 
 WIDTH, LEFT, RIGHT, TOP = 360, 56, 12, 20
 MISSING = 255  # the palette entry of NaN
@@ -60,13 +60,13 @@ def _draw_text(x: float, y: float, text: str) -> str:
 
 def _list_ticks(axis: MapAxis) -> Iterator[tuple[float, str]]:
     for cell in axis.choose_ticks():
-        yield (cell + 0.5) / len(axis.values), shorten(axis.values[cell])
+        yield (cell + 0.5) / len(axis.values), shorten_label(axis.values[cell])
 
 
 def _label_scale(panel: Panel) -> Iterator[tuple[float, str]]:
     if not panel.classes:
         for fraction in (0, 0.5, 1):
-            yield fraction, shorten(panel.low + fraction * (panel.high - panel.low))
+            yield fraction, shorten_label(panel.low + fraction * (panel.high - panel.low))
         return
     count = len(panel.classes)
     shown = range(0, count, -(-count // MAX_LEGEND))

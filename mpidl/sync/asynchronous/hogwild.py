@@ -9,7 +9,6 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.api import Window
-from mpidl.collectives.levels import split_leaders
 from mpidl.comm.context import Context
 from mpidl.comm.transport import is_device
 from mpidl.log import logger
@@ -25,6 +24,7 @@ from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import Tickets
 from mpidl.sync.conflicts import ActiveFeatures
+from mpidl.sync.node_levels import split_leaders
 from mpidl.sync.strategy import RunInfo, StepScalars
 
 MIN_JUDGED_AVERAGES = 32  # fewer say little about the fraction that is skipped

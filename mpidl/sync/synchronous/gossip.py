@@ -11,7 +11,6 @@ import numpy as np
 
 from mpidl.collectives import Group
 from mpidl.collectives.dispatch import exchange_by_nccl, goes_by_nccl
-from mpidl.collectives.levels import NodeLevels
 from mpidl.collectives.transfer import transfer_all
 from mpidl.comm import objects
 from mpidl.comm.activity import CollectiveCall
@@ -20,6 +19,7 @@ from mpidl.comm.transport import array_module, host_view
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
+from mpidl.sync.node_levels import NodeLevels
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.averaging import RECIPE_WARMUP, ParameterAveraging
 from mpidl.sync.synchronous.strategy import Update

@@ -29,7 +29,7 @@ from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.adam_steps import ADAMS
 from mpidl.torch.gradients.buffer import Flags, GradientBuffer, RowSlot, signature_of
-from mpidl.torch.gradients.rows import RowParameters, sum_rows, unite_indices
+from mpidl.torch.gradients.rows import RowParameters, sum_sparse_gradients, unite_indices
 from mpidl.torch.gradients.tracking import TrackedParameters, owner_of
 from mpidl.torch.joining import members
 from mpidl.torch.ranks import ProcessSet, context_of, group_of
@@ -299,7 +299,9 @@ class GradientExchange(ABC):
         for slot, dense, sparse in zip(buffer.slots, flags.dense, flags.sparse, strict=True):
             tensor = slot.tensor
             if sparse and isinstance(slot, RowSlot):
-                total = sum_rows(tensor, self._factor * scale, group_of(self.process_set))
+                total = sum_sparse_gradients(
+                    tensor, self._factor * scale, group_of(self.process_set)
+                )
                 tensor.grad = total if self._keeps_sparse() else total.to_dense()
             elif sparse and not dense and self._keeps_sparse():
                 is_sparse = tensor.grad is not None and tensor.grad.is_sparse

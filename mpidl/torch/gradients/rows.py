@@ -76,7 +76,7 @@ def unite_indices(
     return torch.from_numpy(np.stack(np.unravel_index(union, shape))), torch.from_numpy(places)
 
 
-def sum_rows(parameter: Tensor, factor: float, group: ProcessGroup | None) -> Tensor:
+def sum_sparse_gradients(parameter: Tensor, factor: float, group: ProcessGroup | None) -> Tensor:
     """Return the sum of the ranks' sparse gradients times `factor`. Collective."""
     local = parameter.grad
     if local is not None and not local.is_cpu:  # where `index_add_` has no fixed order

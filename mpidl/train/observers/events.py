@@ -19,7 +19,7 @@ from mpidl.task import Evaluation
 
 if TYPE_CHECKING:
     from mpidl.privacy.steps import PrivateSteps
-    from mpidl.report.comparison import Comparison
+    from mpidl.report.comparison import BaselineComparison
 
 
 @dataclass(frozen=True)
@@ -210,7 +210,7 @@ class RunResult:
     epsilon: float | None = None
     delta: float | None = None
     test: FinalTest | None = None
-    comparison: Comparison | None = None
+    comparison: BaselineComparison | None = None
 
     def record(self) -> dict[str, Any]:
         """Return the result as plain values, for --json."""

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 import mpidl
 from mpidl.data.storage.arrays.slabs import SlabArray
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.nn.tiled import cut_axis
+from mpidl.nn.layers.tiled import cut_axis
 from tests.support.data.gridded import command, in_temporary_folder, train  # noqa: F401
 
 

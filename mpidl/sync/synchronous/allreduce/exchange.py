@@ -15,7 +15,6 @@ from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.cupy_view import cupy_on, has_cupy_view
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
-from mpidl.collectives.levels import NodeLevels
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
 from mpidl.comm.transport import CommunicationThread, SideStream, array_module, host_view
@@ -24,6 +23,7 @@ from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.nn.parameters import WholeStorage
 from mpidl.optim import RunState
+from mpidl.sync.node_levels import NodeLevels
 from mpidl.sync.synchronous.buckets import Bucket, Tensor
 
 

@@ -12,7 +12,6 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce, checks
 from mpidl.collectives.algorithms import ALL_REDUCE
-from mpidl.collectives.levels import NodeLevels
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.compression import CompressionChoice, Compressor
@@ -20,6 +19,7 @@ from mpidl.nn import FlatParameters
 from mpidl.optim import RunState, mean_over_parts
 from mpidl.options import MebiBytes, OneOf, Section
 from mpidl.sync.conflicts import ActiveFeatures
+from mpidl.sync.node_levels import NodeLevels
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.synchronous.allreduce.exchange import (
     BucketExchange,

@@ -157,7 +157,7 @@ def test_a_rollout_is_compared_at_each_lead_time():
 def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
     y = np.arange(4000, dtype="f4")
     shard_arrays({"x": np.c_[y, y], "y": y}, 3990)
-    monkeypatch.setattr("mpidl.data.loading.survey.MAX_SAMPLES", 256)
+    monkeypatch.setattr("mpidl.modeling.fields.survey.MAX_SAMPLES", 256)
     counts, read = [], Reader.read
 
     def counted(reader, pieces, *args, **options):

@@ -9,7 +9,7 @@ import pytest
 import mpidl
 from mpidl.modeling.baselines.scoring import Baseline
 from mpidl.observe.metrics import read_metrics
-from mpidl.report.comparison import Comparison
+from mpidl.report.comparison import BaselineComparison
 from mpidl.report.stored import COMPARISON, PICTURES, RESULT_FILES
 from mpidl.storage import Operation, is_sealed
 from mpidl.task.variables import Quantity
@@ -63,7 +63,9 @@ def last_json(capsys):
 )
 def test_the_rule_of_the_verdict(model, linear, verdict, rival, has_failed):
     baselines = [Baseline("mean", {"rmse": 1.0}), Baseline("linear", {"rmse": linear})]
-    found = Comparison(model={"rmse": model} if model else {}, baselines=baselines, metric="rmse")
+    found = BaselineComparison(
+        model={"rmse": model} if model else {}, baselines=baselines, metric="rmse"
+    )
     assert (found.record()["verdict"], found.rival.name) == (verdict, rival)
     assert found.has_failed == has_failed
     label = "warning" if has_failed else {"ties": "note", "beats": "baseline"}[verdict]
@@ -74,12 +76,12 @@ def test_the_rule_of_the_verdict(model, linear, verdict, rival, has_failed):
 def test_a_small_sample_cannot_tell_a_classifier_from_chance(samples, has_failed):
     baselines = [Baseline("majority", {"accuracy": 0.5})]
     options = {"metric": "accuracy", "is_sampled": True, "samples": samples}
-    found = Comparison(model={"accuracy": 0.6}, baselines=baselines, **options)
+    found = BaselineComparison(model={"accuracy": 0.6}, baselines=baselines, **options)
     assert found.has_failed == has_failed
 
 
 def test_the_variable_with_the_largest_numbers_does_not_decide():
-    found = Comparison(
+    found = BaselineComparison(
         model={"rmse": 64, "rmse[p]": 90, "rmse[t]": 4},
         baselines=[Baseline("persistence", {"rmse": 71, "rmse[p]": 100, "rmse[t]": 1})],
         metric="rmse",

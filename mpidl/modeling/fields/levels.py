@@ -7,14 +7,14 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from mpidl.data.loading.survey import read_survey
 from mpidl.data.schema.axes import FieldAxes
 from mpidl.data.schema.field import MAX_CHANNELS, Field, Statistics
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.modeling.arrangement import has_stored_levels
+from mpidl.modeling.fields.arrangement import has_stored_levels
+from mpidl.modeling.fields.survey import read_survey
 
 MAX_VALUES = 1 << 24  # of all samples together, unless that leaves fewer than `MIN_SAMPLES`
 MIN_SAMPLES = 4

@@ -14,12 +14,12 @@ from mpidl.data.schema.sequences import PackedArray
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
-from mpidl.modeling.given_scales import read_small_array
+from mpidl.modeling.fields.given_scales import read_small_array
 from mpidl.task import Task
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 from mpidl.task.spec import Shape, SpatialWeights
-from mpidl.task.variables import Variable, read_coordinate
+from mpidl.task.variables import TargetVariable, read_coordinate
 
 SETTING = "data.spatial_weights"
 MAX_WEIGHTS = 1 << 22  # each checkpoint stores them
@@ -49,7 +49,7 @@ def with_spatial_weights(task: Task, value: str, reader: Reader) -> Task:
     return type(task)(task.options, replace(task.spec, target=target))
 
 
-def _find_grid(task: Task, variable: Variable, names: tuple[str, ...]) -> list[int]:
+def _find_grid(task: Task, variable: TargetVariable, names: tuple[str, ...]) -> list[int]:
     """Return the stored axes of a target that are space, ascending."""
     if isinstance(task, Rollout):
         return sorted(variable.axes[1 : 1 + len(task.grid)])

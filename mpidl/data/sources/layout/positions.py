@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.plan import Pick
+from mpidl.data.schema.plan import AxisPick
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.dates import DATE, read_period, write_time
 from mpidl.errors import DataError
@@ -22,7 +22,7 @@ SHOWN = 12  # values in a message
 
 
 @dataclass(frozen=True)
-class Dimension:
+class SelectableDimension:
     """An axis from which positions are selected.
 
     Attributes:
@@ -44,7 +44,9 @@ class Dimension:
         return f"the {self.length:,} values {', '.join(words)}"
 
 
-def find_positions(pick: Pick, dimension: Dimension, where: str) -> tuple[Indices, bool]:
+def find_positions(
+    pick: AxisPick, dimension: SelectableDimension, where: str
+) -> tuple[Indices, bool]:
     """Return the selected positions, and whether a single value removes the axis.
 
     Raises:
@@ -68,7 +70,7 @@ def find_positions(pick: Pick, dimension: Dimension, where: str) -> tuple[Indice
     return positions, is_single
 
 
-def _select(pick: Pick, dimension: Dimension) -> tuple[Indices, bool]:
+def _select(pick: AxisPick, dimension: SelectableDimension) -> tuple[Indices, bool]:
     text, every = pick.text, np.arange(dimension.length)
     if dimension.calendar and not pick.by_position:
         bounds = re.fullmatch(f"({DATE})?:({DATE})?", text)
@@ -91,7 +93,7 @@ def _split_range(text: str) -> list[str]:
     return [*text.split(":"), ""][:3]
 
 
-def _select_one(pick: Pick, dimension: Dimension, word: str) -> Indices:
+def _select_one(pick: AxisPick, dimension: SelectableDimension, word: str) -> Indices:
     values = dimension.values
     if pick.by_position:
         if not -dimension.length <= int(word) < dimension.length:
@@ -107,7 +109,7 @@ def _select_one(pick: Pick, dimension: Dimension, word: str) -> Indices:
     return positions
 
 
-def _select_range(dimension: Dimension, start: str, stop: str) -> Indices:
+def _select_range(dimension: SelectableDimension, start: str, stop: str) -> Indices:
     values = dimension.values
     assert values is not None
     if values.dtype.kind == "S":

@@ -24,7 +24,7 @@ def read_survey(
     """Yield a reader, some of its ranges, and their unchecked values. Not collective.
 
     Args:
-        max_values: Of all samples together, unless that leaves fewer than `min_samples`.
+        max_values: Limit for all samples together, unless that leaves fewer than `min_samples`.
     """
     # These readers have whole samples and need no MPI, whatever the run's readers do.
     readers = [reader.reopen(names) for reader in readers_of(training)]

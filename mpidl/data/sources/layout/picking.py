@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, GridCoordinate
 from mpidl.data.schema.field import FieldMetadata
-from mpidl.data.schema.plan import OPEN, Pick, ReadingPlan, has_selection
+from mpidl.data.schema.plan import OPEN, AxisPick, ReadingPlan, has_selection
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray
 from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates, read_names
-from mpidl.data.sources.positions import Dimension, find_positions
+from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
 from mpidl.data.sources.source import Source
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.errors import DataError, MpidlError
@@ -50,7 +50,7 @@ def apply_picks(source: Source, said: ReadingPlan, where: str) -> Source:
     """
     if not has_selection(said):
         return source
-    resolved: list[Pick] = []
+    resolved: list[AxisPick] = []
     for pick in _replace_remembered(said.picks):
         if pick.field and pick.field not in source.fields and not pick.length:
             what = f"{pick.written} names no field; the files have {describe_axes(source)}"
@@ -66,7 +66,7 @@ def apply_picks(source: Source, said: ReadingPlan, where: str) -> Source:
     return replace(source, plan=plan)
 
 
-def _replace_remembered(picks: Sequence[Pick]) -> list[Pick]:
+def _replace_remembered(picks: Sequence[AxisPick]) -> list[AxisPick]:
     """Drop the selections of earlier data on the axes for which the user has given new ones."""
     new = {(pick.field, pick.dimension) for pick in picks if not pick.length}
     return [
@@ -76,7 +76,9 @@ def _replace_remembered(picks: Sequence[Pick]) -> list[Pick]:
     ]
 
 
-def _pick_axis(source: Source, name: str, axis: int, pick: Pick, where: str) -> tuple[Source, Pick]:
+def _pick_axis(
+    source: Source, name: str, axis: int, pick: AxisPick, where: str
+) -> tuple[Source, AxisPick]:
     field = source.fields[name]
     if field.ragged:
         what = f"{pick.written} cannot select from {name!r}, whose samples differ in shape"
@@ -100,13 +102,13 @@ def _pick_axis(source: Source, name: str, axis: int, pick: Pick, where: str) -> 
     return source, structs.replace(pick, field=name, length=length, count=len(positions))
 
 
-def _as_dimension(length: int, coordinate: GridCoordinate | None) -> Dimension:
+def _as_dimension(length: int, coordinate: GridCoordinate | None) -> SelectableDimension:
     if coordinate is None:
-        return Dimension(length)
+        return SelectableDimension(length)
     values, calendar = coordinate.values.values, calendar_of(coordinate.attributes)
     if calendar:
         values = to_seconds(values, coordinate.attributes["units"], calendar)
-    return Dimension(length, values, calendar)
+    return SelectableDimension(length, values, calendar)
 
 
 def _read_coordinate(source: Source, name: str, axis: int) -> GridCoordinate | None:
