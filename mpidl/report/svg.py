@@ -102,8 +102,8 @@ def _draw_axes(across: _Scale, up: _Scale, label: str, *, is_whole: bool) -> Ite
     for number in up.ticks():
         y = f"{float(up(number)):.1f}"
         yield f'<path class="grid" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
-        label = shorten_label(number)
-        yield f'<text x="{LEFT - 6}" y="{y}" dy=".35em" text-anchor="end">{label}</text>'
+        tick = shorten_label(number)
+        yield f'<text x="{LEFT - 6}" y="{y}" dy=".35em" text-anchor="end">{tick}</text>'
     for number in across.ticks():
         if number == round(number) or not is_whole:
             x = float(across(number))
