@@ -261,10 +261,11 @@ def _nearest_option(word: str, known: Collection[str]) -> str:
 
 def make_parser() -> argparse.ArgumentParser:
     """Build the top-level parser."""
+    summary = (mpidl.__doc__ or "").partition("\n")[0]
     parser = _Parser(
         prog="mpidl",
         usage="mpidl [options] COMMAND ...",
-        description=f"{mpidl.__doc__}\n\n{_list_commands(short=False)}",
+        description=f"{summary}\n\n{_list_commands(short=False)}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"mpidl {mpidl.__version__}")
