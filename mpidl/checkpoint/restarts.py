@@ -66,10 +66,10 @@ def read_saved(file: Path) -> Saved | None:
     return Saved(int(match[1]), Path(match[2])) if match else None
 
 
-MOST_JOBS = 5  # jobs in a row
+MAX_JOBS = 5  # jobs in a row
 ATTEMPTS = "attempts.json"
 
-MOST = 3  # restarts that fail
+MAX_FAILED_RESTARTS = 3  # restarts that fail
 NAME = "restarts.json"
 
 
@@ -107,7 +107,7 @@ def forget_restarts(folder: Path) -> None:
 def give_up_bad(folder: Path) -> None:
     """Rename the newest checkpoint to *.bad if resuming from it keeps failing and older exist."""
     noted, paths = read_restarts(folder), list_checkpoints(folder)
-    if len(paths) < 2 or noted.file != paths[0].name or noted.count < MOST:
+    if len(paths) < 2 or noted.file != paths[0].name or noted.count < MAX_FAILED_RESTARTS:
         return
     bad = paths[0].with_name(paths[0].name + ".bad")
     rename_checkpoint(paths[0], bad)
@@ -127,7 +127,11 @@ def bad_in_memory(folder: Path) -> int:
     """Return the step of an in-memory snapshot from which resuming keeps failing, or -1."""
     noted = read_restarts(folder)
     step = noted.file.removeprefix("step ").removesuffix(" in memory")
-    if noted.count < MOST or not step.isdecimal() or noted.file != name_in_memory(int(step)):
+    if (
+        noted.count < MAX_FAILED_RESTARTS
+        or not step.isdecimal()
+        or noted.file != name_in_memory(int(step))
+    ):
         return -1
     logger.status(
         f"WARNING: {noted.count} restarts from {noted.file} have failed: continuing from a file"
@@ -164,10 +168,10 @@ def note_attempt(folder: Path, step: int) -> None:
     note_resumable()
     before = read_attempts(folder)
     count = before.count + 1 if step <= before.step else 1
-    if count > MOST_JOBS:
+    if count > MAX_JOBS:
         reached = f"getting past step {step}" if step > 0 else "writing a first checkpoint"
         raise CheckpointError(
-            f"the last {MOST_JOBS} jobs have all ended without {reached}",
+            f"the last {MAX_JOBS} jobs have all ended without {reached}",
             file=folder.parent,
             remedy=f"'mpidl why {folder.parent}' says why; fix the cause, then delete "
             f"{folder / ATTEMPTS}",

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from mpidl.serving.client.rest import Address
     from mpidl.serving.load.measure import LoadResult
 
-MOST_CONNECTIONS = 512  # `select` takes up to 1024 descriptors
-MOST_ARRIVALS = 1_000_000  # requests queue in memory if the server falls behind
+MAX_CONNECTIONS = 512  # `select` takes up to 1024 descriptors
+MAX_ARRIVALS = 1_000_000  # requests queue in memory if the server falls behind
 CLIENTS = (1, 8, 32)  # default if neither --clients nor --rate is given
 LATE = 0.005  # seconds; a longer send delay means that the load generator is the bottleneck
 # The statuses with which a sound server sheds load
@@ -40,7 +40,7 @@ def _numbers(text: str, kind: type[int] | type[float], most: float) -> list[Any]
 
 
 def _clients(text: str) -> list[int]:
-    return _numbers(text, int, MOST_CONNECTIONS)
+    return _numbers(text, int, MAX_CONNECTIONS)
 
 
 def _rates(text: str) -> list[float]:
@@ -130,8 +130,8 @@ def _check(args: LoadOptions, seconds: float) -> str:
     if launcher.local_size() > 1:
         remedy = "start it without mpirun (srun -n 1), and set the load with --clients or --rate"
         raise ConfigError("must run as a single process", where=where, remedy=remedy)
-    if max(args.rate or (0,)) * max(seconds, args.warmup) > MOST_ARRIVALS:
-        what = f"the load test would send more than {MOST_ARRIVALS:,} requests, which is the limit"
+    if max(args.rate or (0,)) * max(seconds, args.warmup) > MAX_ARRIVALS:
+        what = f"the load test would send more than {MAX_ARRIVALS:,} requests, which is the limit"
         raise ConfigError(what, where=where, remedy="lower --rate or --seconds")
     return args.target
 
@@ -144,7 +144,7 @@ async def _measure(
 
     show = (lambda line: None) if quiet else print
     connect = PROTOCOLS[args.protocol].connect
-    connections = [connect(address, message, args.timeout) for _ in range(MOST_CONNECTIONS)]
+    connections = [connect(address, message, args.timeout) for _ in range(MAX_CONNECTIONS)]
     sends = [connection.send for connection in connections]
     measurements: list[tuple[dict[str, Any], LoadResult]] = []
     show(HEAD)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 READ_SETTINGS = ("train", "check", "compare", "reproduce")  # their settings may name a certificate
-MOST = 64  # maximum number of values in a field of a record
+MAX_VALUES = 64  # maximum number of values in a field of a record
 
 
 def perform(name: str, command: Command) -> JsonObject | None:
@@ -68,10 +68,10 @@ def _perform(name: str, command: Command) -> JsonObject | None:
 
     name, _, action = name.partition(" ")
     action = action or getattr(command, "action", "")
-    about = ", ".join(_option_values(command, duty.about or ())[:MOST])
+    about = ", ".join(_option_values(command, duty.about or ())[:MAX_VALUES])
     context = _start(name, about) if duty.ranks else None
     details: dict[str, Any] = {
-        field: _to_strings(getattr(command, field))[:MOST] for field in duty.data
+        field: _to_strings(getattr(command, field))[:MAX_VALUES] for field in duty.data
     }
     details |= {"action": action} if action else {}
     block: AbstractContextManager[AuditedCommand] = nullcontext(AuditedCommand())
@@ -88,7 +88,7 @@ def _perform(name: str, command: Command) -> JsonObject | None:
             task.add_written(f"{name}.written", getattr(command, duty.writes))
         if duty.tells and result is not None:
             recorded: dict[str, Any] = {
-                field: _to_strings(result[field])[:MOST]
+                field: _to_strings(result[field])[:MAX_VALUES]
                 for field in duty.tells
                 if result.get(field)
             }

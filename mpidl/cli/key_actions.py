@@ -115,7 +115,7 @@ def _issue_request(args: IssueKeys, file: Path) -> Result:
             remedy="name a new folder with --out, for 'mpidl keys install'",
         )
     with reading(file):
-        content = file.read_bytes()[: requests.MOST_REQUEST + 1]
+        content = file.read_bytes()[: requests.MAX_REQUEST + 1]
     request = requests.read_request(content, str(file))
     enrolment.check_empty(args.out)
     with writing(args.out):

@@ -20,7 +20,7 @@ from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files import reading
 from mpidl.files.decoding import decode_json
 from mpidl.options import Place
-from mpidl.security.signing.envelope import AGAIN, IN_TOTO, MOST_BYTES, Envelope
+from mpidl.security.signing.envelope import AGAIN, IN_TOTO, MAX_BYTES, Envelope
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.trusted import Signatory, TrustedSigners
 from mpidl.storage.reading import content_sha256
@@ -192,7 +192,7 @@ def open_bundle(path: Path, trusted: TrustedSigners) -> tuple[Provenance, Signat
         DataError: The file cannot be read.
     """
     with reading(path), open(path, "rb") as file:
-        raw = file.read(MOST_BYTES + 1)
+        raw = file.read(MAX_BYTES + 1)
     envelope = Envelope.decode(raw.removesuffix(b"\n"), str(path))
     signatory = trusted.verify(envelope, IN_TOTO, str(path))
     try:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from mpidl.data.schema.manifest import Manifest
     from mpidl.data.sources.source import Source
 
-SHARD_BYTES, SHARD_SAMPLES, MOST_SHARDS = 256 << 20, 4096, 1024
+SHARD_BYTES, SHARD_SAMPLES, MAX_SHARDS = 256 << 20, 4096, 1024
 
 
 class ShardCommand(Command, frozen=True):
@@ -198,9 +198,9 @@ def _default_shards(parts: dict[str, Source], ranks: int) -> int:
     from mpidl.data.prepare.writer import stored_bytes
 
     largest = max(parts.values(), key=lambda part: part.samples)
-    count = min(stored_bytes(largest, largest.fields) // SHARD_BYTES, MOST_SHARDS)
+    count = min(stored_bytes(largest, largest.fields) // SHARD_BYTES, MAX_SHARDS)
     if largest.separate:  # the same files on any number of ranks
-        count = max(count, min(largest.samples // SHARD_SAMPLES, MOST_SHARDS))
+        count = max(count, min(largest.samples // SHARD_SAMPLES, MAX_SHARDS))
     else:
         count = -(-max(count, 1) // ranks) * ranks  # so that all ranks write equally many
     return min(max(4, count), *(part.samples for part in parts.values()))

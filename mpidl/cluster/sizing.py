@@ -25,7 +25,7 @@ from mpidl.log import logger
 from mpidl.models.custom import OwnModel
 from mpidl.options import full_names
 
-MOST = 10_000  # tasks: more than batch systems take
+MAX_TASKS = 10_000  # tasks: more than batch systems take
 Settings = dict[str, Any]  # by full name: "optim.lr"
 
 
@@ -54,11 +54,11 @@ def read_sweep(tree: Mapping[str, Any], where: str) -> list[Settings]:
                 raise _sweep_error(f"{name} is {values!r}, but must be a list of values", where)
         if not lists:
             raise _sweep_error("the sweep file is empty", where)
-        if math.prod(map(len, lists.values())) > MOST:
-            raise _sweep_error(f"has more than {MOST:,} combinations", where)
+        if math.prod(map(len, lists.values())) > MAX_TASKS:
+            raise _sweep_error(f"has more than {MAX_TASKS:,} combinations", where)
         tasks = [dict(zip(lists, task, strict=True)) for task in itertools.product(*lists.values())]
-    if len(tasks) > MOST:
-        raise _sweep_error(f"has more than {MOST:,} tasks", where)
+    if len(tasks) > MAX_TASKS:
+        raise _sweep_error(f"has more than {MAX_TASKS:,} tasks", where)
     return tasks
 
 

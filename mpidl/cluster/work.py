@@ -13,7 +13,7 @@ from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.identity import NAME, read_run_record
 from mpidl.launch.settings import PLACEHOLDER
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.launch.supervisor.rule import MOST_IDLE
+from mpidl.launch.supervisor.rule import MAX_IDLE
 from mpidl.log import logger
 
 COMPARED = 16  # newest files whose contents `identify_files` reads
@@ -77,7 +77,7 @@ class SavedWork:
         files = self.identify_files()
         has_same_names = bool(files) and files.keys() == before.keys()
         self._rewrites = self._rewrites + 1 if has_raised and has_same_names else 0
-        return has_same_names and (files == before or self._rewrites >= MOST_IDLE)
+        return has_same_names and (files == before or self._rewrites >= MAX_IDLE)
 
     def identify_files(self) -> dict[str, object]:
         """Return a checksum, or else the time and size, of a script's newest own checkpoints."""

@@ -64,7 +64,7 @@ def send(buffer: Any, dest: int, *, comm: MPITypes.Intracomm | Group, tag: int =
     checks.buffer(buffer, "send", "", writable=False)
     wire_tag = _peer_tag(dest, tag, group, "send")
     with group.during("send", buffer, f"to {dest}"), host_view(buffer, group.gpu_aware) as host:
-        for start, stop in segments((0, host.size), transport.MOST):
+        for start, stop in segments((0, host.size), transport.MAX_COUNT):
             group.comm.Send(as_wire(host[start:stop]), dest, wire_tag)
 
 
@@ -83,7 +83,7 @@ def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int
     checks.buffer(buffer, "recv", "")
     wire_tag = _peer_tag(source, tag, group, "recv")
     with group.during("recv", buffer, f"from {source}"), host_view(buffer, group.gpu_aware) as host:
-        for start, stop in segments((0, host.size), transport.MOST):
+        for start, stop in segments((0, host.size), transport.MAX_COUNT):
             _receive(host[start:stop], source, group, wire_tag)
 
 
@@ -165,7 +165,7 @@ class Window:
         """Read the memory of `rank`, starting at element `offset`, into `out` (n,)."""
         MPI = mpi.load()
         # Get_accumulate with NO_OP: atomic per element, whereas Get is not
-        for start, stop in segments((0, out.size), transport.MOST):
+        for start, stop in segments((0, out.size), transport.MAX_COUNT):
             self.win.Get_accumulate(
                 np.empty(0, self.dtype),
                 out[start:stop],
@@ -179,7 +179,7 @@ class Window:
         """Add `values` (n,) to the memory of `rank`, starting at element `offset`."""
         MPI = mpi.load()
         values = np.ascontiguousarray(values, self.dtype)
-        for start, stop in segments((0, values.size), transport.MOST):
+        for start, stop in segments((0, values.size), transport.MAX_COUNT):
             target = (offset + start, stop - start)
             self.win.Accumulate(values[start:stop], rank, target, MPI.SUM)
         self.win.Flush(rank)

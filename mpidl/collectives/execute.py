@@ -163,9 +163,9 @@ class _Execution:
     def _limit(self, length: int) -> int:
         """Return the maximum elements per exchange for a message of `length` elements."""
         if not self.group.piece or self.reducer.half:  # 16-bit sums are rounded by exchange
-            return transport.MOST  # MPI's counts have 32 bits
+            return transport.MAX_COUNT  # MPI's counts have 32 bits
         itemsize: int = self.buffer.dtype.itemsize
-        most = min(transport.MOST, TCP_EXCHANGE // itemsize)
+        most = min(transport.MAX_COUNT, TCP_EXCHANGE // itemsize)
         # A ring passes on the first half while the second arrives, so its links never run empty.
         is_halved = self.group.node_count > 2 and length * itemsize >= 4 * LARGE
         return min(most, -(-length // 2)) if is_halved else most
@@ -225,7 +225,7 @@ class _Execution:
             self.group.shared.run(self.buffer[step.start : step.stop], self.op, step.what)
             return
         self._settle()
-        for start, stop in segments((step.start, step.stop), transport.MOST):
+        for start, stop in segments((step.start, step.stop), transport.MAX_COUNT):
             self.comm.Allreduce(
                 self.MPI.IN_PLACE, self.buffer[start:stop], op=getattr(self.MPI, _NATIVE[self.op])
             )

@@ -77,7 +77,7 @@ def transfer_all(
         [
             (array[start:stop], peer)
             for array, peer in messages
-            for start, stop in segments((0, array.size), transport.MOST)
+            for start, stop in segments((0, array.size), transport.MAX_COUNT)
         ]
         for messages in (incoming, outgoing)
     )

@@ -86,7 +86,7 @@ class CommunicationThread:
 
 CHUNK = 8 << 20  # bytes of each of the two pinned buffers
 # Maximum elements per message: MPI counts are 32-bit (Open MPI 5 refuses 2^31).
-MOST = 1 << 30
+MAX_COUNT = 1 << 30
 
 
 def is_device(buffer: Any) -> bool:

@@ -48,8 +48,8 @@ class TopK(Compressor):
 
         Buckets that are too large for 32-bit indices are split.
         """
-        if values.size > transport.MOST:
-            for number, (start, stop) in enumerate(segments((0, values.size), transport.MOST)):
+        if values.size > transport.MAX_COUNT:
+            for number, (start, stop) in enumerate(segments((0, values.size), transport.MAX_COUNT)):
                 self.reduce(values[start:stop], group, f"{key}, part {number}")
             return
         index, value = self._choose(values, key)

@@ -36,8 +36,8 @@ from mpidl.task import TaskConfig as TaskConfig
 from mpidl.usercode.code import is_code
 from mpidl.usercode.registry import OpenChoice
 
-MOST_EMPTY = 1024  # limit on micro-batches if some of them would be empty
-MOST_LAYERS = 100_000  # even tiny layers take time to build
+MAX_EMPTY = 1024  # limit on micro-batches if some of them would be empty
+MAX_LAYERS = 100_000  # even tiny layers take time to build
 
 
 class ModelConfig(OpenChoice, frozen=True):
@@ -89,8 +89,8 @@ class ModelConfig(OpenChoice, frozen=True):
             tree = {**sizes[size], **tree}
         section = super().read(tree, place)
         depth = 0 if is_code(section.name) else getattr(section.options, "depth", 0)
-        if depth > MOST_LAYERS:
-            what = f"{place.name('depth')} is {depth:,}, but must be at most {MOST_LAYERS:,}"
+        if depth > MAX_LAYERS:
+            what = f"{place.name('depth')} is {depth:,}, but must be at most {MAX_LAYERS:,}"
             raise place.error(what, "depth", remedy="choose fewer layers")
         return section
 
@@ -359,7 +359,7 @@ class TrainConfig(Section, frozen=True):
             f"{name} is {count}, but a global batch has {self.global_batch} samples, too few for "
             "that many micro-batches"
         )
-        if count <= MOST_EMPTY:
+        if count <= MAX_EMPTY:
             place.note(f"{what}: {enough} micro-batches give the same result")
             return
         remedy = f"choose at most {enough}, or a larger {place.name('global_batch')}"

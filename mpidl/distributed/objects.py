@@ -106,7 +106,7 @@ def _refused(where: str, reason: str) -> CollectiveError:
 def _broadcast_bytes(packed: bytes, length: int, root: int, members: Group) -> Any:
     """Broadcast bytes in messages that fit MPI's 32-bit counts."""
     raw = np.frombuffer(packed, np.uint8) if members.rank == root else np.empty(length, np.uint8)
-    for start, stop in segments((0, length), transport.MOST):
+    for start, stop in segments((0, length), transport.MAX_COUNT):
         members.comm.Bcast(raw[start:stop], root=root)
     return raw
 

@@ -56,8 +56,8 @@ def write_comment(text: str) -> list[str]:
 WRONG_PATH = (errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP)
 COPY = "copy the file again from where it was made, or create it again"
 LARGEST_TOML = 4 << 20  # bytes
-MOST_DOTS = 64  # in a name: the time that tomllib takes grows with their square
-LONG_KEY = re.compile(rb"(?:\.\s*+[\w\"'-]++\s*+){%d}" % (MOST_DOTS + 1))
+MAX_DOTS = 64  # in a name: the time that tomllib takes grows with their square
+LONG_KEY = re.compile(rb"(?:\.\s*+[\w\"'-]++\s*+){%d}" % (MAX_DOTS + 1))
 
 
 def node_folder(setting: str, key: str) -> Path:
@@ -252,7 +252,7 @@ def read_toml(path: Path | str, where: str = "") -> dict[str, Any]:
     if len(raw) > LARGEST_TOML or LONG_KEY.search(raw):
         why = f"it has more than {LARGEST_TOML >> 20} MiB"
         if len(raw) <= LARGEST_TOML:
-            why = f"a name in it has more than {MOST_DOTS} dots"
+            why = f"a name in it has more than {MAX_DOTS} dots"
         raise invalid(f"is not a file of settings: {why}", remedy="name the right file")
     try:
         return tomllib.loads(raw.decode("utf-8-sig"))

@@ -34,7 +34,7 @@ from mpidl.pretrained.preview import TokenCounts
 from mpidl.pretrained.processor import ModelKind, Processor
 from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
 
-MOST_CHECKED = 20_000  # records of a dataset that are encoded in advance
+MAX_CHECKED = 20_000  # records of a dataset that are encoded in advance
 LARGE = 10**9  # parameters from which frozen weights keep their 16-bit dtype
 GLOBAL_BATCH, FEWEST_STEPS, VALIDATE_EVERY = 16, 100, 500
 _SHARD = (
@@ -243,7 +243,7 @@ def _check_dataset(
                 raise DataError(what, file=dataset, remedy="shard it with --like TRAINING_DATASET")
         reader.select([name for name in reader.fields if name in ("id", *fields.values())])
         count = 1 if processor.takes == "image" else len(reader)  # images have the same shape
-        longest = heapq.nlargest(MOST_CHECKED, _read_samples(reader, count), key=_count_characters)
+        longest = heapq.nlargest(MAX_CHECKED, _read_samples(reader, count), key=_count_characters)
     counts = TokenCounts()
     most_tokens = 0
     for number, sample in sorted(longest, key=lambda item: item[0]):
@@ -251,8 +251,8 @@ def _check_dataset(
         if processor.takes == "text":
             counts += TokenCounts.of(processor, encoded["input_ids"], encoded.is_truncated)
             most_tokens = max(most_tokens, len(encoded["input_ids"]))
-    if count > MOST_CHECKED:
-        logger.notice(f"{dataset}: checked the longest {MOST_CHECKED:,} of {count:,} records")
+    if count > MAX_CHECKED:
+        logger.notice(f"{dataset}: checked the longest {MAX_CHECKED:,} of {count:,} records")
     return counts, most_tokens
 
 

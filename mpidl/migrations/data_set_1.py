@@ -15,7 +15,7 @@ import msgspec
 from mpidl.files.decoding import decode_tree
 from mpidl.migrations import Tree
 
-MOST_CLASSES = 1 << 20  # of version 3; a label with larger numbers has no classes
+MAX_CLASSES = 1 << 20  # of version 3; a label with larger numbers has no classes
 
 
 class Statistics(msgspec.Struct, forbid_unknown_fields=True):
@@ -74,7 +74,7 @@ def plain_name(name: str) -> str:
 
 
 def _field(field: Field) -> dict[str, Any]:
-    countable = (field.classes or 0) <= MOST_CLASSES
+    countable = (field.classes or 0) <= MAX_CLASSES
     return {
         "dtype": field.dtype,
         "shape": field.shape,

@@ -22,7 +22,7 @@ from mpidl.extras import hidden, load_extra
 from mpidl.log import logger
 from mpidl.messages import MessageText, Phrase
 
-MOST_WAITING = 1000  # limit of queued step records; the run waits for the queue when it ends
+MAX_WAITING = 1000  # limit of queued step records; the run waits for the queue when it ends
 FLUSH_SECONDS = 5
 _NOT_IN_TAGS = re.compile(r"[^-/\w.]")  # tensorboardX replaces these characters
 
@@ -45,7 +45,7 @@ class MetricsLog:
         if cut:  # a killed job or a full disk left an incomplete line
             self._file.write("\n")
         self._broken = False
-        latest = earlier.rsplit(b"\n", 2 * MOST_WAITING)[-2 * MOST_WAITING :]
+        latest = earlier.rsplit(b"\n", 2 * MAX_WAITING)[-2 * MAX_WAITING :]
         self._board = _Board(folder / "tensorboard", latest) if tensorboard else None
         if wait and self._board is not None:
             self._board.ready.wait()
@@ -99,7 +99,7 @@ class _Board(threading.Thread):
 
     def add(self, kind: str, step: int, values: dict[str, Any]) -> None:
         """Queue a record. Step records are dropped while the queue is full."""
-        if kind != "step" or self.records.qsize() < MOST_WAITING:
+        if kind != "step" or self.records.qsize() < MAX_WAITING:
             self.records.put((kind, step, values))
 
     def run(self) -> None:

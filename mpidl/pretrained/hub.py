@@ -17,7 +17,7 @@ from mpidl.extras import load_extra
 from mpidl.log import logger
 
 MODEL = re.compile(r"[\w-][\w.-]*/[\w-][\w.-]*(@[\w-][\w./-]*)?")  # owner/model[@revision]
-MOST_CONFIG = 32 << 20  # bytes of a JSON file; the index of a large model has several MiB
+MAX_CONFIG = 32 << 20  # bytes of a JSON file; the index of a large model has several MiB
 WEIGHTS = "model.safetensors"
 INDEX = ".index.json"  # appended to the name of a weights file that is stored in shards
 # Seconds to wait for the list of a repository's files, if the cache can stand in for it or not
@@ -187,8 +187,8 @@ def read_json_config(path: Path, kind: type = dict) -> Any:
     try:
         if not path.is_file():
             return kind()
-        if path.stat().st_size > MOST_CONFIG:
-            raise ValueError(f"it is larger than {MOST_CONFIG:,} bytes")
+        if path.stat().st_size > MAX_CONFIG:
+            raise ValueError(f"it is larger than {MAX_CONFIG:,} bytes")
         settings = json.loads(path.read_text("utf-8"))
     except (OSError, ValueError, RecursionError) as error:
         raise CheckpointError(

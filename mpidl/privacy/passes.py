@@ -108,7 +108,7 @@ class SampleNorms:
             layer.ops = ops
 
 
-MOST_SAMPLES = 1 << 24  # per micro-batch; used to give each sample a distinct dropout seed
+MAX_SAMPLES = 1 << 24  # per micro-batch; used to give each sample a distinct dropout seed
 SMALLEST = 1e-30
 
 
@@ -191,7 +191,7 @@ class ClippedPasses:
         if self._sum is None:
             self._sum = self.model.ops.xp.empty_like(gradients)
         self._sum[...] = 0
-        first, total, correct = runtime.micro_batch * MOST_SAMPLES, 0.0, 0.0
+        first, total, correct = runtime.micro_batch * MAX_SAMPLES, 0.0, 0.0
         for index in range(len(targets)):
             runtime.micro_batch = first + index  # else all samples have the same random masks
             outputs, backward = self.through.forward(x[index : index + 1], train=True)

@@ -14,7 +14,7 @@ from mpidl.report.facts import Record, RunFacts, is_plain_number, training_speed
 from mpidl.task import format_metric, is_share
 
 FAR = 100.0  # values above this multiple of the median of the lines' minima are not drawn
-MOST_RUNS = 8  # runs with a distinct color; the others are gray
+MAX_RUNS = 8  # runs with a distinct color; the others are gray
 
 
 def plot_run(records: Sequence[Record], path: Path, title: str, metric: str) -> None:
@@ -70,7 +70,7 @@ def comparison_charts(runs: Sequence[RunFacts], labels: Sequence[str]) -> Iterat
     """Yield charts that compare runs by validation loss and metric, or else by training values.
 
     Args:
-        runs: The runs, best first. Only the first `MOST_RUNS` get a color and a label.
+        runs: The runs, best first. Only the first `MAX_RUNS` get a color and a label.
         labels: The legend label of each run.
     """
     metric = next((run.metric for run in runs if run.best is not None), "loss")
@@ -82,10 +82,10 @@ def comparison_charts(runs: Sequence[RunFacts], labels: Sequence[str]) -> Iterat
             label += "" if tests else " (training)"
             line = _line(label, records, name, number, marked=bool(tests))
             lines.append(replace(line, dash=number // 2 % 4))
-        others = [Line("", line.x, line.y, None) for line in lines[MOST_RUNS:]]
+        others = [Line("", line.x, line.y, None) for line in lines[MAX_RUNS:]]
         if others:
             others[0] = replace(others[0], name=f"{len(others)} others")
-        yield Chart(_axis_label(name), _cut([*others, *lines[:MOST_RUNS]]), log=name == "loss")
+        yield Chart(_axis_label(name), _cut([*others, *lines[:MAX_RUNS]]), log=name == "loss")
 
 
 def _cut(lines: Sequence[Line]) -> list[Line]:

@@ -13,8 +13,8 @@ from mpidl.files.decoding import decode_json
 from mpidl.storage import write_output
 
 FILE = "confusion.json"
-MOST_CLASSES = 40  # a larger matrix is not readable as a table; `evaluate --plot` draws it
-Row = Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(max_length=MOST_CLASSES)]
+MAX_CLASSES = 40  # a larger matrix is not readable as a table; `evaluate --plot` draws it
+Row = Annotated[list[Annotated[int, msgspec.Meta(ge=0)]], msgspec.Meta(max_length=MAX_CLASSES)]
 
 
 class Confusion(msgspec.Struct, frozen=True):

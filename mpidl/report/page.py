@@ -89,7 +89,7 @@ def plain_value(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, default=str)
 
 
-MOST_RANKS = 12  # maximum number of bars in the time breakdown
+MAX_RANKS = 12  # maximum number of bars in the time breakdown
 SAMPLED = (
     "<p>These times are sampled from the host's call stack. The backward pass includes the wait "
     "for the other ranks' gradients, and a GPU's work appears where the host waits for it.</p>"
@@ -115,12 +115,12 @@ def _select_ranks(ranks: Sequence[Rank]) -> tuple[Sequence[Rank], str]:
 
     If there are too many, only the slowest ranks, the median rank and the fastest rank are shown.
     """
-    if len(ranks) <= MOST_RANKS:
+    if len(ranks) <= MAX_RANKS:
         return ranks, ""
     order = sorted(ranks, key=lambda rank: -rank.computing)
-    chosen = [*order[: MOST_RANKS - 2], order[len(order) // 2], order[-1]]
+    chosen = [*order[: MAX_RANKS - 2], order[len(order) // 2], order[-1]]
     return chosen, (
-        f"<p>Showing the {MOST_RANKS - 2} slowest, the median and the fastest of "
+        f"<p>Showing the {MAX_RANKS - 2} slowest, the median and the fastest of "
         f"{len(ranks):,} ranks.</p>"
     )
 

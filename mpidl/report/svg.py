@@ -19,7 +19,7 @@ STYLES = "abcdefgh"  # the CSS class of each color
 DASHES = ("", "7 3", "2 3", "9 3 2 3")
 WIDTH, HEIGHT = 480, 250
 LEFT, RIGHT, TOP, BOTTOM = 54, 10, 8, 34
-MOST_POINTS = 240  # longer series are averaged in bins and drawn with a min-max band
+MAX_POINTS = 240  # longer series are averaged in bins and drawn with a min-max band
 ROOM = 20  # vertical space for the label of a mark
 
 
@@ -162,7 +162,7 @@ def _legend(line: Line) -> str:
 
 
 def thin(
-    steps: NDArray[np.float64], values: NDArray[np.float64], most: int = MOST_POINTS
+    steps: NDArray[np.float64], values: NDArray[np.float64], most: int = MAX_POINTS
 ) -> tuple[NDArray[np.float64], NDArray[np.float64], NDArray[np.float64], NDArray[np.float64]]:
     """Downsample to `most` bins; return their mean steps and mean, min and max values."""
     if len(steps) <= most:

@@ -45,7 +45,7 @@ EXTENSIONS = (
     "binary_tensor_data",
     "generate",
 )
-MOST_INPUTS = 64
+MAX_INPUTS = 64
 T = TypeVar("T")
 
 
@@ -356,7 +356,7 @@ def check_queueing(request: InferRequest) -> None:
 
 def max_inputs(version: Version) -> int:
     """Return the maximum number of inputs per request, allowing for unused table columns."""
-    return MOST_INPUTS + (2 * len(version.table.columns) if version.table else 0)
+    return MAX_INPUTS + (2 * len(version.table.columns) if version.table else 0)
 
 
 async def encode_columns(version: Version, inputs: Inputs) -> tuple[Inputs, tuple[str, ...]]:

@@ -17,7 +17,7 @@ from mpidl.files.paths import expand_path, map_settings
 from mpidl.inference.source import ModelOptions
 from mpidl.options import Place, Section
 from mpidl.pretrained.hub import MODEL
-from mpidl.serving.protocol.tensors import DTYPES, MOST_AXES, TensorSpec
+from mpidl.serving.protocol.tensors import DTYPES, MAX_AXES, TensorSpec
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
@@ -35,7 +35,7 @@ class DeclaredTensor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     data_type: str
     dims: Annotated[
         tuple[Annotated[int, msgspec.Meta(ge=-1, le=1 << 40)], ...],
-        msgspec.Meta(max_length=MOST_AXES - 1),
+        msgspec.Meta(max_length=MAX_AXES - 1),
     ]
 
     @property

@@ -24,7 +24,7 @@ from mpidl.usercode.execution import public_name
 
 FUTURE = "from __future__ import annotations"
 MAIN = "__main__", "__mp_main__"  # the second is what `multiprocessing` calls it
-MOST = 10_000  # characters of a constant
+MAX_CHARACTERS = 10_000  # characters of a constant
 _PARTS = (staticmethod, classmethod)
 
 
@@ -193,7 +193,7 @@ def is_plain(value: Any) -> bool:
 
 def _constant(name: str, value: Any) -> str:
     text = repr(value)
-    if not is_plain(value) or len(text) > MOST:
+    if not is_plain(value) or len(text) > MAX_CHARACTERS:
         kind = type(value).__name__
         raise Unwritable(f"it uses {name!r}, which is not a plain constant ({kind})")
     return text

@@ -114,7 +114,7 @@ def test_look_scans_all_similar_arrays_up_to_a_limit(run, pattern, monkeypatch):
     text = run("look a.h5")
     assert len(part["fields"]) == 60 and "2 NaN" in text and "more arrays" in text
     for module in (inspection, hdf5_discovery):
-        monkeypatch.setattr(module, "MOST_OBJECTS", 70 if "/" in pattern else 50)
+        monkeypatch.setattr(module, "MAX_OBJECTS", 70 if "/" in pattern else 50)
     assert "skipped 59" in run("look a.h5")
 
 

@@ -14,7 +14,7 @@ from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.errors import ShapeError
 
 COLUMNS, GROUP = 32, 4  # panel layout of kernels/cpu/int8.c: columns, inputs per group
-MOST_INPUTS = 1 << 16  # this many products of up to 255 * 127 fit an int32 sum
+MAX_INPUTS = 1 << 16  # this many products of up to 255 * 127 fit an int32 sum
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from mpidl.backend.contract.basic import DenseOps, Launcher
 from mpidl.backend.kernels import structs
 from mpidl.errors import BackendError
 
-MOST_CACHED = 256  # maximum head dimension of the KV cache: a warp holds one head
+MAX_CACHED = 256  # maximum head dimension of the KV cache: a warp holds one head
 
 
 class CacheView(NamedTuple):
@@ -85,9 +85,9 @@ class SequenceOps(DenseOps):
             BackendError: The head dimension is too large.
         """
         tokens, heads, dim = q.shape
-        if dim > MOST_CACHED:
+        if dim > MAX_CACHED:
             raise BackendError(
-                f"the KV cache supports a head dimension of at most {MOST_CACHED}, got {dim}",
+                f"the KV cache supports a head dimension of at most {MAX_CACHED}, got {dim}",
                 where="attention",
                 remedy="use a model with more heads",
             )

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from mpidl.backend.array import Array
 from mpidl.backend.contract.conv import ConvGeometry
 
-MOST_PADDING = 2  # the rewritten convolution may have this many times the multiplications
+MAX_PADDING = 2  # the rewritten convolution may have this many times the multiplications
 
 
 class PackedStem(NamedTuple):
@@ -59,7 +59,7 @@ def pack_stem(g: ConvGeometry, itemsize: int) -> PackedStem | None:
     room = 1 << (vector // g.in_channels).bit_length() - 1
     pixels = math.gcd(room, g.stride[2]) if g.dilation[2] == 1 else 1
     taps, stride = -(-g.kernel[2] // pixels), g.stride[2] // pixels
-    if taps * vector > MOST_PADDING * g.kernel[2] * g.in_channels:
+    if taps * vector > MAX_PADDING * g.kernel[2] * g.in_channels:
         return None
     width = (g.out_size[2] - 1) * stride + (taps - 1) * g.dilation[2] + 1
     packed = replace(

@@ -175,7 +175,7 @@ def _broadcast_arrays(source: Buffers | None, context: Context) -> Buffers:
     arrays = source or {name: np.empty(shape, dtype) for name, (shape, dtype) in shapes.items()}
     for array in arrays.values() if context.is_connected else ():
         flat = array.reshape(-1)
-        for start, stop in segments((0, flat.size), transport.MOST):
+        for start, stop in segments((0, flat.size), transport.MAX_COUNT):
             context.comm.Bcast(flat[start:stop], root=0)
     return arrays
 

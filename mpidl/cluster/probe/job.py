@@ -113,7 +113,7 @@ def _gbit(path: Path) -> float:
 TAG = 77
 SMALL, LARGE = 8, 1 << 22  # bytes
 SECONDS = 0.2  # of one measurement
-MOST_ROUNDS = 15  # with more nodes, each is measured with so many others
+MAX_ROUNDS = 15  # with more nodes, each is measured with so many others
 SIDE = 2048  # of the matrices
 
 
@@ -136,7 +136,7 @@ def measure_links(context: Context) -> list[Link]:
         All links, on every rank.
     """
     local = []
-    for turn in islice(pairs(context.size), MOST_ROUNDS):
+    for turn in islice(pairs(context.size), MAX_ROUNDS):
         for first, second in turn:
             if context.rank in (first, second):
                 other = first + second - context.rank

@@ -64,7 +64,7 @@ from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
 
-MOST_OPEN = 8  # files at a time
+MAX_OPEN = 8  # files at a time
 
 
 class Hdf5Options(PartOptions, frozen=True):
@@ -158,7 +158,7 @@ class Hdf5Importer(Importer):
         datasets = {_field_name(path, taken): path for path in sorted(beside - set(first.paths))}
         datasets = first.paths | datasets if roles.in_place else datasets | first.paths
         # Planning reads little, and must not leave the user's files open.
-        kept = 0 if roles.in_place and roles.plan.files is None else MOST_OPEN
+        kept = 0 if roles.in_place and roles.plan.files is None else MAX_OPEN
         opened = lru_cache(kept * len(datasets))(partial(_open, lru_cache(kept)(open_file)))
         packed = {name for name, known in roles.known.items() if "scale_factor" in known}
         packed |= set(first.variables) if roles.in_place else set()
@@ -488,9 +488,9 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
                 arrays[short] = variable.packing.decode(stored)
                 if variable.plan.axes:
                     plans[short] = variable.plan
-        said = ReadingPlan(arrays={n: structs.replace(entry, why="") for n, entry in plans.items()})
-        said = said.with_words(roles.plan)
-        parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=said)))
+        plan = ReadingPlan(arrays={n: structs.replace(entry, why="") for n, entry in plans.items()})
+        plan = plan.with_words(roles.plan)
+        parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=plan)))
     plan = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
     places = SourcePlaces(SampleBlocks.of(paths, [part.samples for part in parts]))
     return replace(
@@ -505,8 +505,8 @@ def _plan(first: ExaminedFile, roles: Roles) -> ReadingPlan:
     """Return a `ReadingPlan` with the axis names of each field, from the user or from the file."""
     plans = {}
     for name, variable in first.variables.items():
-        said = read_axes(name, len(variable.layout.shape), roles.plan, str(first.path))
-        plans[name] = said or variable.plan
+        specified = read_axes(name, len(variable.layout.shape), roles.plan, str(first.path))
+        plans[name] = specified or variable.plan
     return ReadingPlan(arrays={name: plan for name, plan in plans.items() if plan.axes})
 
 

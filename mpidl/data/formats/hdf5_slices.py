@@ -279,12 +279,12 @@ class _SlicedFiles:
 
     def _read_values(self, name: str) -> NDArray[Any]:
         """Implement `Source.values`. Arrays are read only if an option names them."""
-        said = self._survey.roles.plan.series or SeriesPlan()
+        specified = self._survey.roles.plan.series or SeriesPlan()
         if name == TIME and (times := read_step_times(self._blocks, self._main.stored)):
             return times[0]
         if name == "file":
             return self._blocks.per_sample(self._blocks.files.values)
-        if name not in said.order:
+        if name not in specified.order:
             raise KeyError(name)
         try:
             return self._read_column(name).astype(np.float64)

@@ -183,28 +183,28 @@ class FieldSurvey:
 
     def _is_kept(self, given: str, member: str, dtype: np.dtype[Any]) -> bool:
         """Return whether a member is a number that no option gives another use."""
-        said = self.roles.plan
+        specified = self.roles.plan
         path = f"{given.strip('/')}/{member}"
-        labels = (*self.roles.labels, *(said.files.labels if said.files else ()))
+        labels = (*self.roles.labels, *(specified.files.labels if specified.files else ()))
         is_label = path in (label.strip("/") for label in labels)
-        is_omitted = {said.array(path).kind, said.array(member).kind} & {"drop", "id"}
+        is_omitted = {specified.array(path).kind, specified.array(member).kind} & {"drop", "id"}
         return dtype[member].kind in "biuf" and not (is_label or is_omitted)
 
     def _find_axes(
         self, name: str, given: str, dataset: Any, first: ArrayMatch, along: str
     ) -> tuple[ArrayPlan, int | None, tuple[str, ...]]:
         """Return the axis names, the sample axis, and the dimension names of the array."""
-        said = self.roles.plan
+        specified = self.roles.plan
         file = self.files.paths[first.file]
         dimensions, named = describe_dimensions(dataset)
         is_listed = self.table is not None and bool(COLUMN.search(given))
         is_whole = first.row is None and (is_listed if self.is_whole is None else self.is_whole)
         if along and along in dimensions:
             named = with_sample_axis(named, dimensions.index(along))
-        key = given if said.array(given).axes else name
-        plan = read_axes(key, dataset.ndim, said, file) or named
-        if is_whole and not plan.axes and len(said.axes) == dataset.ndim + 1:
-            plan = ArrayPlan(said.axes[1:], why=SAID)
+        key = given if specified.array(given).axes else name
+        plan = read_axes(key, dataset.ndim, specified, file) or named
+        if is_whole and not plan.axes and len(specified.axes) == dataset.ndim + 1:
+            plan = ArrayPlan(specified.axes[1:], why=SAID)
         axis = sample_axis(plan.axes) if plan.axes else 0
         if is_whole or axis is None or not dataset.ndim:
             axes: Axes = ("sample", *plan.axes) if plan.axes else ()

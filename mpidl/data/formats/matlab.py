@@ -55,10 +55,10 @@ class MatlabImporter(Importer):
         contents = _read_v73(path) if head[_BLOCK:] == SIGNATURE else _read_v7(path)
         arrays, skipped = _usable(contents, roles, path)
         labels = {plain_field(name) for name in roles.labels} or LABEL_NAMES
-        said = {name for name, plan in roles.plan.arrays.items() if plan.axes}
+        specified = {name for name, plan in roles.plan.arrays.items() if plan.axes}
 
         def turn(split: Arrays) -> Arrays:
-            if said or roles.plan.axes:
+            if specified or roles.plan.axes:
                 return split
             return _samples_first(split, labels, str(path))
 

@@ -118,7 +118,7 @@ def _describe_places(
         return np.concatenate([each[name].values for each in opened])
 
     calendar = calendar_of(first[dim].attrs) if dim in first.coords else ""
-    kinds = {str(name): chosen.said.array(name).kind for name in first.variables}
+    kinds = {str(name): chosen.specified.array(name).kind for name in first.variables}
     ids = [name for name, kind in kinds.items() if kind == "id" or (not kind and is_id_name(name))]
     ids += [dim] if dim and dim in first.coords and not calendar else []
     coordinates = describe_coordinates(first, chosen)

@@ -57,25 +57,29 @@ def with_field_names(roles: Roles, source: Source) -> Roles:
     )
 
 
-def with_user_plan(source: Source, said: ReadingPlan) -> Source:
+def with_user_plan(source: Source, specified: ReadingPlan) -> Source:
     """Record the series, ids and omitted members in the plan of arrays, also for later files."""
-    series = said.series
+    series = specified.series
     if series is not None and series.why:  # inferred from the training data
         series = SeriesPlan(tuple(name for name in series.by if name in PLACE_NAMES))
     if series is not None:
-        source = _without_dropped_times(source, said)
+        source = _without_dropped_times(source, specified)
     kinds = ("id", "drop") if source.aliases or series else ("id",)
-    arrays = {name: ArrayPlan(kind=a.kind) for name, a in said.arrays.items() if a.kind in kinds}
+    arrays = {
+        name: ArrayPlan(kind=a.kind) for name, a in specified.arrays.items() if a.kind in kinds
+    }
     series = series and SeriesPlan(series.by, series.order)
-    plan = ReadingPlan(arrays=arrays, series=series, names=said.names if source.aliases else {})
+    plan = ReadingPlan(
+        arrays=arrays, series=series, names=specified.names if source.aliases else {}
+    )
     return replace(source, plan=(source.plan or OPEN).with_words(plan))
 
 
-def _without_dropped_times(source: Source, said: ReadingPlan) -> Source:
+def _without_dropped_times(source: Source, specified: ReadingPlan) -> Source:
     """Keep the rows in file order if the user has dropped the time coordinate."""
     plan = source.plan or OPEN
     series = plan.series or SeriesPlan()
-    dropped = {name for name in (*series.order, *CLOCKS) if said.array(name).kind == "drop"}
+    dropped = {name for name in (*series.order, *CLOCKS) if specified.array(name).kind == "drop"}
     if not dropped or source.values is None:
         return source
 
@@ -108,9 +112,9 @@ def apply_roles(source: Source, roles: Roles, where: str) -> Source:
         source = without_missing(source, roles.plan)
     source = _with_missing_values(source, roles.plan)
     amounts = roles.training.label_kind == "number"
-    said_labels = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan
+    label_plan = roles.plan.with_words(ReadingPlan(labels="number")) if amounts else roles.plan
     source = plain_labels(
-        source, said_labels, where, trained=bool(roles.known), in_place=roles.in_place
+        source, label_plan, where, trained=bool(roles.known), in_place=roles.in_place
     )
     try:
         return number_words(source, where, unlabeled=roles.unlabeled)
@@ -120,13 +124,13 @@ def apply_roles(source: Source, roles: Roles, where: str) -> Source:
         return source
 
 
-def _with_missing_values(source: Source, said: ReadingPlan) -> Source:
+def _with_missing_values(source: Source, specified: ReadingPlan) -> Source:
     """Record `--missing-value` in the source, so that it also applies to files read later."""
-    arrays = {name: ArrayPlan(missing=array.missing) for name, array in said.arrays.items()}
+    arrays = {name: ArrayPlan(missing=array.missing) for name, array in specified.arrays.items()}
     arrays = {name: array for name, array in arrays.items() if array.missing}
-    if not arrays and not said.missing:
+    if not arrays and not specified.missing:
         return source
-    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays, missing=said.missing))
+    plan = (source.plan or OPEN).with_words(ReadingPlan(arrays=arrays, missing=specified.missing))
     return replace(source, plan=plan)
 
 
@@ -170,8 +174,8 @@ def find_field(name: str, fields: Collection[str]) -> str | None:
     return next((known for known in usual if known in fields), None)
 
 
-def check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
-    """Check that the user's options in `said` apply to arrays of the source.
+def check_plan_applies(source: Source, specified: ReadingPlan, where: str) -> Source:
+    """Check that the user's options in `specified` apply to arrays of the source.
 
     Raises a `DataError` if no array has as many axes as --axes names. If an option names an unknown
     array, the returned source has a note about it.
@@ -181,14 +185,14 @@ def check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
     counts |= {count - 1 for count in counts if source.separate}  # files have no sample axis
     if source.aliases and any(array.why == SAID for array in plan.arrays.values()):
         counts |= {count - added for count in counts for added in (1, 2)}  # samples and members
-    if said.axes and len(said.axes) not in counts:
+    if specified.axes and len(specified.axes) not in counts:
         actual = (
             f"arrays have {', '.join(map(str, sorted(counts)))}"
             if counts
             else "there are no arrays"
         )
         raise DataError(
-            f"--axes names {len(said.axes)} axes, but {actual}",
+            f"--axes names {len(specified.axes)} axes, but {actual}",
             file=where,
             option="--axes",
             remedy="name every axis in file order, including the sample or time axis",
@@ -198,12 +202,12 @@ def check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
     fields = ", ".join(sorted(source.fields))
     notes = [
         f"no field is called {name!r}: its options have no effect; the fields are {fields}"
-        for name, array in said.arrays.items()
+        for name, array in specified.arrays.items()
         if array.kind != "drop" and not find_field(name, source.fields)
         if array.kind != "id" or not _has_column(source, name)
     ]
-    for name in said.arrays.keys() & source.fields.keys():
-        kind = said.array(name).kind
+    for name in specified.arrays.keys() & source.fields.keys():
+        kind = specified.array(name).kind
         is_of_labels = kind in ("class", "word") and source.fields[name].role != "label"
         if is_of_labels or kind in ("date", "text"):
             notes.append(
@@ -212,8 +216,8 @@ def check_plan_applies(source: Source, said: ReadingPlan, where: str) -> Source:
                 else f"--read {name}={kind} has no effect on an array"
             )
     if not source.aliases:
-        notes += ["--rename has no effect: it applies to tables"] * bool(said.names)
-        has_form = any(column.form for column in said.columns.values())
+        notes += ["--rename has no effect: it applies to tables"] * bool(specified.names)
+        has_form = any(column.form for column in specified.columns.values())
         notes += ["formats of dates and numbers have no effect: they apply to tables"] * has_form
     return replace(source, notes=(*source.notes, *sorted(notes)))
 

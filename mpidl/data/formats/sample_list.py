@@ -84,12 +84,16 @@ class SampleList:
         """Parse a column by the rules of tables: as a label, or as a numeric feature."""
         from mpidl.data.tables.read import read_table
 
-        said = self._roles.plan
-        kind = said.column(name).kind or self._roles.training.label_kind if is_label else "number"
+        specified = self._roles.plan
+        kind = (
+            specified.column(name).kind or self._roles.training.label_kind if is_label else "number"
+        )
         columns = dict.fromkeys(self.names, ColumnPlan("drop"))
-        columns[name] = structs.replace(said.column(name), kind=kind)
+        columns[name] = structs.replace(specified.column(name), kind=kind)
         # Only a time series may consist of its label alone.
-        plan = ReadingPlan(columns, series=SeriesPlan(), missing=said.missing, labels=said.labels)
+        plan = ReadingPlan(
+            columns, series=SeriesPlan(), missing=specified.missing, labels=specified.labels
+        )
         roles = Roles(missing=self._roles.missing, plan=plan, unlabeled=self._roles.unlabeled)
         if is_label:
             roles = replace(roles, labels=(name,))

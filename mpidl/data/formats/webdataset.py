@@ -20,7 +20,7 @@ from mpidl.data.sources.source import MALFORMED, Importer, Roles, Source, unusab
 from mpidl.errors import DataError
 
 MAX_MEMBER = 1 << 30  # bytes of one file of a sample
-MOST_LETTERS = 200  # maximum length of a class name
+MAX_LETTERS = 200  # maximum length of a class name
 _WHOLE = re.compile(r"[+-]?\d{1,18}")
 _REMEDY = "check the archive: files key.png (or .jpg, .npy) and key.cls (or .json) for each sample"
 _DATA = {*IMAGE_SUFFIXES, ".npy"}
@@ -210,6 +210,6 @@ def _class(sample: _Sample, key: str) -> int | str:
 
 def _word(value: Any) -> str:
     """Return a valid class name, or raise `ValueError`."""
-    if isinstance(value, str) and 0 < len(value) <= MOST_LETTERS and value.isprintable():
+    if isinstance(value, str) and 0 < len(value) <= MAX_LETTERS and value.isprintable():
         return value
     raise ValueError

@@ -178,7 +178,7 @@ def read_label_range(
 
 Balance = Literal["none", "classes", "sqrt"]
 # An epoch above both this multiple of the dataset size and this absolute size must be a mistake
-MOST_TIMES, MANY = 1000, 1 << 27
+MAX_TIMES, MANY = 1000, 1 << 27
 INDEX_BYTES = 64  # sampler memory per sample; used for custom datasets, whose size is unknown
 READ_BYTES = 64 << 20  # of labels, in memory at a time
 
@@ -270,7 +270,7 @@ class Draw:
         """Return the sets of samples to draw from, split by dataset and by class as required."""
         samples = int(sizes.sum())
         total = self.epoch_samples or samples
-        if total > max(MOST_TIMES * samples, MANY):
+        if total > max(MAX_TIMES * samples, MANY):
             raise ConfigError(
                 f"data.epoch_samples is {total:,}, which is far too long an epoch for a dataset "
                 f"of {samples:,} samples",

@@ -49,14 +49,14 @@ class PlacedSplit:
     missing: bool
 
 
-def place_samples(source: Source, said: ReadingPlan, *, is_split: bool) -> PlacedSplit:
+def place_samples(source: Source, specified: ReadingPlan, *, is_split: bool) -> PlacedSplit:
     """Describe the samples of a source by their place in its files.
 
     Raises:
         DataError: A field cannot be read in place.
     """
     rows, numbers, windows = _find_rows(source, is_split=is_split)
-    fields = _choose_fields(rows, said, windows)
+    fields = _choose_fields(rows, specified, windows)
     slices = {}
     columns = {}
     blocks: dict[SampleBlocks, int] = {}
@@ -104,7 +104,7 @@ def _find_rows(
 
 
 def _choose_fields(
-    rows: Source, said: ReadingPlan, windows: StoredWindows | None
+    rows: Source, specified: ReadingPlan, windows: StoredWindows | None
 ) -> dict[str, Field]:
     copies = (windows and windows.copies) or {}
     fields = {name: field for name, field in infer_fields(rows).items() if name not in copies}
@@ -118,7 +118,7 @@ def _choose_fields(
     others = [
         name
         for name, field in fields.items()
-        if field.role == "other" and said.array(name).role is None and not rows.separate
+        if field.role == "other" and specified.array(name).role is None and not rows.separate
     ]
     if len(others) == len(fields):
         raise DataError(
@@ -128,7 +128,7 @@ def _choose_fields(
             option="--feature",
             remedy="name one with --feature",
         )
-    if unnamed := [name for name in others if said.array(name).kind != "id"]:
+    if unnamed := [name for name in others if specified.array(name).kind != "id"]:
         logger.info(
             f"skipped, neither features nor labels by name and shape: {', '.join(unnamed)}; "
             "choose fields with --feature and --label"

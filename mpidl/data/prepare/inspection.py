@@ -25,7 +25,7 @@ from mpidl.data.schema.plan import ReadingPlan, Role
 from mpidl.data.schema.ragged import join_samples, values_of
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.sources.hdf5_discovery import (
-    MOST_OBJECTS,
+    MAX_OBJECTS,
     PER_SAMPLE,
     RECORDS,
     Hdf5Variable,
@@ -44,8 +44,8 @@ BLOCKS = 256  # number of evenly spaced ranges that the scanned samples come fro
 SCAN_BYTES = 256 << 20  # limit on the bytes scanned, unless all samples are requested
 READ_BYTES = 32 << 20  # bytes per read
 LARGEST_SAMPLE = 1 << 30  # bytes; larger samples are skipped, since a file may claim any size
-MOST_CLASSES = 20_000  # limit on the distinct labels counted
-MOST_COLUMNS = 500  # limit on the table columns summarized individually
+MAX_CLASSES = 20_000  # limit on the distinct labels counted
+MAX_COLUMNS = 500  # limit on the table columns summarized individually
 
 
 @dataclass(frozen=True)
@@ -109,12 +109,12 @@ class FieldValues:
         if self.classes is None:
             return
         values, counts = np.unique(flat, return_counts=True)
-        if flat.dtype.kind not in "iu" or len(values) > MOST_CLASSES:
+        if flat.dtype.kind not in "iu" or len(values) > MAX_CLASSES:
             self.classes = None
             return
         for value, count in zip(values.tolist(), counts.tolist(), strict=True):
             self.classes[value] = self.classes.get(value, 0) + count
-        if len(self.classes) > MOST_CLASSES:
+        if len(self.classes) > MAX_CLASSES:
             self.classes = None
 
     def summary(self) -> dict[str, Any]:
@@ -163,7 +163,7 @@ def scan(part: FieldGroup, wanted: int) -> tuple[dict[str, Any], int]:
         for name, spec in part.fields.items()
     }
     columns = {
-        name: [FieldValues() for _ in spec.columns[:MOST_COLUMNS]]
+        name: [FieldValues() for _ in spec.columns[:MAX_COLUMNS]]
         for name, spec in part.fields.items()
     }
     scanned = 0
@@ -298,7 +298,7 @@ def _data_set(folder: Path) -> FieldGroup:
 
 
 def _has_too_many(outline: FileOutline) -> bool:
-    return bool(outline.repeats) and sum(array.count for array in outline.arrays) > MOST_OBJECTS
+    return bool(outline.repeats) and sum(array.count for array in outline.arrays) > MAX_OBJECTS
 
 
 def _list_arrays(
@@ -313,7 +313,7 @@ def _list_arrays(
             raise
     logger.info(
         f"skipped {len(outline.repeats):,} groups and arrays that resemble another, such as "
-        f"{min(outline.repeats)}, since the file has more than {MOST_OBJECTS:,}; --feature with a "
+        f"{min(outline.repeats)}, since the file has more than {MAX_OBJECTS:,}; --feature with a "
         "pattern examines them all"
     )
     return list_variables(path, skipped=outline.repeats)

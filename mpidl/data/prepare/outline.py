@@ -17,7 +17,7 @@ from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.array_files import plain_field
 from mpidl.data.sources.hdf5_attributes import DAMAGED
-from mpidl.data.sources.hdf5_discovery import MOST_OBJECTS
+from mpidl.data.sources.hdf5_discovery import MAX_OBJECTS
 from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.source import LABEL_NAMES, Roles
 from mpidl.data.storage.hdf5 import h5py, is_hard_link, is_record, kind_of, open_file
@@ -96,7 +96,7 @@ class FileOutline:
                 self.arrays.append(OutlinedArray(pattern, count, shapes, dtype, members))
             return
         is_large = (
-            len(self.arrays) + len(self._visited) > MOST_OBJECTS or pattern.count("/") > MAX_DEPTH
+            len(self.arrays) + len(self._visited) > MAX_OBJECTS or pattern.count("/") > MAX_DEPTH
         )
         if not isinstance(first, h5py.Group) or first.id in self._visited or is_large:
             return
@@ -149,19 +149,19 @@ def suggest_options(
     Args:
         given: The user's arguments of `open_source`.
     """
-    said = dict(given)
-    features = said.pop("features", ())
-    labels = said.pop("label", ())
-    plan = said.pop("plan", OPEN)
+    specified = dict(given)
+    features = specified.pop("features", ())
+    labels = specified.pop("label", ())
+    plan = specified.pop("plan", OPEN)
     is_large = len(outline.repeats) * len(paths) > MAX_TRIED
     candidates: list[dict[str, Any]] = [{}]
-    if outline.arrays and not (features or "sample_per" in said):
+    if outline.arrays and not (features or "sample_per" in specified):
         named = list(_name_arrays(paths, outline, labels))
         is_plain = not _find_largest(outline).needs_name
         candidates = [{}, *named] if is_plain else [*named, {}]
     for options in candidates:
         per = {"sample_per": "group"} if "--sample-per" in options else {}
-        reading_options = said | per | {"in_place": True}
+        reading_options = specified | per | {"in_place": True}
         choice = SampleChoice(
             options.get("--feature", features),
             labels or options.get("--label", ()),

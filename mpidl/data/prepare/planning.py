@@ -122,8 +122,10 @@ class _Planner:
             "pads": choice.pad is not None,
             "plan": choice.plan,
         }
-        self._said = {key: value for key, value in options.items() if value} | dict(choice.reading)
-        given = dict(self._said)
+        self._specified = {key: value for key, value in options.items() if value} | dict(
+            choice.reading
+        )
+        given = dict(self._specified)
         if self._earlier is not None:
             given = options_like(self._earlier, given)
         self._known = Windows.known(given.get("known", {}).values(), given["plan"])
@@ -155,7 +157,7 @@ class _Planner:
         elif self._choice.label_files:
             source = narrowed(self._open_pairs(given))
         elif earlier is not None:
-            source = open_as_planned(self._paths, given, self._said, has_labels=True)
+            source = open_as_planned(self._paths, given, self._specified, has_labels=True)
         else:
             source = narrowed(open_source(self._paths, **given))
         with together(context, "padding the samples"):
@@ -165,8 +167,10 @@ class _Planner:
                 source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
             if earlier is not None:
                 source = fit_to(source, earlier, self.where)
-            said = self._said | {"label": ()} if self._choice.label_files else self._said
-            return with_file_plan(source, said, given["plan"].files, pad, self._windows)
+            specified = (
+                self._specified | {"label": ()} if self._choice.label_files else self._specified
+            )
+            return with_file_plan(source, specified, given["plan"].files, pad, self._windows)
 
     def _open_pairs(self, given: dict[str, Any]) -> Source:
         """Open the features and the labels from their own files. Collective."""

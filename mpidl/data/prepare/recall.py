@@ -27,21 +27,21 @@ Options = Mapping[str, Any]  # arguments of `open_source`
 
 def with_file_plan(
     source: Source,
-    said: Options,
+    specified: Options,
     earlier: FilePlan | None,
     pad: float | None,
     windows: Windows | None,
 ) -> Source:
-    """Return the source with a plan that has the user's options `said`, if it reads arrays."""
+    """Return the source with a plan that has the user's options `specified`, if it reads arrays."""
     plan = source.plan or OPEN
-    if source.places is None or source.keys or (plan.columns and "table" not in said):
+    if source.places is None or source.keys or (plan.columns and "table" not in specified):
         return source
-    named = said["plan"]
+    named = specified["plan"]
     axes = {"": named.axes} | {name: array.axes for name, array in named.arrays.items()}
     files = earlier or FilePlan(
-        features=() if plan.columns else said.get("features", ()),
-        labels=() if plan.columns else said.get("label", ()),
-        options={key: said[key] for key in get_args(FileOption) if key in said},
+        features=() if plan.columns else specified.get("features", ()),
+        labels=() if plan.columns else specified.get("label", ()),
+        options={key: specified[key] for key in get_args(FileOption) if key in specified},
         axes={name: names for name, names in axes.items() if names},
         pad="" if pad is None else str(pad),
         windows=windows and (windows.frames, windows.ahead),
@@ -59,7 +59,7 @@ def with_file_plan(
 
 
 def open_as_planned(
-    paths: Sequence[Path], given: Options, said: Options, *, has_labels: bool
+    paths: Sequence[Path], given: Options, specified: Options, *, has_labels: bool
 ) -> Source:
     """Open new files for a dataset or a trained model. Collective if `given` has a context.
 
@@ -68,31 +68,31 @@ def open_as_planned(
 
     Args:
         given: The result of `training_options`.
-        said: The user's part of `given`, which takes precedence.
+        specified: The user's part of `given`, which takes precedence.
     """
     files = given["plan"].files
     if files is None:
         return open_source(paths, **given)
-    recalled = _recall(files, given, said, has_labels=has_labels)
+    recalled = _recall(files, given, specified, has_labels=has_labels)
     return _open_fitting(paths, files, given, [recalled], has_labels=has_labels)
 
 
 def open_for_step(
-    paths: Sequence[Path], plan: ReadingPlan | None, said: Options, *, scored: bool
+    paths: Sequence[Path], plan: ReadingPlan | None, specified: Options, *, scored: bool
 ) -> Source:
     """Open new files for a module with its own step, which gets the labels if there are any."""
     if plan is None or (files := plan.files) is None:
-        return open_source(paths, **said)
-    if (finished := _open_finished_windows(paths, files, said)) is not None:
+        return open_source(paths, **specified)
+    if (finished := _open_finished_windows(paths, files, specified)) is not None:
         return finished
     arrays = {name: ArrayPlan(kind=a.kind, missing=a.missing) for name, a in plan.arrays.items()}
     given = {
-        **said,
-        "plan": structs.replace(plan, arrays=arrays).with_words(said.get("plan", OPEN)),
+        **specified,
+        "plan": structs.replace(plan, arrays=arrays).with_words(specified.get("plan", OPEN)),
     }
-    attempts = [_recall(files, given, said, has_labels=has) for has in (True, False)]
-    source = _open_fitting(paths, files, said, attempts, has_labels=scored)
-    with together(said.get("context"), "cutting the series"):
+    attempts = [_recall(files, given, specified, has_labels=has) for has in (True, False)]
+    source = _open_fitting(paths, files, specified, attempts, has_labels=scored)
+    with together(specified.get("context"), "cutting the series"):
         if files.windows is None or not _count_fit(source, files, has_labels=False):
             return source
         within = bool(plan.series and plan.series.within)
@@ -101,7 +101,7 @@ def open_for_step(
 
 
 def with_other_arrays(
-    source: Source, paths: Sequence[Path], plan: ReadingPlan | None, said: Options
+    source: Source, paths: Sequence[Path], plan: ReadingPlan | None, specified: Options
 ) -> Source:
     """Return the result of `open_for_step` with the arrays that the training has not selected.
 
@@ -112,7 +112,7 @@ def with_other_arrays(
         return source
     if _has_patterns(files) or any(map(sample_axis, files.axes.values())):
         return source
-    plain = _open_plainly(paths, said)
+    plain = _open_plainly(paths, specified)
     if plain is None or plain.samples != source.samples:
         return source
     names = [name for name in plain.fields if name not in source.fields]
@@ -128,22 +128,24 @@ def with_other_arrays(
     return source.with_metadata(metadata, read=read, column=None, sizes={**source.sizes, **sizes})
 
 
-def _open_finished_windows(paths: Sequence[Path], files: FilePlan, said: Options) -> Source | None:
+def _open_finished_windows(
+    paths: Sequence[Path], files: FilePlan, specified: Options
+) -> Source | None:
     """Return the files as they are if they hold a label's past, which training has cut out."""
     pasts = [name for name in map(past_name, files.targets) if name in files.shapes]
-    if not (files.windows and pasts) or (source := _open_plainly(paths, said)) is None:
+    if not (files.windows and pasts) or (source := _open_plainly(paths, specified)) is None:
         return None
-    with together(said.get("context"), "comparing the fields"):
+    with together(specified.get("context"), "comparing the fields"):
         axes = {name: len(field.shape) for name, field in source.fields.items()}
     has_windows = all(axes.get(name) == len(files.shapes[name]) + 1 for name in pasts)
     return source if has_windows else None
 
 
-def _open_plainly(paths: Sequence[Path], said: Options) -> Source | None:
+def _open_plainly(paths: Sequence[Path], specified: Options) -> Source | None:
     """Return the files without the stored options; None if they need some. Collective."""
-    context = said.get("context")
+    context = specified.get("context")
     try:
-        return open_source(paths, **said)
+        return open_source(paths, **specified)
     except DataError as error:
         if context is not None and context.size > 1 and not error.agreed:
             raise
@@ -161,10 +163,12 @@ def _has_patterns(files: FilePlan) -> bool:
     return any({"*", "{"} & {*name} for name in files.features)
 
 
-def _recall(files: FilePlan, given: Options, said: Options, *, has_labels: bool) -> dict[str, Any]:
+def _recall(
+    files: FilePlan, given: Options, specified: Options, *, has_labels: bool
+) -> dict[str, Any]:
     """Return `given` with the stored options, where the user has not replaced them."""
     plan = given["plan"]
-    named = said.get("plan", OPEN)
+    named = specified.get("plan", OPEN)
     arrays = dict(plan.arrays)
     for name, axes in files.axes.items():
         if name and not named.array(name).axes:
@@ -176,7 +180,7 @@ def _recall(files: FilePlan, given: Options, said: Options, *, has_labels: bool)
         stored["label"] = files.labels
     elif files.features and not given.get("known"):
         stored["label"] = tuple(name for name in files.labels if name in files.features)
-    return {**given, **stored, **said, "plan": plan}
+    return {**given, **stored, **specified, "plan": plan}
 
 
 def _open_fitting(

@@ -200,21 +200,27 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         """Return the user-declared missing values that apply to an array."""
         return (*self.missing, *self.array(name).missing)
 
-    def with_words(self, said: ReadingPlan) -> ReadingPlan:
-        """Return a copy of this plan, overridden by everything that the plan `said` sets."""
+    def with_words(self, specified: ReadingPlan) -> ReadingPlan:
+        """Return a copy of this plan, overridden by everything that the plan `specified` sets."""
         return ReadingPlan(
-            {**self.columns, **{k: _override(self.column(k), v) for k, v in said.columns.items()}},
-            {**self.arrays, **{k: _override(self.array(k), v) for k, v in said.arrays.items()}},
-            _either(self.series, said.series),
-            said.axes or self.axes,
-            tuple(dict.fromkeys((*self.missing, *said.missing))),
-            said.labels or self.labels,
-            {**self.names, **said.names},
-            _either(self.lines, said.lines),
-            said.template or self.template,
-            said.files or self.files,
-            (*self.picks, *said.picks),
-            self.skips_gaps or said.skips_gaps,
+            {
+                **self.columns,
+                **{k: _override(self.column(k), v) for k, v in specified.columns.items()},
+            },
+            {
+                **self.arrays,
+                **{k: _override(self.array(k), v) for k, v in specified.arrays.items()},
+            },
+            _either(self.series, specified.series),
+            specified.axes or self.axes,
+            tuple(dict.fromkeys((*self.missing, *specified.missing))),
+            specified.labels or self.labels,
+            {**self.names, **specified.names},
+            _either(self.lines, specified.lines),
+            specified.template or self.template,
+            specified.files or self.files,
+            (*self.picks, *specified.picks),
+            self.skips_gaps or specified.skips_gaps,
         )
 
 

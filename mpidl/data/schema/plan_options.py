@@ -34,7 +34,7 @@ OUTCOME = {
     "text": "ignored",
     "drop": "ignored",
 }
-MOST = 60  # maximum number of columns and arrays that `describe_plan` lists
+MAX_LISTED = 60  # maximum number of columns and arrays that `describe_plan` lists
 
 
 def load_plan(path: Path) -> ReadingPlan:
@@ -81,7 +81,7 @@ def describe_plan(plan: ReadingPlan) -> list[str]:
     """Return one aligned line per column or array, with its type, its use and the reason."""
     rows = [(name, *_describe_column(entry), entry.why) for name, entry in plan.columns.items()]
     rows += [(name, *_describe_array(entry), entry.why) for name, entry in plan.arrays.items()]
-    shown = rows[:MOST]
+    shown = rows[:MAX_LISTED]
     widths = [max((len(row[place]) for row in shown), default=0) for place in range(3)]
     lines = [
         "  ".join(
@@ -89,8 +89,8 @@ def describe_plan(plan: ReadingPlan) -> list[str]:
         ).rstrip()
         for row in shown
     ]
-    if len(rows) > MOST:
-        lines.append(f"{len(rows) - MOST:,} more (--write plan.toml has all)")
+    if len(rows) > MAX_LISTED:
+        lines.append(f"{len(rows) - MAX_LISTED:,} more (--write plan.toml has all)")
     return lines + _describe_series(plan)
 
 
@@ -255,9 +255,9 @@ def _split_assignment(text: str) -> tuple[str, str | None]:
     return (name, word) if mark and name else (text, None)
 
 
-def _column_or_array(name: str, said: dict[str, Any]) -> ReadingPlan:
+def _column_or_array(name: str, specified: dict[str, Any]) -> ReadingPlan:
     """Return a plan that applies these settings to `name`, whether it is a column or an array."""
-    return ReadingPlan({name: ColumnPlan(**said)}, {name: ArrayPlan(**said)})
+    return ReadingPlan({name: ColumnPlan(**specified)}, {name: ArrayPlan(**specified)})
 
 
 def _parse_keywords(name: str, words: str, marks: dict[str, list[str]]) -> ReadingPlan:

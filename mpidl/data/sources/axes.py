@@ -159,10 +159,10 @@ def find_dimension(name: str, variables: Described) -> Dimension:
 
 def is_coordinate(attributes: Mapping[str, Any]) -> bool:
     """Return whether the attributes declare times, latitudes or longitudes."""
-    said = {key: _text(attributes.get(key, "")) for key in ("standard_name", "units")}
+    specified = {key: _text(attributes.get(key, "")) for key in ("standard_name", "units")}
     places = ("time", "latitude", "longitude", "grid_latitude", "grid_longitude")
-    units = said["units"].lower()
-    return said["standard_name"] in places or units in DEGREES or " since " in units
+    units = specified["units"].lower()
+    return specified["standard_name"] in places or units in DEGREES or " since " in units
 
 
 def auxiliary(variables: Described) -> set[str]:
@@ -205,17 +205,17 @@ def name_axes(dimensions: Sequence[Dimension]) -> ArrayPlan:
     return ArrayPlan(tuple(axes), why=why[:1000])
 
 
-def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan | None:
+def read_axes(name: str, axes: int, specified: ReadingPlan, where: str) -> ArrayPlan | None:
     """Return the axis names that the user has given for an array, or None if there are none.
 
     Args:
         axes: Number of axes of the array.
-        said: Axis names by array. Entries with a `why` come from a trained model and are ignored.
+        specified: Axis names by array. Entries with a `why` (a trained model's) are ignored.
 
     Raises:
         DataError: The user named the wrong number of axes.
     """
-    plan = said.array(name)
+    plan = specified.array(name)
     if plan.axes and not plan.why:
         if len(plan.axes) != axes:
             raise DataError(
@@ -227,7 +227,11 @@ def read_axes(name: str, axes: int, said: ReadingPlan, where: str) -> ArrayPlan 
                 remedy=f"name each of them in --axes {name}=...",
             )
         return ArrayPlan(plan.axes, why=SAID)
-    return ArrayPlan(said.axes, why=SAID) if said.axes and len(said.axes) == axes else None
+    return (
+        ArrayPlan(specified.axes, why=SAID)
+        if specified.axes and len(specified.axes) == axes
+        else None
+    )
 
 
 def sample_axis(axes: Sequence[Axis]) -> int | None:

@@ -37,7 +37,7 @@ def channels_last(
     source: Source,
     channels: Channels | None,
     where: str,
-    said: ReadingPlan = OPEN,
+    specified: ReadingPlan = OPEN,
     training: TrainingData = UNTRAINED,
     *,
     in_place: bool = False,
@@ -47,7 +47,7 @@ def channels_last(
     Args:
         channels: "first" if images are (c, h, w); "last" if they are (h, w, c), which also keeps
             levels and bands in place; None to infer the order.
-        said: Axis names from the user or stored with a trained model. In the latter case, samples
+        specified: Axis names from the user or from a trained model. In the latter case, samples
             get the axis order of the model's training data.
         training: The sample shapes of a model's training data. They determine the axis order of
             arrays whose axes have no names.
@@ -59,8 +59,8 @@ def channels_last(
     first = source.read(0, min(1, source.samples))
     first = {name: array for name, array in first.items() if name not in source.sizes}
     if channels is None and training.features:
-        source = _with_trained_axes(source, first, said, training)
-    plans = _find_axes(source, first, channels, where, said, in_place=in_place)
+        source = _with_trained_axes(source, first, specified, training)
+    plans = _find_axes(source, first, channels, where, specified, in_place=in_place)
     if channels == "first" and not any("channel" in entry.axes[:-1] for entry in plans.values()):
         shapes = {name: array.shape[1:] for name, array in first.items()}
         raise DataError(
@@ -70,7 +70,7 @@ def channels_last(
             remedy="remove --channels-first",
         )
     places = {
-        name: arrangement(of_samples(plan.axes), _trained_axes(name, plan, said))
+        name: arrangement(of_samples(plan.axes), _trained_axes(name, plan, specified))
         for name, plan in plans.items()
     }
     moved = {
@@ -85,7 +85,7 @@ def channels_last(
     metadata = dict(source.metadata)
     for name, array in plan.arrays.items():
         metadata[name] = _with_names(metadata.get(name, {}), array, moved.get(name, ()))
-    notes = _note_channels(plans, moved, kept, said)
+    notes = _note_channels(plans, moved, kept, specified)
     notes += [
         f"{name!r} is ({', '.join(array.axes)}){_BY_SIZE}; --axes names other axes"
         for name, array in plans.items()
@@ -100,14 +100,17 @@ def channels_last(
 
 
 def _note_channels(
-    plans: Mapping[str, ArrayPlan], moved: Iterable[str], kept: Iterable[str], said: ReadingPlan
+    plans: Mapping[str, ArrayPlan],
+    moved: Iterable[str],
+    kept: Iterable[str],
+    specified: ReadingPlan,
 ) -> list[str]:
-    """Return a note for each array whose channels are not last, unless the user has said so."""
+    """Return a note for each array whose channels are not last, unless the user specified it."""
     return [
         f"{name!r} is ({', '.join(plans[name].axes)}): channels become the last axis "
         "(--channels-last keeps them in place)"
         for name in moved
-        if plans[name].why != SAID and not _trained_plan(name, 0, said).why
+        if plans[name].why != SAID and not _trained_plan(name, 0, specified).why
     ] + [
         f"{name!r} is ({', '.join(plans[name].axes)}){_BY_SIZE * (plans[name].why == SIZES)}: "
         "built-in models get its channels last, readers and modules as stored; --channels-first "
@@ -135,7 +138,7 @@ def _with_names(known: FieldMetadata, plan: ArrayPlan, order: tuple[int, ...]) -
 
 
 def _with_trained_axes(
-    source: Source, first: Arrays, said: ReadingPlan, training: TrainingData
+    source: Source, first: Arrays, specified: ReadingPlan, training: TrainingData
 ) -> Source:
     """Name the unnamed axes of each array such that its samples fit a trained model's input.
 
@@ -146,8 +149,8 @@ def _with_trained_axes(
     plans = {}
     for name, array in first.items():
         shape = array.shape[1:]
-        planned = said.array(name).axes or _trained_plan(name, array.ndim, said).axes
-        if len(shape) < 2 or planned or len(said.axes) == array.ndim:
+        planned = specified.array(name).axes or _trained_plan(name, array.ndim, specified).axes
+        if len(shape) < 2 or planned or len(specified.axes) == array.ndim:
             continue
         named = of_samples((source.plan or OPEN).array(name).axes)
         arranged = tuple(shape[place] for place in arrangement(named))
@@ -169,7 +172,7 @@ def _find_axes(
     first: Arrays,
     channels: Channels | None,
     where: str,
-    said: ReadingPlan,
+    specified: ReadingPlan,
     *,
     in_place: bool,
 ) -> dict[str, ArrayPlan]:
@@ -182,7 +185,9 @@ def _find_axes(
         if plan.axes and channels == "last":
             plan = structs.replace(_unmoved(plan), why=SAID)
         elif not plan.axes:
-            plan = read_axes(name, array.ndim, said, where) or _trained_plan(name, array.ndim, said)
+            plan = read_axes(name, array.ndim, specified, where) or _trained_plan(
+                name, array.ndim, specified
+            )
             if plan.axes and sample_axis(plan.axes) != 0:
                 raise DataError(
                     f"samples of {name!r} must be along its first axis in this format, but the "
@@ -205,7 +210,7 @@ def _find_axes(
     return plans
 
 
-def _trained_plan(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
+def _trained_plan(name: str, axes: int, specified: ReadingPlan) -> ArrayPlan:
     """Return the axis names that a trained model has stored for the array `name`, if any.
 
     If the model has stored them for a single array, they apply to an array of any name.
@@ -213,15 +218,15 @@ def _trained_plan(name: str, axes: int, said: ReadingPlan) -> ArrayPlan:
     Args:
         axes: The required number of axes; 0 accepts any number.
     """
-    plan = said.array(name)
-    if not plan.axes and len(said.arrays) == 1:
-        (plan,) = said.arrays.values()
+    plan = specified.array(name)
+    if not plan.axes and len(specified.arrays) == 1:
+        (plan,) = specified.arrays.values()
     return plan if plan.why and (not axes or len(plan.axes) == axes) else ArrayPlan()
 
 
-def _trained_axes(name: str, plan: ArrayPlan, said: ReadingPlan) -> Axes:
+def _trained_axes(name: str, plan: ArrayPlan, specified: ReadingPlan) -> Axes:
     """Return the axis names of a model's training samples; () if the user has named the axes."""
-    return () if plan.why == SAID else of_samples(_trained_plan(name, 0, said).axes)
+    return () if plan.why == SAID else of_samples(_trained_plan(name, 0, specified).axes)
 
 
 def _guess_axes(

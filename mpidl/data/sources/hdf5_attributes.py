@@ -19,7 +19,7 @@ OF_FILE = ("crs", "projection")
 OF_AXES = ("axis", "standard_name", "units", "positive", "formula_terms")
 OF_OTHERS = ("bounds", "climatology", "grid_mapping", "coordinates", "cell_measures")
 LONGEST_TEXT = 1 << 16  # characters per attribute; a CRS in WKT has thousands
-MOST_NUMBERS = 1000  # elements per attribute
+MAX_NUMBERS = 1000  # elements per attribute
 # h5py raises all of these; the last two for types that NumPy lacks
 DAMAGED = (OSError, RuntimeError, KeyError, TypeError, ValueError)
 
@@ -40,7 +40,7 @@ def read_attribute(item: Any, name: str) -> float | str | None:
 
 def packing_attributes(dataset: Any) -> dict[str, Any]:
     """Return an HDF5 dataset's scale, offset and missing-value attributes, in their dtypes."""
-    values = {name: _read(dataset, name, MOST_NUMBERS) for name in PACKING}
+    values = {name: _read(dataset, name, MAX_NUMBERS) for name in PACKING}
     return {name: value for name, value in values.items() if value is not None}
 
 
@@ -75,8 +75,8 @@ def describe_group(group: Any, members: Iterable[str]) -> Described:
 
 def is_placeholder(dataset: Any) -> bool:
     """Return whether NetCDF created this HDF5 dataset for a dimension without a variable."""
-    said = str(read_attribute(dataset, "NAME") or "")
-    return said.startswith("This is a netCDF dimension but not a netCDF variable")
+    specified = str(read_attribute(dataset, "NAME") or "")
+    return specified.startswith("This is a netCDF dimension but not a netCDF variable")
 
 
 def dimension_names(dataset: Any) -> Iterable[str]:

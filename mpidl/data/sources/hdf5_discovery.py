@@ -43,7 +43,7 @@ Variable = TypeVar("Variable")
 # CF attributes that must match for the values of two files to be comparable
 MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add_offset", "crs")
 LARGEST_SAMPLE = 1 << 36  # bytes
-MOST_OBJECTS = 10_000  # datasets and groups of a file
+MAX_OBJECTS = 10_000  # datasets and groups of a file
 NO_NUMBERS = "it does not hold numbers"
 RECORDS = "complex numbers and members are read if --feature names their full path"
 PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
@@ -151,10 +151,10 @@ class ExaminedFile:
             paths={new[name]: path for name, path in self.paths.items()},
         )
 
-    def lacking(self, said: ReadingPlan) -> ExaminedFile:
-        """Return a copy that also treats the values that the user lists in `said` as missing."""
+    def lacking(self, specified: ReadingPlan) -> ExaminedFile:
+        """Return a copy that also treats the values listed in `specified` as missing."""
         variables = {
-            name: var.lacking(said.missing_in(name)) for name, var in self.variables.items()
+            name: var.lacking(specified.missing_in(name)) for name, var in self.variables.items()
         }
         return dataclasses.replace(self, variables=variables)
 
@@ -276,14 +276,14 @@ def _walk(
             continue
         seen.add(address)
         members = [name for name in group if f"{prefix}{name}" not in skipped]
-        described = describe_group(group, members[:MOST_OBJECTS])
+        described = describe_group(group, members[:MAX_OBJECTS])
         beside = auxiliary(described)
         for given in members:
             name = given if isinstance(given, str) else ""  # h5py gives bytes that are no UTF-8
             path, count = prefix + (name or repr(given)), count + 1
-            if count > MOST_OBJECTS:
+            if count > MAX_OBJECTS:
                 raise DataError(
-                    f"holds more than {MOST_OBJECTS:,} datasets and groups",
+                    f"holds more than {MAX_OBJECTS:,} datasets and groups",
                     file=file,
                     remedy=f"select them with a pattern, as in --feature 'data/*/x'; {PER_SAMPLE}",
                 )
@@ -336,14 +336,14 @@ def describe_dataset(dataset: Any, dimensions: tuple[str, ...], plan: ArrayPlan)
     unwritten = None if plan.axes and dataset.dtype.kind == "f" else fill_value_of(dataset)
     packing = Packing.of(dataset.dtype, packing_attributes(dataset), unwritten=unwritten)
     is_scale = dataset.ndim == 1 and bool(h5py.h5ds.is_scale(dataset.id))
-    said = read_attributes(dataset, MEANING) | reference_system(dataset)
+    specified = read_attributes(dataset, MEANING) | reference_system(dataset)
     return Hdf5Variable(
         str(packing.meant.name) if dataset.dtype.kind in "iu" else stored_dtype(dataset),
         ChunkLayout.of(dataset),
         packing,
         plan,
         is_scale,
-        said,
+        specified,
         dimensions,
     )
 

@@ -33,16 +33,21 @@ _Change = Callable[[NDArray[Any], int], NDArray[Any]]  # takes labels and the fi
 
 
 def plain_labels(
-    source: Source, said: ReadingPlan, where: str, *, trained: bool = False, in_place: bool = False
+    source: Source,
+    specified: ReadingPlan,
+    where: str,
+    *,
+    trained: bool = False,
+    in_place: bool = False,
 ) -> Source:
     """Return the source with (n, 1), one-hot and -1/1 labels converted to class indices.
 
     Args:
         source: A source that is not a table.
-        said: How to interpret the labels, as specified by the user or stored with a trained model.
+        specified: How to interpret the labels, from the user or stored with a trained model.
         trained: Whether the samples are read for a trained model. If so, one-hot labels are not
             detected automatically.
-        in_place: Keep the shape of a label unless `said` declares classes.
+        in_place: Keep the shape of a label unless `specified` declares classes.
     """
     changes: dict[str, _Change] = {}
     plans: dict[str, ArrayPlan] = {}
@@ -50,7 +55,10 @@ def plain_labels(
     codings = {}
     notes = []
     for name, field in source.labels.items():
-        kind, real = said.array(name).kind or said.labels, np.dtype(field.dtype).kind == "f"
+        kind, real = (
+            specified.array(name).kind or specified.labels,
+            np.dtype(field.dtype).kind == "f",
+        )
         if kind != "number" and _has_signs(source, name):
             changes[name], known[name] = partial(_from_signs, name, where), {"class_names": SIGNS}
             codings[name] = {"coding": "names"}
@@ -88,15 +96,15 @@ def _with_axes(source: Source, name: str, plan: ArrayPlan) -> ArrayPlan:
     return structs.replace(plan, axes=("sample", *[other] * len(shape)), why="their order")
 
 
-def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
-    """Return the source with integer labels cast to float if `said` declares them continuous.
+def real_labels(source: Source, specified: ReadingPlan, where: str) -> Source:
+    """Return the source with integer labels cast to float if `specified` declares them continuous.
 
     Raises:
         DataError: --real-labels is set, but there is no label or the label holds strings.
     """
     labels, columns = source.labels, (source.plan or OPEN).columns
     words = [name for name, entry in labels.items() if entry.class_names is not None]
-    if said.labels == "number" and (words or not labels):
+    if specified.labels == "number" and (words or not labels):
         raise DataError(
             f"the label {words[0]!r} holds words, which cannot be converted to real numbers"
             if words
@@ -112,12 +120,14 @@ def real_labels(source: Source, said: ReadingPlan, where: str) -> Source:
             ),
         )
     # Only a kind without a `why` comes from the user; importers always give a reason
-    label_columns = [said.column(name) for name, entry in columns.items() if entry.role == "label"]
+    label_columns = [
+        specified.column(name) for name, entry in columns.items() if entry.role == "label"
+    ]
     user_kinds = [entry.kind for entry in label_columns if entry.kind and not entry.why]
     continuous = [
         name
         for name, entry in labels.items()
-        if next(iter(user_kinds), said.array(name).kind or said.labels) == "number"
+        if next(iter(user_kinds), specified.array(name).kind or specified.labels) == "number"
         and np.dtype(entry.dtype).kind in "iu"
     ]
     plans = {} if columns else dict.fromkeys(continuous, ArrayPlan(kind="number"))
@@ -129,11 +139,11 @@ def _to_real(labels: NDArray[Any], start: int) -> NDArray[Any]:
     return labels.astype(np.float32 if labels.itemsize <= 2 else np.float64)
 
 
-def without_missing(source: Source, said: ReadingPlan) -> Source:
+def without_missing(source: Source, specified: ReadingPlan) -> Source:
     """Replace the values that the user declares missing with NaN, except in class labels."""
     changes: dict[str, _Change] = {}
     for name, field in source.fields.items():
-        dtype, missing = np.dtype(field.dtype), said.missing_in(name)
+        dtype, missing = np.dtype(field.dtype), specified.missing_in(name)
         whole = dtype.kind in "iu" and field.fill is None and field.role != "label"
         if missing and (whole or dtype.kind == "f") and not (field.ragged or field.encoded):
             packing = Packing.of(dtype, {}, unwritten=0).lacking(missing)

@@ -44,7 +44,7 @@ _ENTITY = re.compile(
 )
 DAY = 86400.0
 CENTURY = 36525 * DAY
-MOST_PAIRED = 20  # columns among which two are sought that together identify the series
+MAX_PAIRED = 20  # columns among which two are sought that together identify the series
 # Length in seconds of the fixed-length date parts, and the valid range of each part
 _SECONDS = {"day": DAY, "hour": 3600.0, "minute": 60.0, "second": 1.0}
 _RANGES = {
@@ -255,17 +255,17 @@ def order_steps(source: Source, where: str) -> Steps:
     Raises:
         DataError: A time is missing, or occurs twice within a series.
     """
-    said = source.plan.series if source.plan and source.plan.series else SeriesPlan()
-    if said.within:  # "row" joins the trajectories that several files continue
-        keys = said.by if "row" in said.by else (TRAJECTORY,)
-        return _in_file_order(source, said, _series_ids(source, keys, where))
-    marks = _series_ids(source, said.by, where) if said.by else None
-    clock = said.order or find_clock(source, marks)
+    specified = source.plan.series if source.plan and source.plan.series else SeriesPlan()
+    if specified.within:  # "row" joins the trajectories that several files continue
+        keys = specified.by if "row" in specified.by else (TRAJECTORY,)
+        return _in_file_order(source, specified, _series_ids(source, keys, where))
+    marks = _series_ids(source, specified.by, where) if specified.by else None
+    clock = specified.order or find_clock(source, marks)
     if not clock:
-        return _in_file_order(source, said, marks)
+        return _in_file_order(source, specified, marks)
     times, named = read_times(source, clock, where), _quote_names(clock)
-    by, notes = said.by, []
-    is_open = marks is None and not said.order and not is_steady(times)
+    by, notes = specified.by, []
+    is_open = marks is None and not specified.order and not is_steady(times)
     if is_open and (finer := _finer_part(source, clock, times)):
         clock = (*clock, finer)
         times, named = read_times(source, clock, where), _quote_names(clock)
@@ -275,7 +275,7 @@ def order_steps(source: Source, where: str) -> Steps:
         )
     if marks is None and not is_steady(times):
         by, marks = _infer_series(source, clock, times, where)
-        if not (said.order or differences.NUMBERED_SERIES.is_restored):
+        if not (specified.order or differences.NUMBERED_SERIES.is_restored):
             _check_keys(source, clock, times, by, where)
         if by:
             notes.append(
@@ -287,7 +287,7 @@ def order_steps(source: Source, where: str) -> Steps:
     rows = np.lexsort((times, groups))
     times, groups = times[rows], groups[rows]
     _check_unique_times(clock, times, groups, rows, by, where)
-    if not said.order:
+    if not specified.order:
         _check_cycle(source, clock, times, np.diff(rows)[np.diff(groups) == 0], where)
     step, breaks = _gaps(times, groups)
     if sorted_now := bool((np.diff(rows) != 1).any()):
@@ -300,7 +300,7 @@ def order_steps(source: Source, where: str) -> Steps:
         )
     ends = np.flatnonzero(np.diff(groups)) + 1
     stops = np.unique(np.concatenate([ends, breaks, [len(times)]])).astype(np.int64)
-    plan = SeriesPlan(by, clock, step, said.why or f"{named} orders the steps")
+    plan = SeriesPlan(by, clock, step, specified.why or f"{named} orders the steps")
     is_dated = len(clock) > 1 or _kind(source, clock[0]) == "date"  # comparable between series
     dated = times.astype(np.float64) if is_dated else None
     skips = find_skips(times, stops)
@@ -319,7 +319,7 @@ def _note_file_order(source: Source, rows: Indices, groups: Indices) -> list[str
     return []
 
 
-def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> Steps:
+def _in_file_order(source: Source, specified: SeriesPlan, marks: Indices | None) -> Steps:
     """Return the steps of series without a time column, in file order."""
     note = (
         "no time column was recognized: rows are taken as evenly spaced steps, oldest first "
@@ -339,10 +339,10 @@ def _in_file_order(source: Source, said: SeriesPlan, marks: Indices | None) -> S
         )
     marks = np.zeros(source.samples, np.int64) if marks is None else marks
     rows, stops = np.argsort(marks, kind="stable"), np.cumsum(np.bincount(marks, minlength=1))
-    times = read_coordinate_times(source) if said.within else None
+    times = read_coordinate_times(source) if specified.within else None
     skips = find_skips(times.values[rows], stops) if times else None
     moved = rows if (np.diff(rows) != 1).any() else None
-    return Steps(moved, stops, None, said, notes, skips=skips)
+    return Steps(moved, stops, None, specified, notes, skips=skips)
 
 
 def _series_ids(source: Source, by: Sequence[str], where: str) -> Indices:
@@ -389,7 +389,7 @@ def _infer_series(
         codes = _series_ids(source, (name,), where)
         if _separates(codes, instants, sure=name == FILE or _kind(source, name) != "number"):
             options.append((0 if name == FILE else int(codes.max()), (name,), codes))
-        elif 0 < codes.max() < 4 * len(times) / len(distinct) and len(few) < MOST_PAIRED:
+        elif 0 < codes.max() < 4 * len(times) / len(distinct) and len(few) < MAX_PAIRED:
             few[name] = codes  # a pair with more series than this would fail `_separates`
     for first, second in () if options else combinations(few, 2):
         codes = np.unique(few[first] * len(times) + few[second], return_inverse=True)[1]

@@ -106,7 +106,7 @@ class ChosenVariables:
         whole: Variables whose integers stay integers even if values are missing: labels, and the
             variables in `packed`.
         notes: Notes for the user.
-        said: How to read the variables, as specified by the user or stored with a trained model.
+        specified: How to read the variables, from the user or stored with a trained model.
         packed: Variables that a trained model expects as stored, without scale and offset applied.
         ranges: Whether values outside `valid_range`, `valid_min` and `valid_max` are missing.
         static: Features without the dimension `dim`, which are repeated for each sample.
@@ -117,14 +117,16 @@ class ChosenVariables:
     plans: Mapping[str, ArrayPlan]
     whole: frozenset[str] = frozenset()
     notes: tuple[str, ...] = ()
-    said: ReadingPlan = field(default=OPEN)
+    specified: ReadingPlan = field(default=OPEN)
     packed: frozenset[str] = frozenset()
     ranges: bool = True
     static: tuple[str, ...] = ()
 
     def packing(self, dataset: Any, name: str) -> Packing:
         """Return the CF scale, offset and missing values of a variable in one xarray dataset."""
-        packing = packing_of(dataset[name], self.said.missing_in(name)).kept(name in self.packed)
+        packing = packing_of(dataset[name], self.specified.missing_in(name)).kept(
+            name in self.packed
+        )
         return packing if self.ranges else replace(packing, marks=Marks(packing.marks.values))
 
 
@@ -155,8 +157,8 @@ def choose_variables(
     plans = {}
     for name in usual:
         dimensions = [find_dimension(dim, described) for dim in described[name][0]]
-        said = read_axes(name, len(dimensions), roles.plan, str(path))
-        plans[name] = said or name_axes(dimensions)
+        specified = read_axes(name, len(dimensions), roles.plan, str(path))
+        plans[name] = specified or name_axes(dimensions)
     dim = options.dim or _trained_dimension(dataset, plans, roles)
     dim = dim or _sample_dimension(dataset, plans, path)
     fitting = [n for n in usual if dataset[n].dims and dim in (None, *dataset[n].dims)]
@@ -405,16 +407,16 @@ def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:
     Unless the user specifies an order, samples are ordered by the sample dimension if it is a time
     coordinate.
     """
-    dim, said = chosen.dim, chosen.said.series
+    dim, specified = chosen.dim, chosen.specified.series
     is_time = any(
         plan.axes[list(dataset[name].dims).index(dim)] == "time"
         for name, plan in chosen.plans.items()
         if dim is not None and plan.axes and name not in chosen.static
     )
-    if (said is not None and said.order) or not is_time or dim not in dataset.coords:
-        return said
+    if (specified is not None and specified.order) or not is_time or dim not in dataset.coords:
+        return specified
     return structs.replace(
-        said or SeriesPlan(), order=(dim,), why=f"{dim} is the coordinate of time"
+        specified or SeriesPlan(), order=(dim,), why=f"{dim} is the coordinate of time"
     )
 
 

@@ -100,7 +100,7 @@ class Queue:
         return [piece] if waits else []
 
 
-MOST = 16  # maximum pieces per node and round
+MAX_PIECES = 16  # maximum pieces per node and round
 BUFFER = 64 << 20  # approximate limit on the bytes of a round over all nodes
 AHEAD = 4  # read-ahead in rounds
 ROUNDS = 16  # minimum number of rounds, so that reading, sending and writing overlap
@@ -124,7 +124,7 @@ class NodeMessage(NamedTuple):
 
     def pack(self) -> Bytes:
         """Serialize the header into `HEAD` bytes."""
-        raw = np.full((2, MOST + 1), -1, np.int64)
+        raw = np.full((2, MAX_PIECES + 1), -1, np.int64)
         raw[0, 0], raw[1, 0] = self.stops, self.failed
         raw[0, 1 : 1 + len(self.pieces)] = self.pieces
         raw[1, 1 : 1 + len(self.wishes)] = self.wishes
@@ -132,12 +132,12 @@ class NodeMessage(NamedTuple):
 
     @staticmethod
     def unpack(raw: Bytes) -> NodeMessage:
-        numbers = raw.view(np.int64).reshape(2, MOST + 1)
+        numbers = raw.view(np.int64).reshape(2, MAX_PIECES + 1)
         pieces, wishes = (row[1:][row[1:] >= 0] for row in numbers)
         return NodeMessage(pieces, wishes, bool(numbers[0, 0]), bool(numbers[1, 0]))
 
 
-HEAD = 8 * 2 * (MOST + 1)  # bytes
+HEAD = 8 * 2 * (MAX_PIECES + 1)  # bytes
 
 
 class PieceRun(NamedTuple):
@@ -177,7 +177,9 @@ class PieceExchange:
         self.group = group
         self.node, self.nodes = (group.rank, group.size) if group else (0, 1)
         self._starts = [0, *accumulate(len(task.copy.stream) for task in holdings)]
-        most = min(MOST, BUFFER // (self.nodes * PIECE), self._starts[-1] // (self.nodes * ROUNDS))
+        most = min(
+            MAX_PIECES, BUFFER // (self.nodes * PIECE), self._starts[-1] // (self.nodes * ROUNDS)
+        )
         self._most = max(1, most)
         self._queue = self._share_work()
         self._ahead: deque[RoundPieces] = deque()
@@ -258,7 +260,7 @@ class PieceExchange:
         for task, start in zip(self.holdings, self._starts, strict=False):
             asked = task.copy.wishes[task.copy.wishes > 0] - 1
             requests.append(asked[task.copy.present[asked] == 0] + start)
-        return np.concatenate(requests)[:MOST]
+        return np.concatenate(requests)[:MAX_PIECES]
 
     def _exchange(self, header: NodeMessage, data: Bytes, most: int) -> Bytes:
         """All-gather each node's header and file data into an array with one row per node."""

@@ -27,7 +27,7 @@ from mpidl.errors import DataError, MpidlError, UnreadableError, os_remedy
 from mpidl.files import is_own, node_folder, reserve, write_file
 from mpidl.storage import SIGNATURE
 
-MOST = 1 << 30  # size limit of a manifest in bytes
+MAX_MANIFEST_BYTES = 1 << 30  # size limit of a manifest in bytes
 
 
 class Original(msgspec.Struct, frozen=True):
@@ -93,7 +93,7 @@ def describe_original(place: str) -> Original:
 
 def _read_small(source: FileSource, name: str) -> bytes:
     size, _ = source.stat(name)
-    if size > MOST:
+    if size > MAX_MANIFEST_BYTES:
         raise DataError(f"is too large: it has {size:,} bytes", file=name, remedy="check the path")
     content = np.empty(size, np.uint8)
     source.read_into(name, 0, content)

@@ -25,7 +25,7 @@ from mpidl.files import reading
 from mpidl.usercode.python_state import list_names
 
 DEEPEST = 4  # maximum group depth that is searched for tables
-MOST_OPEN = 8  # maximum number of files that stay open
+MAX_OPEN = 8  # maximum number of files that stay open
 _NAMES = {"UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "STRING", "SHORT_BINSTRING"}
 
 
@@ -62,7 +62,7 @@ class Hdf5Table(StoredTable):
         self.notes = _note_unread(paths[0], self._columns)
         for path in paths[1:]:
             check_same_columns((paths[0], self.names), (path, [*_choose(path, wanted)]))
-        self._open = lru_cache(MOST_OPEN)(open_file)
+        self._open = lru_cache(MAX_OPEN)(open_file)
         self._size_checks: dict[tuple[Path, str], ChunkSizeCheck] = {}
         lengths = [len(self._dataset(path, next(iter(self._columns.values())))) for path in paths]
         self._edges = [0, *accumulate(lengths)]

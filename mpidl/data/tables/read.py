@@ -293,12 +293,12 @@ def _wanted(
     return [
         WantedColumn(
             name,
-            said,
+            specified,
             is_label=name in choice.labels,
-            gaps=(*roles.plan.missing, *said.missing),
+            gaps=(*roles.plan.missing, *specified.missing),
             names_series=name in choice.series,
         )
-        for name, said in ((name, choice.of(name)) for name in names)
+        for name, specified in ((name, choice.of(name)) for name in names)
         if choice.needs(name) and name not in arrays
     ]
 

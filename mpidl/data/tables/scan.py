@@ -51,20 +51,20 @@ class WantedColumn(NamedTuple):
     """A table column that the scan has to read.
 
     Attributes:
-        said: The column's plan from the user or a trained model.
+        specified: The column's plan from the user or a trained model.
         gaps: Additional cell values that count as missing.
         names_series: Whether it holds the keys or the times of series, which must not be rounded.
     """
 
     name: str
-    said: ColumnPlan
+    specified: ColumnPlan
     is_label: bool = False
     gaps: tuple[str, ...] = ()
     names_series: bool = False
 
     def profile(self) -> Profile:
         """Return empty statistics that keep as many distinct values as this column needs."""
-        counted = self.is_label or self.said.kind in ("word", "class")
+        counted = self.is_label or self.specified.kind in ("word", "class")
         return Profile(limit=MAX_CLASSES if self.is_label else 1000, counted=counted)
 
 
@@ -99,7 +99,7 @@ def scan_table(
         whole.rows = sum(scan.rows for scan in scans)
         whole.profiles |= {n: reduce(merge, (s.profiles[n] for s in scans)) for n in local.profiles}
         kept |= cells
-        marks = find_marks(((whole.profiles[c.name], c.said) for c in wanted), file.separator)
+        marks = find_marks(((whole.profiles[c.name], c.specified) for c in wanted), file.separator)
         is_mixed = marks.comma if form == POINT else marks.point
         refuted = {
             name
@@ -131,15 +131,15 @@ def _propose_types(file: TableFile, wanted: Sequence[WantedColumn]) -> tuple[dic
     # Parsed floats count as proof of their decimal mark, so the sample must contain such a proof
     are_floats = point.any(axis=1) & (point & ~grouped)[are_plain].any()
     types: dict[str, Any] = {}
-    for index, (name, said, is_label, gaps, names_series) in enumerate(wanted):
-        if is_id(name, said) or said.kind in ("id", "date", "text", "drop"):
+    for index, (name, specified, is_label, gaps, names_series) in enumerate(wanted):
+        if is_id(name, specified) or specified.kind in ("id", "date", "text", "drop"):
             continue
-        if not are_plain[index] or said.kind in ("word", "class"):
+        if not are_plain[index] or specified.kind in ("word", "class"):
             if 10 * len(columns[index].unique()) < len(columns[index]):
                 types[name] = WORDS
         elif are_integers[index]:
             types[name] = arrow.int32() if are_short[index] else arrow.int64()
-        elif are_floats[index] and said.form in (None, form):
+        elif are_floats[index] and specified.form in (None, form):
             if form == COMMA and re.search(r"\d[.,]\d", " ".join(gaps)):
                 continue  # a missing value such as -99,9 is compared as a string
             is_exact = is_label or names_series or is_clock(name)

@@ -123,28 +123,28 @@ def _read_columns(file: TableFile, roles: Roles, where: str) -> dict[str, Any]:
     """Return a file's columns as floats, timestamps or strings."""
     plans = {name: roles.plan.column(name) for name in file.names}
     wanted = [
-        WantedColumn(name, said, gaps=(*roles.plan.missing, *said.missing))
-        for name, said in plans.items()
-        if said.kind != "drop"
+        WantedColumn(name, specified, gaps=(*roles.plan.missing, *specified.missing))
+        for name, specified in plans.items()
+        if specified.kind != "drop"
     ]
     scan = scan_columns(file, wanted)[0]
-    marks = find_marks(((scan.profiles[c.name], c.said) for c in wanted), file.separator)
+    marks = find_marks(((scan.profiles[c.name], c.specified) for c in wanted), file.separator)
     columns = dict.fromkeys(file.names, arrow.nulls(scan.rows))
     cells = read_whole(file, [column.name for column in wanted])
-    for name, said, _, gaps, _ in wanted:
-        about = Column(name, scan.profiles[name], said, where=where, marks=marks)
+    for name, specified, _, gaps, _ in wanted:
+        about = Column(name, scan.profiles[name], specified, where=where, marks=marks)
         columns[name] = _typed(cells[name], about, gaps, file)
     return columns
 
 
 def _typed(cells: Any, about: Column, gaps: Sequence[str], file: TableFile) -> Any:
     """Convert a column to a type that does not depend on its file's notation."""
-    profile, said = about.profile, about.said
+    profile, specified = about.profile, about.specified
     if is_array(cells.type):
         return cells
-    if not profile.cells or said.kind in _AS_TEXT or is_id(about.name, said):
+    if not profile.cells or specified.kind in _AS_TEXT or is_id(about.name, specified):
         return _texts(cells)
-    if said.kind == "date" and "%" in (said.form or "") and profile.dates < profile.cells:
+    if specified.kind == "date" and "%" in (specified.form or "") and profile.dates < profile.cells:
         return _texts(cells)
     if profile.plain + profile.written == profile.cells and (plan := plan_numbers(about)):
         encoder = Encoder(about.name, about.where, plan, gaps, is_label=True)

@@ -40,7 +40,7 @@ from mpidl.task import Task
 
 NONE: Mapping[str, str] = {}
 IR_VERSION = 9  # the IR version that matches OPSET
-MOST_BYTES = (2 << 30) - (16 << 20)  # a protobuf message cannot be larger than 2 GiB
+MAX_BYTES = (2 << 30) - (16 << 20)  # a protobuf message cannot be larger than 2 GiB
 
 
 class Onnx(Exporter):
@@ -135,7 +135,7 @@ def build_program(
     """
     onnx = load_extra("onnx", ACTIVITY)
     _check_dtypes(dtypes, ids=model.takes_ids)
-    if model.parameters.count * 4 > MOST_BYTES:
+    if model.parameters.count * 4 > MAX_BYTES:
         raise _too_large(model.parameters.count * 4)
     graph = OnnxGraph()
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
@@ -146,7 +146,7 @@ def build_program(
     for name, (value, dtype) in convert_predictions(graph, task, x).items():
         graph.output(name, value, dtype)
     graph.output(RAW, x, np.float32)
-    if graph.bytes > MOST_BYTES:
+    if graph.bytes > MAX_BYTES:
         raise _too_large(graph.bytes)
     program = onnx.helper.make_model(
         graph.finish("mpidl"),

@@ -19,7 +19,7 @@ from mpidl.errors import MpidlError
 from mpidl.inference.inputs.datasets import DatasetSamples
 from mpidl.inference.inputs.samples import SampleSource
 from mpidl.inference.jobs.work import (
-    MOST_BATCHES,
+    MAX_BATCHES,
     PROBED,
     ChunkWork,
     Computed,
@@ -53,7 +53,7 @@ def _samples_that_fit(predictor: Predictor) -> int:
 def chunk_size(predictor: Predictor, samples: int) -> int:
     """Return the number of samples per chunk."""
     batch = batch_size(predictor)
-    most = min(MOST_BATCHES, _samples_that_fit(predictor) // batch)
+    most = min(MAX_BATCHES, _samples_that_fit(predictor) // batch)
     return chunk_of_batches(batch, samples, FEWEST_BATCHES, most)
 
 

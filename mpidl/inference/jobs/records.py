@@ -41,11 +41,11 @@ if TYPE_CHECKING:
     from mpidl.generation.paged_model import PagedModel
 
 # A chunk of text records has many batches, so that sorting it by length leaves little padding.
-MOST_TEXTS = 1024
+MAX_TEXTS = 1024
 TEXT_BATCH = 32  # the usual size of a batch whose size depends on its lengths
 SORTED_BATCHES = 4  # in a chunk that has little padding
 TOKEN_BYTES = 4  # of typical text
-MOST_EXAMPLES = 128  # per chunk of a language model, which is much slower than an encoder
+MAX_EXAMPLES = 128  # per chunk of a language model, which is much slower than an encoder
 RECORD_BATCHES = 4  # per chunk of other records
 KEPT_BYTES = 128 << 20  # of unfinished chunks, so that a resumed job need not rewind its input
 _OBJECT_BYTES = 600  # of a record in memory, besides its strings
@@ -327,7 +327,7 @@ class RecordPrediction(RecordWork):
         if (processor := predictor.processor) and processor.takes == "text":
             is_causal = processor.kind == "causal"
             size = (1 if is_causal else SORTED_BATCHES) * predictor.batch_tokens * TOKEN_BYTES
-            most = MOST_EXAMPLES if is_causal else MOST_TEXTS
+            most = MAX_EXAMPLES if is_causal else MAX_TEXTS
             unit = TEXT_BATCH if len(self._files) < FEW_RECORDS else 1
             return ChunkLimits(batch or unit, most, bool(batch), size)
         has_text = set(self._files.text_names) - set(self._files.keys)

@@ -22,7 +22,7 @@ from mpidl.pretrained.preview import TokenCounts
 from mpidl.task import Evaluation
 
 CHUNKS = 64  # target number of chunks, so that ranks of different speed finish together
-MOST_BATCHES = 16  # per chunk
+MAX_BATCHES = 16  # per chunk
 PROBED = 64  # the first samples, among which one must succeed for a job to start
 # Errors that are not the fault of a record, and therefore always end the job
 FATAL = (BackendError, RankLostError, SecurityError, UnreadableError)
@@ -168,7 +168,7 @@ class ChunkWork(ABC):
         return about | options, Notes(attributes, predictor.class_names)
 
 
-def chunk_of_batches(batch: int, samples: int, fewest: int = 1, most: int = MOST_BATCHES) -> int:
+def chunk_of_batches(batch: int, samples: int, fewest: int = 1, most: int = MAX_BATCHES) -> int:
     """Return the number of samples per chunk, which must not depend on the rank count."""
     return batch * max(1, min(max(samples // (CHUNKS * batch), fewest), most))
 

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.backend.contract.int8 import MOST_INPUTS, pack_int8, quantize_columns
+from mpidl.backend.contract.int8 import MAX_INPUTS, pack_int8, quantize_columns
 from mpidl.checkpoint.file.format import EXTERNAL
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.errors import CheckpointError
@@ -57,7 +57,7 @@ def matrices(model: Model) -> Iterator[tuple[Layer, str]]:
         for name in MATRICES.get(type(layer), ()):
             size = layer.value(name).size
             inputs = size // max(1, layer.value(name).shape[-1])
-            if FEWEST_INPUTS <= inputs <= MOST_INPUTS:
+            if FEWEST_INPUTS <= inputs <= MAX_INPUTS:
                 yield layer, f"{layer.name}.{name}"
 
 

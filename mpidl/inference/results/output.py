@@ -23,7 +23,7 @@ HDF5, NPZ, TABLE, METRICS = ".h5", ".npz", ".csv", ".json"
 NETCDF = ".nc"  # the HDF5 file, with dimensions for all arrays
 SUFFIXES = (HDF5, NPZ, TABLE, ".jsonl", ".parquet", NETCDF)
 ABOUT = "prediction"  # HDF5 attribute with JSON metadata on the model, data and outputs
-MOST_BYTES = 256 << 20  # size limit of NPZ output
+MAX_BYTES = 256 << 20  # size limit of NPZ output
 SUM_BYTES = 1 << 30  # limit on the metric sums of all chunks
 ROWS = 1 << 20  # rows per read
 # Positions of the sample index, key and class name columns in a table
@@ -71,10 +71,10 @@ def check_columns(path: Path, layout: PredictionLayout) -> None:
 
 def check_size(path: Path, size: int) -> None:
     """Reject NPZ output that is too large for rank 0 to hold in memory."""
-    if path.suffix == NPZ and size > MOST_BYTES:
+    if path.suffix == NPZ and size > MAX_BYTES:
         raise ConfigError(
             f"{size / 2**20:,.0f} MiB of predictions are too many for a {path.suffix} file, which "
-            f"rank 0 writes alone (at most {MOST_BYTES >> 20} MiB)",
+            f"rank 0 writes alone (at most {MAX_BYTES >> 20} MiB)",
             file=path,
             remedy=f"write to {path.with_suffix(HDF5).name} instead: HDF5 has no size limit",
         )
@@ -145,7 +145,7 @@ def export_predictions(
     with hdf5.open_file(source) as file:
         ids = ids or ("first" if _writer_version(file) == _BEFORE else "last")
         if path.suffix == NPZ:
-            buffer = io.BytesIO()  # roughly bounded by `MOST_BYTES`
+            buffer = io.BytesIO()  # roughly bounded by `MAX_BYTES`
             _write_npz(buffer, arrange({name: file[name][...] for name in names}))
             pieces = [buffer.getbuffer()]
         else:

@@ -48,7 +48,7 @@ BOUNDS = "chunk_bounds"  # `PredictionLayout.bounds`
 NOTE = "/note"  # no output has this name
 PLACES = "part places"  # for each chunk and variable-size output: where its values are
 SYNC_SECONDS = 5.0  # minimum time between syncs; a chunk counts as done only after a sync
-MOST_FRAGMENTS = 4096  # partial pages that wait in memory for the next sync
+MAX_FRAGMENTS = 4096  # partial pages that wait in memory for the next sync
 UNVERIFIED = ("0.1.0", "0.2.0", "0.3.0", "0.4.0")  # releases that stored no checksums of rows
 
 
@@ -354,7 +354,7 @@ class PredictionFile:
                     NOTE, chunk, msgspec.msgpack.encode(note)
                 )
             is_overdue = time.monotonic() - self._synced > SYNC_SECONDS
-            if is_overdue or len(self._writer.fragments) > MOST_FRAGMENTS:
+            if is_overdue or len(self._writer.fragments) > MAX_FRAGMENTS:
                 self._mark()
 
     def _put(self, name: str, chunks: NDArray[np.int64], array: NDArray[Any], offset: int) -> None:

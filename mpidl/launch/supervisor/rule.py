@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from mpidl.compat import differences
 
-MOST_IDLE = 5  # attempts in a row without progress after which a job ends
+MAX_IDLE = 5  # attempts in a row without progress after which a job ends
 # "killed" includes crashes and hangs; "evicted" is a preemption or a lost node.
 AttemptOutcome = Literal["finished", "canceled", "stopped", "exception", "killed", "evicted"]
 _NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
@@ -123,7 +123,7 @@ def decide_restart(
     if not result.can_resume and result.outcome != "evicted":
         reason = "it has no known checkpoint (use State or --checkpoints)"
         return RestartDecision("end", history, reason=reason)
-    if history.idle >= MOST_IDLE:
+    if history.idle >= MAX_IDLE:
         reason = f"{history.idle} attempts in a row have made no progress"
         return RestartDecision("end", history, reason=reason)
     needs_allocation = result.is_out_of_time or result.outcome in ("stopped", "evicted")

@@ -33,7 +33,7 @@ from mpidl.storage import choose_protection, decrypted_path, write_output
 from mpidl.usercode.python_state import PythonState
 
 SUFFIX = ".safetensors"
-MOST_PROBLEMS = 3  # listed in one error
+MAX_PROBLEMS = 3  # listed in one error
 PYTHON_STATE = "python_state"  # key of the metadata
 
 
@@ -271,9 +271,9 @@ def _adopt(model: Model, tensors: Tensors, path: Path | str) -> Tensors | None:
 def reject_problems(problems: list[str], path: Path | str) -> None:
     """Raise `CheckpointError` if there are mismatches between a file and a model."""
     if problems:
-        more = len(problems) - MOST_PROBLEMS
+        more = len(problems) - MAX_PROBLEMS
         raise CheckpointError(
-            "; ".join(problems[:MOST_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
+            "; ".join(problems[:MAX_PROBLEMS]) + (f"; and {more} more" if more > 0 else ""),
             file=path,
             remedy="build the model with the options of the file: the options it had when the "
             "weights were saved",

@@ -92,7 +92,7 @@ class AlongAxis(Layer):
         return y, backward
 
 
-MOST_RUNS = 4  # up to this many slice copies are faster than a matmul
+MAX_RUNS = 4  # up to this many slice copies are faster than a matmul
 
 
 def _runs(matrix: NDArray[Any]) -> list[tuple[slice, slice, int]] | None:
@@ -114,7 +114,7 @@ def _runs(matrix: NDArray[Any]) -> list[tuple[slice, slice, int]] | None:
                 last[2], last[3] = last[2] + 1, step
                 continue
         spans.append([to, origin, 1, 1])
-    if len(spans) > MOST_RUNS:
+    if len(spans) > MAX_RUNS:
         return None
     runs = []
     for to, origin, count, step in spans:

@@ -18,7 +18,7 @@ from mpidl.nn import FlatParameters
 from mpidl.parallel.pipeline.neighbors import ACTIVATIONS as VALUES
 from mpidl.parallel.pipeline.neighbors import GRADIENTS, Neighbors
 
-MOST = 1 << 30  # bytes of one message: MPI libraries count in 32 bits
+MAX_MESSAGE_BYTES = 1 << 30  # bytes of one message: MPI libraries count in 32 bits
 
 
 class TiedCopies:
@@ -121,5 +121,5 @@ class TiedCopies:
 def _pieces(array: Array) -> Iterator[Array]:
     """Yield views of a contiguous array that each fit in one MPI message."""
     flat = array.reshape(-1)
-    for start, stop in segments((0, flat.size), MOST // flat.itemsize):
+    for start, stop in segments((0, flat.size), MAX_MESSAGE_BYTES // flat.itemsize):
         yield flat[start:stop]

@@ -136,8 +136,8 @@ def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[flo
     return shares
 
 
-MOST_BYTES = 16 << 20  # read limit per dataset for the overlap check
-MOST_SAMPLES = 10_000
+MAX_BYTES = 16 << 20  # read limit per dataset for the overlap check
+MAX_SAMPLES = 10_000
 LEAST = 5  # minimum number of duplicates to report an overlap
 
 
@@ -170,7 +170,7 @@ def _digests(manifest: Manifest, folder: Path) -> list[bytes]:
     """Return a hash of each sample's features, for an evenly spaced subsample of a dataset."""
     names = [name for name, spec in manifest.fields.items() if spec.role == "feature"]
     size = sum(manifest.fields[name].sample_bytes for name in names)
-    most = min(MOST_SAMPLES, MOST_BYTES // max(size, 1))
+    most = min(MAX_SAMPLES, MAX_BYTES // max(size, 1))
     if not names or most < LEAST or manifest.samples < LEAST:
         return [b""]
     pieces = spread_ranges(manifest.samples, most, PIECES)

@@ -13,7 +13,7 @@ from mpidl.security.audit import chain
 from mpidl.security.audit.chain import HEADS, LOG, LogFinding, Record, ScannedLog
 from mpidl.security.signing.trusted import TrustedSigners
 
-MOST_LOGS = 100_000
+MAX_LOGS = 100_000
 
 
 @dataclass
@@ -69,7 +69,7 @@ def read_logs(folder: Path, heads: Path, trusted: TrustedSigners | None) -> Logs
 def _names(folder: Path, suffix: str) -> Iterator[str]:
     with reading(folder):
         entries = [entry.name for entry in os.scandir(folder)]
-    for entry in entries[:MOST_LOGS]:
+    for entry in entries[:MAX_LOGS]:
         if entry.endswith(suffix) and (suffix == HEADS or not entry.endswith(HEADS)):
             yield entry.removesuffix(suffix)
 

@@ -96,8 +96,8 @@ class Lines:
 
 
 WITNESSED = 64  # number of other logs whose latest heads a new log records
-MOST_CHARACTERS = 4096  # per string in a record
-MOST_STEPS = 64  # concurrent steps of one job; each has a separate log
+MAX_CHARACTERS = 4096  # per string in a record
+MAX_STEPS = 64  # concurrent steps of one job; each has a separate log
 _KEEP = "keep it as evidence: move it and its heads elsewhere; 'mpidl audit verify' gives details"
 
 
@@ -223,7 +223,7 @@ _FLAGS = os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
 
 def _open(folder: Path, name: str) -> tuple[str, Path, int]:
     """Open and lock the log `name`, adding a numeric suffix if another job step has it locked."""
-    for number in range(1, MOST_STEPS + 1):
+    for number in range(1, MAX_STEPS + 1):
         candidate = name if number == 1 else f"{name}-{number}"
         path = folder / (candidate + LOG)
         with writing_log(path):
@@ -238,7 +238,7 @@ def _open(folder: Path, name: str) -> tuple[str, Path, int]:
                     raise
         return candidate, path, handle
     raise DataError(
-        f"cannot open an audit log: {MOST_STEPS} processes already write logs with this name",
+        f"cannot open an audit log: {MAX_STEPS} processes already write logs with this name",
         file=folder / (name + LOG),
         remedy="run fewer job steps of one job at once",
     )
@@ -255,8 +255,8 @@ def _new_name() -> str:
 
 def _storable(text: str) -> str:
     """Truncate a string and escape what JSON cannot hold, such as non-UTF-8 file names."""
-    whole = text[:MOST_CHARACTERS].encode("utf-8", "backslashreplace").decode()
-    return whole[:MOST_CHARACTERS]  # escaping may have lengthened it beyond the limit
+    whole = text[:MAX_CHARACTERS].encode("utf-8", "backslashreplace").decode()
+    return whole[:MAX_CHARACTERS]  # escaping may have lengthened it beyond the limit
 
 
 def _storable_value(value: Value) -> Value:

@@ -39,8 +39,8 @@ from mpidl.security.identity.names import RULES, WORD, Name
 from mpidl.security.identity.validation import check_root, holder
 
 LIST_DAYS = 30  # default validity of a certificate revocation list
-MOST_LIST_DAYS = 366
-MOST_RECORD = 16 << 20
+MAX_LIST_DAYS = 366
+MAX_RECORD = 16 << 20
 
 
 class RevocationRecord(msgspec.Struct, forbid_unknown_fields=True):
@@ -150,11 +150,11 @@ def published_folder(site: Path, name: str) -> Path:
 
 def check_list_days(days: float) -> None:
     """Raise ConfigError unless a CRL's validity is positive and at most 366 days."""
-    if not 0 < days <= MOST_LIST_DAYS:
+    if not 0 < days <= MAX_LIST_DAYS:
         raise ConfigError(
             f"a certificate revocation list cannot be valid for {days} days",
             option="--list-days",
-            remedy=f"choose at most {MOST_LIST_DAYS} days; a week or a month is usual",
+            remedy=f"choose at most {MAX_LIST_DAYS} days; a week or a month is usual",
         )
 
 
@@ -222,7 +222,7 @@ def open_authority(passphrase: bytes | None = None) -> Authority:
 def _read_record(folder: Path) -> RevocationRecord:
     path = folder / "record.json"
     try:
-        return decode_json(keystore.read_private(path, MOST_RECORD), RevocationRecord)
+        return decode_json(keystore.read_private(path, MAX_RECORD), RevocationRecord)
     except UNDECODABLE as error:
         raise SecurityError(
             "the revocation database is damaged",

@@ -21,7 +21,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.security.authority.authority import Authority, issue_for_browsers
 from mpidl.security.authority.requests import (
     KEY_FILES,
-    MOST_REQUEST,
+    MAX_REQUEST,
     ROLES,
     CertificateRequest,
     Enrolment,
@@ -179,7 +179,7 @@ def check_answer(folder: Path, chains: Chains, source: Path) -> None:
         source: The folder they were read from, for the error message.
     """
     path = folder / REQUEST
-    asked = read_request(keystore.read_public(path, MOST_REQUEST), str(path))
+    asked = read_request(keystore.read_public(path, MAX_REQUEST), str(path))
     wanted = {role: public_hex(key) for role, key in asked.public().items()}
     if BROWSER in chains:  # earlier releases issue none
         wanted[BROWSER] = wanted["tls-certificate"]

@@ -23,11 +23,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.security.identity import jws, keystore
-from mpidl.security.identity.certificates import MOST_HOSTS, Key
+from mpidl.security.identity.certificates import MAX_HOSTS, Key
 from mpidl.security.identity.keystore import PrivateKey
 
 TYPE = "mpidl-request+jwt"
-MOST_REQUEST = 8 << 10
+MAX_REQUEST = 8 << 10
 # Role of a certificate -> name of its key in requests and files, and the kind of key
 ROLES: dict[str, tuple[str, type[Key]]] = {
     "certificate": ("key", Ed25519PublicKey),
@@ -65,7 +65,7 @@ class CertificateRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     submit: PublicKeyOrNone = ""
     hosts: Annotated[
         tuple[Annotated[str, msgspec.Meta(max_length=253)], ...],
-        msgspec.Meta(max_length=MOST_HOSTS),
+        msgspec.Meta(max_length=MAX_HOSTS),
     ] = ()
     tokens: bool = False
 

@@ -22,7 +22,7 @@ from mpidl.options import Place as Setting
 from mpidl.options import Section
 from mpidl.security.channel.comm import NAME, SecureComm
 from mpidl.security.channel.handshake import (
-    MOST_BYTES,
+    MAX_BYTES,
     SIGNATURE,
     Credentials,
     Handshake,
@@ -166,7 +166,7 @@ class EncryptedRanks:
             place = Participant(context.rank, context.size, node, self.options.scope, binding)
             handshake = Handshake(load_credentials(self.options.certificate), place)
         comm = context.comm
-        hellos = objects.allgather(comm, handshake.hello, bytes, limit=MOST_BYTES)
+        hellos = objects.allgather(comm, handshake.hello, bytes, limit=MAX_BYTES)
         with context.fail_together("checking the other ranks' handshake messages"):
             signature = handshake.sign(hellos)
         signatures = objects.allgather(comm, signature, bytes, limit=2 * SIGNATURE)

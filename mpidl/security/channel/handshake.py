@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 VERSION = 1
-MOST_BYTES = 32 << 10  # of a hello
-MOST_RANKS = 1 << 20
+MAX_BYTES = 32 << 10  # of a hello
+MAX_RANKS = 1 << 20
 SECRET = 32  # bytes
 SIGNATURE = 64  # bytes
 PURPOSE = "encrypted ranks"
@@ -40,7 +40,7 @@ REMEDY = (
 )
 Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Certificate = Annotated[bytes, Meta(min_length=1, max_length=8 << 10)]
-Rank = Annotated[int, Meta(ge=0, lt=MOST_RANKS)]
+Rank = Annotated[int, Meta(ge=0, lt=MAX_RANKS)]
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -59,7 +59,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     version: Annotated[int, Meta(ge=1, le=255)]
     job: Annotated[str, Meta(min_length=1, max_length=200)]
     rank: Rank
-    size: Annotated[int, Meta(ge=1, le=MOST_RANKS)]
+    size: Annotated[int, Meta(ge=1, le=MAX_RANKS)]
     node: Annotated[str, Meta(max_length=100)]
     scope: Annotated[str, Meta(max_length=10)]
     suites: Annotated[tuple[Annotated[str, Meta(max_length=40)], ...], Meta(max_length=8)]
@@ -233,7 +233,7 @@ def refused(rank: int, why: str) -> SecurityError:
 
 
 def _read(raw: bytes, rank: int) -> Hello:
-    if len(raw) > MOST_BYTES:
+    if len(raw) > MAX_BYTES:
         raise refused(rank, "its hello is too long")
     try:
         return decode_msgpack(raw, Hello)

@@ -60,9 +60,9 @@ def signed_der(content: bytes, signature: bytes) -> bytes:
 
 
 SKEW = timedelta(minutes=2)  # tolerated clock skew
-MOST_CERTIFICATES = 4  # of a chain in a file
-MOST_BYTES = 32 << 10  # of a file with a chain
-MOST_HOSTS = 16
+MAX_CERTIFICATES = 4  # of a chain in a file
+MAX_BYTES = 32 << 10  # of a file with a chain
+MAX_HOSTS = 16
 _LABEL = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(?:\.{_LABEL})*")
 _SEPARATOR = b"-----END CERTIFICATE-----\n"
@@ -151,10 +151,10 @@ def check_wanted(wanted: CertificateTemplate) -> None:
             f"{wanted.name}: a {kind} certificate cannot be for {', '.join(wrong) or 'nothing'}",
             remedy=f"choose its purposes from {', '.join(sorted(rules.purposes))}",
         )
-    if (wanted.hosts and "server" not in wanted.purposes) or len(wanted.hosts) > MOST_HOSTS:
+    if (wanted.hosts and "server" not in wanted.purposes) or len(wanted.hosts) > MAX_HOSTS:
         raise ConfigError(
             f"{wanted.name}: the certificate cannot have {len(wanted.hosts)} hosts",
-            remedy=f"give at most {MOST_HOSTS} hosts, and only for services and nodes",
+            remedy=f"give at most {MAX_HOSTS} hosts, and only for services and nodes",
         )
 
 
@@ -243,9 +243,9 @@ def load_chain(content: bytes, where: str) -> tuple[x509.Certificate, ...]:
     Raises:
         SecurityError: The chain is malformed, too long or too large.
     """
-    parts = [part + _SEPARATOR for part in content[:MOST_BYTES].split(_SEPARATOR)[:-1]]
+    parts = [part + _SEPARATOR for part in content[:MAX_BYTES].split(_SEPARATOR)[:-1]]
     chain: tuple[x509.Certificate, ...] = ()
-    if 1 <= len(parts) <= MOST_CERTIFICATES and len(content) <= MOST_BYTES:
+    if 1 <= len(parts) <= MAX_CERTIFICATES and len(content) <= MAX_BYTES:
         try:
             chain = tuple(map(x509.load_pem_x509_certificate, parts))
             [certificate.extensions for certificate in chain]

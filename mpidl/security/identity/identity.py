@@ -39,7 +39,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from mpidl.errors import SecurityError
 from mpidl.security.identity import jws, keystore, revocation
-from mpidl.security.identity.certificates import MALFORMED, MOST_BYTES, fingerprint, load_chain
+from mpidl.security.identity.certificates import MALFORMED, MAX_BYTES, fingerprint, load_chain
 from mpidl.security.identity.keystore import Chain, load_certificates, load_pair
 from mpidl.security.identity.names import WORD, Kind, Purpose
 from mpidl.security.identity.revocation import Revocations
@@ -64,7 +64,7 @@ def load_former(
     path = folder / FILE
     if not path.exists():
         return None
-    message = jws.parse(keystore.read_public(path, jws.MOST_BYTES), TYPE, path)
+    message = jws.parse(keystore.read_public(path, jws.MAX_BYTES), TYPE, path)
     key = root.public_key()
     assert isinstance(key, Ed25519PublicKey)  # ensured by `check_root`
     try:
@@ -120,10 +120,10 @@ class SiteTrust:
                 file=folder,
                 remedy="fetch the site's folder from its authority, or set MPIDL_SITE",
             )
-        chain = load_chain(keystore.read_public(path, MOST_BYTES), str(path))
+        chain = load_chain(keystore.read_public(path, MAX_BYTES), str(path))
         check_root(chain[0])
         crl = folder / "revoked.crl"
-        content = keystore.read_public(crl, revocation.MOST_BYTES)
+        content = keystore.read_public(crl, revocation.MAX_BYTES)
         revocations = revocation.load_list(content, chain[0], str(crl))
         trust = cls(chain[0], revocations, load_former(folder, chain[0], revocations))
         trust.seen.check("roots after it", 0, str(path))

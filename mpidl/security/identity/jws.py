@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from mpidl.errors import SecurityError
 from mpidl.extras import load_extra
 from mpidl.files.decoding import decode_tree
-from mpidl.security.identity.certificates import MALFORMED, MOST_CERTIFICATES
+from mpidl.security.identity.certificates import MALFORMED, MAX_CERTIFICATES
 
-MOST_BYTES = 16 << 10
+MAX_BYTES = 16 << 10
 REMEDY = "ask its sender for a new one"
 ACTIVITY = "signing or verifying a token, policy or certificate request"
 _Encoded = Annotated[str, msgspec.Meta(max_length=8192)]
@@ -34,7 +34,7 @@ class SignatureHeader(msgspec.Struct, forbid_unknown_fields=True):
 
     alg: Literal["EdDSA"]
     typ: Annotated[str, msgspec.Meta(max_length=64)]
-    x5c: Annotated[list[_Encoded], msgspec.Meta(max_length=MOST_CERTIFICATES)] = []
+    x5c: Annotated[list[_Encoded], msgspec.Meta(max_length=MAX_CERTIFICATES)] = []
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ def parse(text: str | bytes, kind: str, where: str | Path) -> Message:
     jwt = load_extra("jwt", ACTIVITY)
     raw = text.encode("utf-8", "replace") if isinstance(text, str) else text
     # PyJWT rejects non-canonical base64url but allows padding, which would be a second encoding
-    if len(raw) > MOST_BYTES or b"=" in raw:
+    if len(raw) > MAX_BYTES or b"=" in raw:
         raise malformed(where)
     try:
         parts = jwt.api_jws.decode_complete(raw, options={"verify_signature": False})

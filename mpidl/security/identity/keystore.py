@@ -38,12 +38,12 @@ from cryptography.hazmat.primitives.padding import PKCS7
 from mpidl import environment
 from mpidl.errors import SecurityError
 from mpidl.files import publish, read_error
-from mpidl.security.identity.certificates import MOST_BYTES, integer, load_chain, tlv
+from mpidl.security.identity.certificates import MAX_BYTES, integer, load_chain, tlv
 
 PrivateKey = Ed25519PrivateKey | X25519PrivateKey | EllipticCurvePrivateKey
 
-MOST_KEY_BYTES = 4096
-MOST_PASSPHRASE = 1024
+MAX_KEY_BYTES = 4096
+MAX_PASSPHRASE = 1024
 LEAST_PASSPHRASE = 12
 PATIENCE = 300  # timeout in seconds of the passphrase command, which may prompt a user
 # As strong as OWASP asks for, within the 32 MiB that OpenSSL allows
@@ -63,7 +63,7 @@ def site_folder() -> Path:
     return Path(environment.SITE.value).expanduser()
 
 
-def read_private(path: Path, limit: int = MOST_KEY_BYTES) -> bytes:
+def read_private(path: Path, limit: int = MAX_KEY_BYTES) -> bytes:
     """Read a secret file of at most `limit` bytes.
 
     Raises:
@@ -175,7 +175,7 @@ def ask_passphrase(what: str, *, new: bool = False) -> bytes:
     """
     file, command = environment.PASSPHRASE_FILE.value, environment.PASSPHRASE_COMMAND.value
     if file:
-        passphrase = read_private(Path(file), MOST_PASSPHRASE).rstrip(b"\r\n")
+        passphrase = read_private(Path(file), MAX_PASSPHRASE).rstrip(b"\r\n")
     elif command:
         passphrase = _ask_command(command, what)
     elif sys.stdin is not None and sys.stdin.isatty():
@@ -214,8 +214,8 @@ def _ask_command(command: str, what: str) -> bytes:
             check=True,
         )
         passphrase = done.stdout.rstrip(b"\r\n")
-        if not 0 < len(passphrase) <= MOST_PASSPHRASE:
-            raise ValueError(f"it printed {len(passphrase)} bytes, expected 1 to {MOST_PASSPHRASE}")
+        if not 0 < len(passphrase) <= MAX_PASSPHRASE:
+            raise ValueError(f"it printed {len(passphrase)} bytes, expected 1 to {MAX_PASSPHRASE}")
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         # the text of the error may hold what was printed
         reason = str(error) if isinstance(error, (OSError, ValueError)) else type(error).__name__
@@ -303,7 +303,7 @@ MATCH = "restore the certificate that belongs to this key, or request new keys"
 
 def load_certificates(path: Path) -> Chain:
     """Read a certificate chain from a file, without validating it."""
-    return load_chain(read_public(path, MOST_BYTES), str(path))
+    return load_chain(read_public(path, MAX_BYTES), str(path))
 
 
 def load_pair(

@@ -23,8 +23,8 @@ from mpidl.files.decoding import decode_json
 from mpidl.security.identity.certificates import MALFORMED, SKEW, signed_der
 from mpidl.security.identity.keystore import locked_folder, make_folder, read_public, write_private
 
-MOST_BYTES = 4 << 20
-MOST_STATE = 1 << 16
+MAX_BYTES = 4 << 20
+MAX_STATE = 1 << 16
 REFRESH = "have the site's authority sign a new list ('mpidl keys revoke'), and fetch it"
 
 
@@ -178,7 +178,7 @@ class Seen:
     def _read(self) -> dict[str, int]:
         if not self.file.exists():
             return {}
-        content = read_public(self.file, MOST_STATE)
+        content = read_public(self.file, MAX_STATE)
         try:
             return decode_json(content, dict[str, Annotated[int, msgspec.Meta(ge=0)]])
         except UNDECODABLE as error:

@@ -22,7 +22,7 @@ from cryptography.x509.oid import ExtensionOID, SignatureAlgorithmOID
 from mpidl.errors import ExpiredError, SecurityError
 from mpidl.security.identity.certificates import (
     MALFORMED,
-    MOST_CERTIFICATES,
+    MAX_CERTIFICATES,
     SKEW,
     basic_constraints,
     key_usage,
@@ -72,9 +72,9 @@ def check_path(
         purpose: The use for which the chain is presented.
         at: Timezone-aware time at which the chain must be valid.
     """
-    if not 1 <= len(chain) <= MOST_CERTIFICATES:
+    if not 1 <= len(chain) <= MAX_CERTIFICATES:
         raise SecurityError(
-            f"has {len(chain)} certificates, but must have 1 to {MOST_CERTIFICATES}",
+            f"has {len(chain)} certificates, but must have 1 to {MAX_CERTIFICATES}",
             where="chain of certificates",
             remedy=REISSUE,
         )

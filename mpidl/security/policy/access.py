@@ -27,7 +27,7 @@ from mpidl.security.identity.identity import FILE as FORMER_FILE
 from mpidl.security.identity.identity import SiteTrust, load_identity
 from mpidl.security.identity.keystore import read_public, site_folder, write_public
 from mpidl.security.identity.names import Kind, Purpose
-from mpidl.security.policy.policy import MOST_BYTES, Decision, Policy, parse_policy
+from mpidl.security.policy.policy import MAX_BYTES, Decision, Policy, parse_policy
 
 TYPE = "mpidl-policy+jwt"
 RESIGN = "find out who changed it; then sign it with 'mpidl policy sign'"
@@ -56,7 +56,7 @@ def sign_policy(path: Path, authority: Authority) -> Policy:
         ConfigError: The policy is malformed.
         SecurityError: The policy belongs to another site, or is writable by others.
     """
-    content = read_public(path, MOST_BYTES)
+    content = read_public(path, MAX_BYTES)
     policy = parse_policy(content, str(path))
     _check_site(policy, authority.name.site, path)
     digest = hashlib.sha256(content).hexdigest()
@@ -74,13 +74,13 @@ def load_policy(trust: SiteTrust, path: Path | None = None) -> Policy:
         SecurityError: The policy is unsigned, modified or rolled back.
     """
     path = path or policy_file()
-    content = read_public(path, MOST_BYTES)
+    content = read_public(path, MAX_BYTES)
     signature = signature_file(path)
     if not signature.exists():
         raise SecurityError(
             "is not signed", file=path, remedy="read it, then sign it: 'mpidl policy sign'"
         )
-    message = jws.parse(read_public(signature, jws.MOST_BYTES), TYPE, signature)
+    message = jws.parse(read_public(signature, jws.MAX_BYTES), TYPE, signature)
     key = trust.root.public_key()
     assert isinstance(key, Ed25519PublicKey)  # ensured by `SiteTrust.load`
     try:

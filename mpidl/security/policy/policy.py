@@ -40,7 +40,7 @@ from mpidl.files.decoding import decode_tree
 from mpidl.security.identity.subject import Subject
 
 LONGEST = 1024
-MOST_PARTS = 64
+MAX_PARTS = 64
 _SPECIAL = set("*?[]\\")
 
 
@@ -74,7 +74,7 @@ def _is_canonical(text: str) -> bool:
     parts = text.removeprefix("/").split("/")
     return (
         0 < len(text) <= LONGEST
-        and len(parts) <= MOST_PARTS
+        and len(parts) <= MAX_PARTS
         and text.isprintable()
         and text == unicodedata.normalize("NFC", text)
         and not any(part in ("", ".", "..") or part != part.strip() for part in parts)
@@ -130,7 +130,7 @@ ROLES: dict[str, tuple[str, ...]] = {
     "member": ("read **", "infer **", "metrics"),
     "client": ("infer **",),
 }
-MOST_BYTES = 256 << 10
+MAX_BYTES = 256 << 10
 DOCUMENTS = "see docs/how-to/security/policy.md"
 
 Word = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9](?:[a-z0-9._-]{0,62}[a-z0-9])?\Z")]
@@ -255,7 +255,7 @@ class Policy:
             if lacks is None:
                 return Decision(True, subject, known, object, rule)
             near += [f"{rule}: {lacks}"] if lacks else []
-        reason = "; ".join(near[:MOST_NEAR]) or "no grant has that subject"
+        reason = "; ".join(near[:MAX_NEAR]) or "no grant has that subject"
         return Decision(False, subject, known, object, reason)
 
     def require(
@@ -286,11 +286,11 @@ class Policy:
         narrowed = getattr(grant, OBJECTS[right]) if object else ()
         for patterns in (granted, narrowed or granted):
             if object and not any(matches(pattern, object) for pattern in patterns):
-                return f"{object} is not among {', '.join(patterns[:MOST_NEAR])}"
+                return f"{object} is not among {', '.join(patterns[:MAX_NEAR])}"
         return _unmet_condition(grant, subject, self.rules.site, at)
 
 
-MOST_NEAR = 8  # grants or patterns that an explanation names
+MAX_NEAR = 8  # grants or patterns that an explanation names
 
 
 def check_right(right: str, has_object: bool) -> Right:
@@ -357,8 +357,8 @@ def _within(hours: str, now: str) -> bool:
 def parse_policy(content: bytes, where: str) -> Policy:
     """Parse a policy file. Raises ConfigError if it is malformed or uses unknown names."""
     try:
-        if len(content) > MOST_BYTES:
-            raise ValueError(f"it has more than {MOST_BYTES} bytes")
+        if len(content) > MAX_BYTES:
+            raise ValueError(f"it has more than {MAX_BYTES} bytes")
         rules = decode_tree(tomllib.loads(content.decode()), Rules)
     except msgspec.ValidationError as error:
         raise ConfigError(

@@ -25,8 +25,8 @@ from mpidl.security.identity.subject import Subject
 
 TYPE = "mpidl+jwt"
 LONGEST = timedelta(hours=24)
-MOST_ROLES = 16
-MOST_KNOWN = 1024  # accepted tokens that are kept
+MAX_ROLES = 16
+MAX_KNOWN = 1024  # accepted tokens that are kept
 WHERE = "token"
 RENEW = "ask for a new token ('mpidl keys token')"
 
@@ -50,7 +50,7 @@ class Claims(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     iss: Annotated[str, msgspec.Meta(max_length=128)]
     sub: Word
     aud: Word
-    roles: Annotated[tuple[Word, ...], msgspec.Meta(min_length=1, max_length=MOST_ROLES)]
+    roles: Annotated[tuple[Word, ...], msgspec.Meta(min_length=1, max_length=MAX_ROLES)]
     iat: Seconds
     exp: Seconds
     jti: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{40}\Z")]
@@ -137,7 +137,7 @@ class TokenVerifier:
         entry = self.known.get(text)
         if entry is None or now > entry.until or now > self.trust.revocations.until:
             entry = self._verify(text, now)
-            if len(self.known) >= MOST_KNOWN:
+            if len(self.known) >= MAX_KNOWN:
                 self.known.clear()
             self.known[text] = entry
         _check_time(entry.claims, now)

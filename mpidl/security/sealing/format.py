@@ -29,8 +29,8 @@ from mpidl.storage.sealed import ROOM as ROOM
 
 TAG, MAC, PREFIX = 16, 32, 7  # bytes
 SEGMENT = 16 << 10  # bytes of plaintext: small segments keep small reads cheap
-MOST_RECIPIENTS = 32
-MOST_REWRITTEN = 512  # segments
+MAX_RECIPIENTS = 32
+MAX_REWRITTEN = 512  # segments
 LARGEST = (1 << 32) * SEGMENT - 1  # a nonce has four bytes for the number of a segment
 _HEAD = struct.Struct("<8sI")
 _NUMBER = struct.Struct(">IB")
@@ -85,8 +85,8 @@ class Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     prefix: Annotated[bytes, Meta(min_length=PREFIX, max_length=PREFIX)]
     generation: Annotated[int, Meta(ge=1, lt=1 << 53)]
     data_key: Annotated[bytes, Meta(min_length=40, max_length=40)]
-    recipients: Annotated[tuple[Wrapped, ...], Meta(min_length=1, max_length=MOST_RECIPIENTS)]
-    rewritten: Annotated[tuple[Rewritten, ...], Meta(max_length=MOST_REWRITTEN)] = ()
+    recipients: Annotated[tuple[Wrapped, ...], Meta(min_length=1, max_length=MAX_RECIPIENTS)]
+    rewritten: Annotated[tuple[Rewritten, ...], Meta(max_length=MAX_REWRITTEN)] = ()
 
     @property
     def segments(self) -> int:

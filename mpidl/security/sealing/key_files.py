@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 PRIVATE, CERTIFICATE, RETIRED = "sealing.pem", "sealing-certificate.pem", "retired"
 GENERATIONS = "sealed-generations"
-MOST_NOTES = 64 << 20  # bytes of the file of generations
+MAX_NOTES = 64 << 20  # bytes of the file of generations
 ACTIVITY = "file encryption"
 _NOTE = re.compile(rb"([0-9a-f]{64}) ([1-9][0-9]{0,15})")
 
@@ -139,7 +139,7 @@ def read_generations(folder: Path) -> dict[str, int]:
     crypto("serialization")
     from mpidl.security.identity import keystore
 
-    for line in keystore.read_private(path, MOST_NOTES).splitlines():
+    for line in keystore.read_private(path, MAX_NOTES).splitlines():
         match = _NOTE.fullmatch(line)
         if match is None:
             raise SecurityError("is damaged", file=path, remedy="restore it from a backup")

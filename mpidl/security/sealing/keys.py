@@ -18,7 +18,7 @@ from mpidl.errors import ExpiredError, MpidlError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import read_error, reading
 from mpidl.security.sealing.format import (
-    MOST_RECIPIENTS,
+    MAX_RECIPIENTS,
     ROOM,
     Header,
     Wrapped,
@@ -136,7 +136,7 @@ def _key_of(certificate: Path) -> bytes:
         return b""
 
 
-MOST_KNOWN = 256  # key-encryption keys in memory
+MAX_KNOWN = 256  # key-encryption keys in memory
 _INFO = b"mpidl sealed file 1 key-encryption key "
 
 
@@ -160,8 +160,8 @@ class SealingKey:
             SecurityError: The recipients are empty, too many, or contain a duplicate.
         """
         count = len({recipient.key for recipient in recipients})
-        if not 0 < count <= MOST_RECIPIENTS or count < len(recipients):
-            what = f"a file must have 1 to {MOST_RECIPIENTS} different recipients, got"
+        if not 0 < count <= MAX_RECIPIENTS or count < len(recipients):
+            what = f"a file must have 1 to {MAX_RECIPIENTS} different recipients, got"
             raise SecurityError(f"{what} {len(recipients)}", remedy="name each recipient once")
         key, suite = secrets.token_bytes(32), _suite()
         public = crypto("asymmetric.x25519").X25519PublicKey.from_public_bytes
@@ -369,7 +369,7 @@ _keys_lock = RLock()  # for `_known` and the private keys of every `Keyring`
 def _remember(wrapped: bytes, key: bytes) -> None:
     """Cache a decrypted key-encryption key, so that later files need no private-key operation."""
     with _keys_lock:
-        while len(_known) >= MOST_KNOWN:
+        while len(_known) >= MAX_KNOWN:
             del _known[next(iter(_known))]
         _known[wrapped] = key
 

@@ -20,7 +20,7 @@ from mpidl.security.sealing.keys import FileKeys, keyring
 from mpidl.storage.sealed import ROOM, Recipient, record_input
 from mpidl.storage.sealed import NotAuthentic as NotAuthentic
 
-MOST_CACHED = 16  # decrypted segments cached per file, for small reads
+MAX_CACHED = 16  # decrypted segments cached per file, for small reads
 READ_BYTES = 4 << 20  # chunk size for reading a whole file
 TOGETHER = 16  # segments that are read together: their ciphertext stays in the cache
 
@@ -166,7 +166,7 @@ class SealedFile(io.RawIOBase):
         self._decrypt(number, memoryview(segment))
         with self._lock:
             self._cached[number] = segment
-            while len(self._cached) > MOST_CACHED:
+            while len(self._cached) > MAX_CACHED:
                 self._cached.popitem(last=False)
         return segment
 

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from mpidl.extras import load_extra
-from mpidl.security.sealing.format import MOST_REWRITTEN, PREFIX, ROOM, TAG, Header, Rewritten
+from mpidl.security.sealing.format import MAX_REWRITTEN, PREFIX, ROOM, TAG, Header, Rewritten
 from mpidl.security.sealing.key_files import ACTIVITY, crypto
 from mpidl.security.sealing.keys import FileKeys, SealingKey
 from mpidl.security.sealing.reader import Cipher, open_header
@@ -69,7 +69,7 @@ class ChunkCipher:
         return plain
 
 
-MOST_PARTIAL = 4096  # segments in memory: 64 MiB
+MAX_PARTIAL = 4096  # segments in memory: 64 MiB
 TOGETHER = 64  # segments of one write to the disk
 
 
@@ -187,8 +187,8 @@ class SealedWriter:
         segment.ranges = [(0, self._segment_bytes)]
         self._stored.discard(number)
         self._prefixes[number] = secrets.token_bytes(PREFIX)
-        if len(self._prefixes) > MOST_REWRITTEN:
-            raise OSError(f"more than {MOST_REWRITTEN} segments were written again")
+        if len(self._prefixes) > MAX_REWRITTEN:
+            raise OSError(f"more than {MAX_REWRITTEN} segments were written again")
 
     def _offset(self, number: int) -> int:
         return ROOM + number * (self._segment_bytes + TAG)
@@ -199,7 +199,7 @@ class SealedWriter:
         """
         kept = {0, self._last}
         free = [n for n in touched - kept if n in self._open and self._open[n].is_full]
-        excess = len(self._open) - len(free) - MOST_PARTIAL
+        excess = len(self._open) - len(free) - MAX_PARTIAL
         if excess > 0:
             free += [n for n in self._open if n not in kept and n not in free][:excess]
         for number in free:
@@ -283,8 +283,8 @@ class SealedWriter:
             for number, prefix in sorted(self._prefixes.items())
             if number < count
         )
-        if len(rewritten) > MOST_REWRITTEN:
-            raise OSError(f"more than {MOST_REWRITTEN} segments were written again")
+        if len(rewritten) > MAX_REWRITTEN:
+            raise OSError(f"more than {MAX_REWRITTEN} segments were written again")
         header = msgspec.structs.replace(header, rewritten=rewritten)
         os.ftruncate(self.file, header.stored)
         self._put(self._keys.authenticated(header), 0)

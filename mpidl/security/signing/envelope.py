@@ -20,8 +20,8 @@ from mpidl.files.decoding import decode_json
 
 MEDIA_TYPE: Final = "application/vnd.dev.sigstore.bundle.v0.3+json"
 IN_TOTO = "application/vnd.in-toto+json"
-MOST_BYTES = 64 << 20  # enough for a bundle that covers 300,000 files
-MOST_CERTIFICATES = 8
+MAX_BYTES = 64 << 20  # enough for a bundle that covers 300,000 files
+MAX_CERTIFICATES = 8
 AGAIN = "get the signature again from whoever signed, or have it signed again (mpidl sign)"
 
 
@@ -39,7 +39,7 @@ class _Certificate(_Struct, frozen=True):
 
 class _Chain(_Struct, frozen=True):
     certificates: Annotated[
-        tuple[_Certificate, ...], Meta(min_length=1, max_length=MOST_CERTIFICATES)
+        tuple[_Certificate, ...], Meta(min_length=1, max_length=MAX_CERTIFICATES)
     ]
 
 
@@ -99,8 +99,8 @@ class Envelope:
         Raises:
             SecurityError: The bundle is malformed or has unexpected fields.
         """
-        if len(raw) > MOST_BYTES:
-            raise invalid_signature(f"has more than {MOST_BYTES >> 20} MiB", where)
+        if len(raw) > MAX_BYTES:
+            raise invalid_signature(f"has more than {MAX_BYTES >> 20} MiB", where)
         try:
             json.loads(raw, object_pairs_hook=_reject_duplicates)
             bundle = decode_json(raw, _Bundle)

@@ -10,7 +10,7 @@ from pathlib import Path
 from mpidl.errors import SecurityError
 from mpidl.files import reading, write_file
 from mpidl.security.signing import statement
-from mpidl.security.signing.envelope import IN_TOTO, MOST_BYTES, Envelope
+from mpidl.security.signing.envelope import IN_TOTO, MAX_BYTES, Envelope
 from mpidl.security.signing.signer import Signer
 from mpidl.security.signing.statement import Statement
 from mpidl.security.signing.trusted import Signatory, TrustedSigners
@@ -57,7 +57,7 @@ def read_signature(path: Path, trusted: TrustedSigners, signature: Path | None =
             remedy="have it signed by somebody who is trusted (mpidl sign)",
         )
     with reading(source), open(source, "rb") as file:
-        raw = file.read(MOST_BYTES + 1)
+        raw = file.read(MAX_BYTES + 1)
     envelope = Envelope.decode(raw.removesuffix(b"\n"), str(source))
     signatory = trusted.verify(envelope, IN_TOTO, str(source))
     return Verified(signatory, statement.parse(envelope.payload, str(source)))

@@ -25,7 +25,7 @@ STATEMENT: Final = "https://in-toto.io/Statement/v1"
 PREDICATE: Final = "https://model_signing/signature/v1.0"
 GIT = (".git", ".gitattributes", ".github", ".gitignore")  # model-signing ignores them too
 PIECE = 4 << 20  # bytes hashed at a time
-MOST_FILES = 1 << 20
+MAX_FILES = 1 << 20
 Hex = Annotated[str, Meta(pattern=r"^([0-9a-f]{2}){32,64}\Z")]
 Name = Annotated[str, Meta(min_length=1, max_length=4096)]
 
@@ -60,7 +60,7 @@ class Predicate(msgspec.Struct, frozen=True):
     """The list of signed files and how they were hashed."""
 
     serialization: Serialization
-    resources: Annotated[tuple[Resource, ...], Meta(max_length=MOST_FILES)]
+    resources: Annotated[tuple[Resource, ...], Meta(max_length=MAX_FILES)]
 
 
 class SignedSubject(msgspec.Struct, frozen=True):
@@ -142,9 +142,9 @@ def compare(path: Path, signed: Statement) -> None:
 def measure(path: Path, how: Serialization) -> tuple[Resource, ...]:
     """Hash a file or a folder, and return the digest of each file or byte range, sorted by name."""
     files = sorted(_files(path, how.ignore_paths), key=lambda pair: pair[0].parts)
-    if len(files) > MOST_FILES:
+    if len(files) > MAX_FILES:
         remedy = "sign its folders one by one"
-        raise SecurityError(f"holds more than {MOST_FILES:,} files", file=path, remedy=remedy)
+        raise SecurityError(f"holds more than {MAX_FILES:,} files", file=path, remedy=remedy)
     algorithm: str = how.hash_type
     tasks: list[tuple[str, Path, int, int]] = []
     for name, file in files:

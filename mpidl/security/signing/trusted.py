@@ -20,7 +20,7 @@ from mpidl.security.signing.envelope import Envelope, encode_for_signing, invali
 from mpidl.security.signing.signer import PublicKey, is_signature, is_supported, key_hint
 
 SITE = "site"  # entry of security.trusted that stands for the site's root
-MOST_BYTES = 1 << 20  # of a file with keys, certificates or revocations
+MAX_BYTES = 1 << 20  # of a file with keys, certificates or revocations
 _ASK = "ask whoever signed for their public key or root, and add it to security.trusted"
 # Critical extensions that a path check understands; others are refused (RFC 5280, 4.2)
 _KNOWN = (x509.BasicConstraints, x509.KeyUsage, x509.ExtendedKeyUsage, x509.SubjectAlternativeName)
@@ -72,7 +72,7 @@ class TrustedSigners:
         site = SiteTrust.load() if SITE in map(str, paths) else None
         for path in (Path(item) for item in paths if str(item) != SITE):
             with reading(path), open(path, "rb") as file:
-                raw = file.read(MOST_BYTES)
+                raw = file.read(MAX_BYTES)
             try:
                 if b"BEGIN PUBLIC KEY" in raw:
                     key = load_pem_public_key(raw)

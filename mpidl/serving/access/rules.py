@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from mpidl.security.identity.subject import Subject
     from mpidl.serving.access.secured import ServerTls
 
-MOST = 1 << 14  # default capacity of `RecentEntries`
+MAX_ENTRIES = 1 << 14  # default capacity of `RecentEntries`
 V = TypeVar("V")
 
 
 class RecentEntries(Generic[V]):
     """An LRU dictionary with at most `most` entries."""
 
-    def __init__(self, most: int = MOST) -> None:
+    def __init__(self, most: int = MAX_ENTRIES) -> None:
         self._most = most
         self._entries: OrderedDict[str, V] = OrderedDict()
 

@@ -184,7 +184,7 @@ async def follow_renewals(tls: ServerTls, announce: Callable[[str], None]) -> No
 
 
 SCHEME = "bearer "
-MOST_TOKEN = 16 << 10  # characters
+MAX_TOKEN = 16 << 10  # characters
 
 
 class SecuredAccess:
@@ -308,7 +308,7 @@ class SecuredAccess:
 
 def _read_token(header: str | None) -> str | None:
     """Extract the bearer token from an Authorization header, or return None."""
-    if header is None or len(header) > MOST_TOKEN or not header.lower().startswith(SCHEME):
+    if header is None or len(header) > MAX_TOKEN or not header.lower().startswith(SCHEME):
         return None
     return header[len(SCHEME) :].strip()
 

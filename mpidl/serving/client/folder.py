@@ -22,8 +22,8 @@ from mpidl.serving.client.rest import ModelDescription
 from mpidl.serving.protocol.endpoint import FILE, MODELS
 
 POLL = 0.05  # seconds
-MOST_SAMPLES = 1 << 20  # of a file
-MOST_BYTES = 1 << 24  # of models.json, or of an error
+MAX_SAMPLES = 1 << 20  # of a file
+MAX_BYTES = 1 << 24  # of models.json, or of an error
 
 
 class FolderClient:
@@ -52,7 +52,7 @@ class FolderClient:
         """
         models: list[ModelDescription] = _decode(self._folder / MODELS, list[ModelDescription])
         return [
-            msgspec.structs.replace(model, max_batch_size=model.max_batch_size and MOST_SAMPLES)
+            msgspec.structs.replace(model, max_batch_size=model.max_batch_size and MAX_SAMPLES)
             for model in models
         ]
 
@@ -125,7 +125,7 @@ def find_channel(path: Path, wait: float) -> bool:
 
 def _decode(path: Path, kind: Any) -> Any:
     with reading(path), open(path, "rb") as file:
-        content = file.read(MOST_BYTES)
+        content = file.read(MAX_BYTES)
     try:
         return decode_json(content, kind)
     except UNDECODABLE as error:

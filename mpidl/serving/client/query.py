@@ -25,7 +25,7 @@ from mpidl.task import TASKS, InputSpec, Task
 
 Arrays = dict[str, NDArray[Any]]
 REQUEST_BYTES = 16 << 20  # of one request; below any server's max_request_bytes by default
-MOST_CONNECTIONS = 32
+MAX_CONNECTIONS = 32
 # What zipfile and NumPy raise for damaged archives (encrypted, unknown methods, huge shapes)
 DAMAGED = (*MALFORMED, RuntimeError, TypeError, AttributeError)
 _SAVE_AGAIN = "save it again without objects: numpy.save or numpy.savez"
@@ -291,7 +291,7 @@ def infer_all(
             _check_outputs(model, outputs, rows.stop - rows.start)
         return outputs
 
-    pool = ThreadPoolExecutor(min(MOST_CONNECTIONS, 2 * model.ranks, len(requests)))
+    pool = ThreadPoolExecutor(min(MAX_CONNECTIONS, 2 * model.ranks, len(requests)))
     try:
         return join_responses(list(pool.map(send, requests)))
     finally:

@@ -20,7 +20,7 @@ from mpidl.files.decoding import decode_json
 from mpidl.serving.access.tls import Login, PinnedConnection
 from mpidl.serving.protocol.errors import TIMED_OUT, ServingError
 from mpidl.serving.protocol.tensors import (
-    MOST_AXES,
+    MAX_AXES,
     TensorSpec,
     decode_raw,
     name_datatype,
@@ -29,14 +29,14 @@ from mpidl.serving.protocol.tensors import (
 
 HEADER_LENGTH = "Inference-Header-Content-Length"
 TIMEOUT = 60.0  # socket timeout in seconds
-MOST_ANSWER = 1 << 30
+MAX_ANSWER = 1 << 30
 BUSY = 503
 LOCKED_OUT = 429
 PAUSES = (0.05, 0.2, 0.5, 1.0, 2.0, 4.0)  # seconds before the same request is sent again
 LOOK = "check the server's models and their inputs on its page /ui"
 LOGIN = "pass a token with --token, or a certificate with --identity, that has this right"
 T = TypeVar("T")
-Shape = Annotated[list[int], msgspec.Meta(max_length=MOST_AXES)]
+Shape = Annotated[list[int], msgspec.Meta(max_length=MAX_AXES)]
 
 
 class _Listed(msgspec.Struct):
@@ -292,8 +292,8 @@ class Client:
                 # a server may close a connection that was idle, or was refused
                 self._connection.close()
                 answer = self._exchange(method, path, body, headers)
-            text = answer.read(MOST_ANSWER + 1)
-            if answer.length and len(text) <= MOST_ANSWER:  # the server has died meanwhile
+            text = answer.read(MAX_ANSWER + 1)
+            if answer.length and len(text) <= MAX_ANSWER:  # the server has died meanwhile
                 raise http.client.IncompleteRead(b"", answer.length)
         except (OSError, http.client.HTTPException) as error:
             self._connection.close()
@@ -303,9 +303,9 @@ class Client:
                 remedy="check that the server still runs (squeue); a server that was killed leaves "
                 "its endpoint.json behind. Start it again, or wait for it with --wait",
             ) from error
-        if len(text) > MOST_ANSWER:
+        if len(text) > MAX_ANSWER:
             self._connection.close()
-            raise self.malformed(f"it has more than {MOST_ANSWER} bytes")
+            raise self.malformed(f"it has more than {MAX_ANSWER} bytes")
         size = answer.headers.get(HEADER_LENGTH, "")
         return answer.status, text, int(size) if size.isdecimal() and len(size) < 16 else None
 

@@ -39,8 +39,8 @@ from mpidl.serving.protocol.errors import ServingError, TooLarge, Unavailable
 from mpidl.serving.server import InferRequest, Server, gather_or_cancel
 
 POLL = 0.1  # seconds
-MOST_FILES = 16  # requests processed concurrently; the others wait in the folder
-MOST_BATCHES = 64  # batches in the server's queue, over all files
+MAX_FILES = 16  # requests processed concurrently; the others wait in the folder
+MAX_BATCHES = 64  # batches in the server's queue, over all files
 ATTEMPTS = 3  # tries before `Unavailable` is reported to the client
 PAUSE = 5.0  # seconds before an answer that could not be written is tried again
 SUFFIX = ".npz"
@@ -55,7 +55,7 @@ class FileEndpoint:
         self._models_json = b""
         self._tasks: dict[Path, asyncio.Task[None]] = {}
         self._attempts: dict[Path, int] = {}
-        self._batches = asyncio.Semaphore(MOST_BATCHES)
+        self._batches = asyncio.Semaphore(MAX_BATCHES)
         self._last_error = ""
         self._prepare(describe_models(server))
 
@@ -79,7 +79,7 @@ class FileEndpoint:
                 # A request in progress may be answered and deleted after the thread has listed it
                 in_progress = set(self._tasks)
                 for path, model in await asyncio.to_thread(self._list):
-                    if len(self._tasks) < MOST_FILES and path not in in_progress:
+                    if len(self._tasks) < MAX_FILES and path not in in_progress:
                         self._start(path, model)
                 self._last_error = ""
             except (OSError, DataError) as error:  # the file system may recover
@@ -118,8 +118,8 @@ class FileEndpoint:
                 raise
             await asyncio.to_thread(_write, out, outputs)
         except Exception as error:
-            said = wrap(error, "answering a request")
-            text = said.text if isinstance(said, ServingError) else str(said)
+            failure = wrap(error, "answering a request")
+            text = failure.text if isinstance(failure, ServingError) else str(failure)
             body = msgspec.json.encode({"error": text})
             try:
                 await asyncio.to_thread(write_file, out.with_suffix(".json"), body)

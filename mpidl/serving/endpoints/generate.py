@@ -172,7 +172,7 @@ async def encode_prompt(
     return tuple(tokens), coder
 
 
-MOST_STOPS = 16
+MAX_STOPS = 16
 DEFAULT_MAX_TOKENS = 100
 TokenCount = Annotated[int, msgspec.Meta(ge=1, le=1 << 20)]
 Stop = Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
@@ -186,7 +186,7 @@ class GenerationOptions(msgspec.Struct, kw_only=True):
     top_k: int = 0
     top_p: float = 1.0
     seed: int | None = None
-    stop: Stop | Annotated[list[Stop], msgspec.Meta(max_length=MOST_STOPS)] = []
+    stop: Stop | Annotated[list[Stop], msgspec.Meta(max_length=MAX_STOPS)] = []
     stream: bool = False
     repetition_penalty: float = 1.0
     ignore_eos: bool = False

@@ -21,7 +21,7 @@ from mpidl.serving.models.describe import schema_as_strings
 from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable, invalid_input
 from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, view_raw
 from mpidl.serving.scheduling.outliers import CLIENT
-from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse, Server, max_inputs
+from mpidl.serving.server import MAX_INPUTS, InferRequest, InferResponse, Server, max_inputs
 from mpidl.serving.settings import ServerSettings
 from mpidl.serving.wire import SERVICE, load_messages
 from mpidl.serving.wire.raw_contents import append_raw_outputs, cut_raw_inputs, embed_message
@@ -117,7 +117,7 @@ def _parameters(fields: Any) -> dict[str, Any]:
 
 
 def read_request(
-    message: Any, limit: int = MOST_INPUTS, raw: Sequence[memoryview] = ()
+    message: Any, limit: int = MAX_INPUTS, raw: Sequence[memoryview] = ()
 ) -> InferRequest:
     """Convert a ModelInferRequest with at most `limit` inputs to an `InferRequest`.
 
@@ -156,7 +156,7 @@ def read_request(
         message.model_version,
         message.id,
         inputs,
-        [output.name for output in message.outputs[:MOST_INPUTS]] or None,
+        [output.name for output in message.outputs[:MAX_INPUTS]] or None,
         whole_number(parameters, "priority"),
         whole_number(parameters, "timeout"),
         read_seed(parameters),
@@ -256,7 +256,7 @@ class Service:
 
     # --- inference ---
     async def model_infer(self, request: Any, raw: Sequence[memoryview] = ()) -> bytes:
-        limit = MOST_INPUTS
+        limit = MAX_INPUTS
         if len(request.inputs) > limit:
             version = self.server.repository.find(request.model_name, request.model_version)
             limit = max_inputs(version)

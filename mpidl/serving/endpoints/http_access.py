@@ -133,7 +133,7 @@ class AnswerSender:
 
 # Nobody can register a name below these (RFC 6761, RFC 6762, ICANN 2024)
 RESERVED = ("localhost", "local", "internal")
-MOST_HEAD = 64 << 10  # maximum bytes buffered of an incomplete request header
+MAX_HEAD = 64 << 10  # maximum bytes buffered of an incomplete request header
 _UPGRADE = re.compile(rb"\r\nUpgrade:", re.IGNORECASE)
 CERTIFICATE = "mpidl.certificate"  # in the state of a connection
 
@@ -282,7 +282,7 @@ class _Heads:
             return data
         data, self._head = self._head + data, b""
         end = data.find(b"\r\n\r\n")
-        if end < 0 and data.startswith(b"POST ") and len(data) <= MOST_HEAD:
+        if end < 0 and data.startswith(b"POST ") and len(data) <= MAX_HEAD:
             self._head = data
             return b""
         return _UPGRADE.sub(b"\r\nX-Upgrade:", data[: max(end, 0)]) + data[max(end, 0) :]

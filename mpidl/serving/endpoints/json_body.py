@@ -25,16 +25,16 @@ from mpidl.serving.protocol.errors import (
 )
 from mpidl.serving.protocol.tensors import (
     BYTES,
-    MOST_AXES,
+    MAX_AXES,
     check_datatype,
     convert_numbers,
     decode_raw,
     view_raw,
 )
-from mpidl.serving.server import MOST_INPUTS, InferRequest, InferResponse
+from mpidl.serving.server import MAX_INPUTS, InferRequest, InferResponse
 
 Parameters = dict[str, bool | int | float | str | None]
-Shape = Annotated[list[int], msgspec.Meta(max_length=MOST_AXES)]
+Shape = Annotated[list[int], msgspec.Meta(max_length=MAX_AXES)]
 NUMBER_BYTES = 128  # maximum JSON size of a number, including whitespace
 OTHER_BYTES = 1 << 16  # allowance for names and parameters
 RECORD_BYTES = 1 << 18  # JSON size of a sample of unknown shape, averaged over a full batch
@@ -64,7 +64,7 @@ class _Body(msgspec.Struct):
     inputs: list[_Input]
     id: str = ""
     parameters: Parameters = {}
-    outputs: Annotated[list[_Output], msgspec.Meta(max_length=MOST_INPUTS)] | None = None
+    outputs: Annotated[list[_Output], msgspec.Meta(max_length=MAX_INPUTS)] | None = None
 
 
 _BODY: msgspec.json.Decoder[_Body] = msgspec.json.Decoder(_Body)
@@ -145,7 +145,7 @@ def parse_infer(
     header: int | None,
     model: str,
     version: str,
-    max_inputs: int = MOST_INPUTS,
+    max_inputs: int = MAX_INPUTS,
 ) -> tuple[InferRequest, AnswerForm]:
     """Parse an inference request for the model and version named in the URL.
 

@@ -21,9 +21,9 @@ from mpidl.serving.endpoints.generate import (
 )
 from mpidl.serving.protocol.errors import InvalidRequest, UnsupportedParameter, parsing_json
 
-MOST_TEXTS = 2048  # per request, as at OpenAI
+MAX_TEXTS = 2048  # per request, as at OpenAI
 ModelName = Annotated[str, msgspec.Meta(max_length=256)]
-Texts = Annotated[list[str], msgspec.Meta(min_length=1, max_length=MOST_TEXTS)]
+Texts = Annotated[list[str], msgspec.Meta(min_length=1, max_length=MAX_TEXTS)]
 # Parameters that are not implemented -> their values that have no effect
 NEUTRAL: dict[str, tuple[Any, ...]] = {
     "n": (1,),
@@ -110,7 +110,7 @@ class CompletionBody(GenerationBody, kw_only=True):
 class ChatBody(GenerationBody, kw_only=True):
     """A request to /v1/chat/completions."""
 
-    messages: Annotated[list[_ChatMessage], msgspec.Meta(min_length=1, max_length=MOST_TEXTS)]
+    messages: Annotated[list[_ChatMessage], msgspec.Meta(min_length=1, max_length=MAX_TEXTS)]
     max_completion_tokens: TokenCount | None = None
 
     def to_requests(self, model: str, version: str) -> list[TextRequest]:
@@ -142,7 +142,7 @@ def parse_openai(body: bytes | bytearray, kind: type[B]) -> B:
     if isinstance(messages := tree.get("messages"), list):
         tree["messages"] = [
             _keep_supported(message, _ChatMessage.__struct_fields__, f"messages[{index}].")
-            for index, message in enumerate(messages[: MOST_TEXTS + 1])
+            for index, message in enumerate(messages[: MAX_TEXTS + 1])
         ]
     try:
         return decode_tree(tree, kind)

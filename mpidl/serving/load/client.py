@@ -19,7 +19,7 @@ from mpidl.serving.client.rest import Address
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec, check_datatype
 
-MOST_BYTES = 1 << 28  # per input; the shapes come from an untrusted server
+MAX_BYTES = 1 << 28  # per input; the shapes come from an untrusted server
 Specs = tuple[TensorSpec, ...]
 
 
@@ -154,10 +154,10 @@ def random_inputs(
         shape = tuple(
             rows if (axis, size) == (0, -1) else max(1, size) for axis, size in enumerate(sizes)
         )
-        if math.prod(shape) * dtype.itemsize > MOST_BYTES:
+        if math.prod(shape) * dtype.itemsize > MAX_BYTES:
             raise ConfigError(
                 f"an input {spec.name[:80]!r} of shape {list(shape)[:20]} has more than "
-                f"{MOST_BYTES >> 20} MiB",
+                f"{MAX_BYTES >> 20} MiB",
                 where=where,
                 remedy="lower --batch",
                 column=spec.name[:80],

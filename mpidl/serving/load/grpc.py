@@ -16,14 +16,14 @@ from mpidl.serving.protocol.tensors import NAMES, TensorSpec, encode_raw
 from mpidl.serving.wire import SERVICE, load_messages
 
 FOR = "load over gRPC"
-MOST_ANSWER = 1 << 28  # bytes
+MAX_ANSWER = 1 << 28  # bytes
 # gRPC status -> label in the report; other statuses keep their names
 _WORDS = {"OK": OK, "DEADLINE_EXCEEDED": "timeout"}
 _REFUSED = ("NOT_FOUND", "INVALID_ARGUMENT", "UNIMPLEMENTED", "FAILED_PRECONDITION")
 
 
 _OPTIONS = (
-    ("grpc.max_receive_message_length", MOST_ANSWER),
+    ("grpc.max_receive_message_length", MAX_ANSWER),
     ("grpc.max_send_message_length", -1),
     ("grpc.use_local_subchannel_pool", 1),  # do not share connections between clients
 )

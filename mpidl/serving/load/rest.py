@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl.serving.client.rest import HEADER_LENGTH, Address, Client, encode_request, model_path
 from mpidl.serving.load.measure import OK
 
-MOST_HEAD, MOST_BODY = 1 << 16, 1 << 28  # bytes of an answer
+MAX_HEAD, MAX_BODY = 1 << 16, 1 << 28  # bytes of an answer
 _STATUS = re.compile(rb"HTTP/1\.[01] ([1-5][0-9][0-9])(?: |\r)")
 _LENGTH = re.compile(rb"\r\ncontent-length:[ \t]*([0-9]{1,12})[ \t]*\r", re.IGNORECASE)
 _CLOSE = re.compile(rb"\r\nconnection:[ \t]*close[ \t]*\r", re.IGNORECASE)
@@ -73,13 +73,13 @@ class RestConnection:
         if self._reader is None or self._writer is None or self._reader.at_eof():
             self._hang_up()
             self._reader, self._writer = await asyncio.open_connection(
-                self._address.host, self._address.port, limit=MOST_HEAD
+                self._address.host, self._address.port, limit=MAX_HEAD
             )
         self._writer.write(self._message)
         try:
             head = await self._reader.readuntil(b"\r\n\r\n")
             status, length = _STATUS.match(head), _LENGTH.search(head)
-            if status is None or length is None or int(length[1]) > MOST_BODY:
+            if status is None or length is None or int(length[1]) > MAX_BODY:
                 raise MalformedAnswer
             body = await self._reader.readexactly(int(length[1]))
         except asyncio.IncompleteReadError as error:

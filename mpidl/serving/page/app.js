@@ -6,7 +6,7 @@ import {
 import { promptFields, readEvents, readPrompt } from "./texts.js";
 
 const PERIOD = 1000, WINDOW = 10, POINTS = 120; // ms; polls; polls
-const MOST_NUMBERS = 200000, SHOWN_ROWS = 4, SHOWN_NUMBERS = 64, SHOWN_BARS = 10;
+const MAX_NUMBERS = 200000, SHOWN_ROWS = 4, SHOWN_NUMBERS = 64, SHOWN_BARS = 10;
 const SHARES = [0.5, 0.95, 0.99];
 const byId = (id) => document.getElementById(id);
 const history = { rate: [], latency: [[], [], []], queue: [] };
@@ -296,7 +296,7 @@ function field(input) {
   const below = make("input", { type: "number", min: 0, step: "any", value: whole ? 2 : 1,
     title: "upper bound of the random numbers" });
   const fill = (value) => {
-    if (length > MOST_NUMBERS) byId("took").textContent = `${length} numbers are too many here`;
+    if (length > MAX_NUMBERS) byId("took").textContent = `${length} numbers are too many here`;
     else area.value = JSON.stringify(Array.from({ length }, value));
   };
   const random = () => {

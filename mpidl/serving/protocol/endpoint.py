@@ -22,7 +22,7 @@ from mpidl.log import logger
 
 FILE = "endpoint.json"
 MODELS = "models.json"  # lists the served models in the folder of `--channel`
-MOST_BYTES = 1 << 16
+MAX_BYTES = 1 << 16
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 EVERYWHERE = ("0.0.0.0", "::")
 # These values are printed in shell commands, so they must not contain shell metacharacters
@@ -193,7 +193,7 @@ def read_endpoint(path: Path) -> Endpoint:
     remedy = "start the server again"
     try:
         with open(path, "rb") as file:
-            content = file.read(MOST_BYTES + 1)
+            content = file.read(MAX_BYTES + 1)
     except FileNotFoundError as error:
         raise ConfigError(
             "there is no such file: no server runs there, or it is still starting",
@@ -204,8 +204,8 @@ def read_endpoint(path: Path) -> Endpoint:
     except OSError as error:
         raise read_error(error, path, remedy) from error
     try:
-        if len(content) > MOST_BYTES:
-            raise ValueError(f"it has more than {MOST_BYTES} bytes")
+        if len(content) > MAX_BYTES:
+            raise ValueError(f"it has more than {MAX_BYTES} bytes")
         return decode_json(content, Endpoint)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         what = f"is not a valid {FILE}: {wrap(error, 'reading').what}"

@@ -36,8 +36,8 @@ DTYPES: dict[str, np.dtype[Any]] = {
     BYTES: np.dtype(np.object_),
 }
 NAMES = {dtype: name for name, dtype in DTYPES.items()}
-MOST_AXES = 16
-MOST_ELEMENTS = 1 << 40  # no real tensor is larger
+MAX_AXES = 16
+MAX_ELEMENTS = 1 << 40  # no real tensor is larger
 _LENGTH = struct.Struct("<I")
 # The source of a model's published inputs. Those from the "model" itself or from a "declaration"
 # are binding. Those from the dataset of a module's "run" are not, and from the "signature" of its
@@ -120,10 +120,10 @@ def check_datatype(name: str, datatype: str) -> np.dtype[Any]:
 
 def count_elements(name: str, shape: Sequence[int]) -> int:
     """Return the number of elements in a shape. Raises InvalidRequest for an invalid shape."""
-    if len(shape) > MOST_AXES or any(size < 0 for size in shape):
+    if len(shape) > MAX_AXES or any(size < 0 for size in shape):
         raise invalid_input(name, f"has an impossible shape {list(shape)[:20]}")
     # Treat 0 as 1: NumPy rejects even an empty array if its other axes are huge.
-    if math.prod(max(size, 1) for size in shape) > MOST_ELEMENTS:
+    if math.prod(max(size, 1) for size in shape) > MAX_ELEMENTS:
         raise invalid_input(name, f"has too many elements, {list(shape)}")
     return math.prod(shape)
 

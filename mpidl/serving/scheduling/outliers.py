@@ -21,7 +21,7 @@ from mpidl.storage.journal import AuditedCommand
 CLIENT: ContextVar[str] = ContextVar("mpidl.client", default="")
 FEWEST = 20  # minimum number of samples before a client can be rejected
 REMEMBERED = 1000  # approximate window of recent samples per client
-MOST_SHOWN = 100  # clients in the metrics
+MAX_SHOWN = 100  # clients in the metrics
 Normalization = tuple[tuple[float, ...], tuple[float, ...]]  # mean and std, of each channel or all
 
 
@@ -106,7 +106,7 @@ class OutlierLimit:
             for name, client in self._clients.items()
             if client.total
         ]
-        yield from sorted(seen, key=lambda client: -client[1])[:MOST_SHOWN]
+        yield from sorted(seen, key=lambda client: -client[1])[:MAX_SHOWN]
 
     def tell(self, audit: AuditedCommand, model: str, version: str) -> None:
         """Write an audit record for each client that has new outliers."""

@@ -292,7 +292,7 @@ class Port:
 
 def _post(post: Callable[..., Any], array: Any, peer: int, tag: int) -> list[Any]:
     """Start sending or receiving a payload, and return the MPI requests."""
-    ranges = segments((0, array.size), transport.MOST) if array.size else ()
+    ranges = segments((0, array.size), transport.MAX_COUNT) if array.size else ()
     return [post(array[start:stop], peer, tag) for start, stop in ranges]
 
 

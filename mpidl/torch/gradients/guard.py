@@ -63,7 +63,7 @@ def _backward_roots() -> list[Any]:
 
 _EARLY_CHECKS = (1, 2, 3, 8, 32, 128)
 _INTERVAL = 512
-_MOST_NAMES = 5
+_MAX_NAMES = 5
 _CAUSE = (
     "forward or the loop changes it from local data (such as Embedding with max_norm, or "
     "data-dependent initialization), its gradient does not come from backward(), or the "
@@ -97,7 +97,7 @@ def differing_tensors(
     """Return the names of the first few tensors that differ between ranks. Collective."""
     arrays = _as_bytes({name: tensor for name, tensor in tensors.items() if name not in ignored})
     names: list[str] = []
-    while len(names) < _MOST_NAMES:
+    while len(names) < _MAX_NAMES:
         try:
             require_identical(group, arrays)
             break

@@ -28,7 +28,7 @@ from mpidl.fault.flight import prune_jobs
 from mpidl.fault.recorder import Recorder, open_recorder
 from mpidl.log import logger
 from mpidl.optim import RunState
-from mpidl.report.confusion import MOST_CLASSES, Confusion, write_confusion
+from mpidl.report.confusion import MAX_CLASSES, Confusion, write_confusion
 from mpidl.sync import SynchronousStrategy
 from mpidl.task import Evaluation
 from mpidl.train.observers.events import (
@@ -189,7 +189,7 @@ class ReportObserver(Observer):
         self._evaluations: dict[int, EvaluationRecord] = {}  # with a confusion matrix, by step
 
     def evaluated(self, record: EvaluationRecord) -> None:
-        if 0 < len(record.result.details.get("confusion_matrix", ())) <= MOST_CLASSES:
+        if 0 < len(record.result.details.get("confusion_matrix", ())) <= MAX_CLASSES:
             self._evaluations[record.step] = record
 
     def _save_confusion(self, result: RunResult, best_step: int) -> None:

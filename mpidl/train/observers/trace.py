@@ -26,7 +26,7 @@ from mpidl.log import logger
 from mpidl.observe.perfetto import Slice, encode_trace
 from mpidl.train.observers.events import Observer, RunResult, RunStart, StepRecord
 
-MOST = 10_000  # steps
+MAX_STEPS = 10_000  # steps
 EVERY = journal.CALLS // 2  # collectives between two copies of the journal
 _STEPS = re.compile(r"(?:steps? )?(\d{1,12})(?: ?(?:-|to) ?(\d{1,12}))?")
 
@@ -39,11 +39,11 @@ def read_steps(text: str) -> tuple[int, int]:
     """
     match = _STEPS.fullmatch(text.strip())
     first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
-    if not 1 <= first <= last < first + MOST:
+    if not 1 <= first <= last < first + MAX_STEPS:
         raise ConfigError(
             f"train.trace must be a range of steps; got {text!r}",
             setting="train.trace",
-            remedy=f'write the steps, at most {MOST:,}, as "steps 100-120"',
+            remedy=f'write the steps, at most {MAX_STEPS:,}, as "steps 100-120"',
         )
     return first, last
 

@@ -29,7 +29,7 @@ from mpidl.observe.table import markdown_table
 SLOW = 1.25  # shapes that take longer than this, relative to PyTorch, are listed
 CHANNELS = 1, 3, 5, 8, 12, 16, 17, 24, 32, 33, 48, 50, 64, 96, 100, 128, 192, 256, 384, 512
 SIZES = {1: (50, 256, 1000, 4096), 2: (4, 7, 14, 28, 33, 56, 128), 3: (4, 8, 15, 32)}
-MOST_FLOPS, MOST_ELEMENTS = 2e9, 4e6
+MAX_FLOPS, MAX_ELEMENTS = 2e9, 4e6
 
 
 class Case(NamedTuple):
@@ -54,7 +54,7 @@ def draw_convolution(draw: random.Random) -> Case | None:
         inputs, outputs = groups * width, groups * width * draw.choice((1, 1, 1, 2))
     pixels = n * size**axes
     flops = 2 * pixels * (kernel / stride) ** axes * inputs * outputs / groups
-    if flops > MOST_FLOPS or pixels * max(inputs, outputs) > MOST_ELEMENTS:
+    if flops > MAX_FLOPS or pixels * max(inputs, outputs) > MAX_ELEMENTS:
         return None
     options = {"stride": stride, "dilation": dilation, "groups": groups}
     layer = getattr(layers, f"Conv{axes}D")(outputs, kernel, **options)
@@ -68,7 +68,7 @@ def draw_convolution(draw: random.Random) -> Case | None:
 def draw_norm(draw: random.Random) -> Case | None:
     """Draw a batch, group or layer norm, or return None if it is too large."""
     n, size, channels = draw.choice((2, 8, 32)), draw.choice(SIZES[2]), draw.choice(CHANNELS)
-    if n * size * size * channels > MOST_ELEMENTS:
+    if n * size * size * channels > MAX_ELEMENTS:
         return None
     images, groups = (n, size, size, channels), math.gcd(channels, draw.choice((1, 8, 32)))
     cases = (
@@ -88,7 +88,7 @@ def draw_matmul(draw: random.Random) -> Case | None:
     """Draw a dense layer, or return None if it is too large."""
     rows = draw.choice((1, 4, 17, 64, 500, 4096, 30_000))
     inputs, outputs = (draw.choice((*CHANNELS, 768, 1000, 1024, 2048, 4096)) for _ in range(2))
-    if 2 * rows * inputs * outputs > MOST_FLOPS or rows * max(inputs, outputs) > MOST_ELEMENTS:
+    if 2 * rows * inputs * outputs > MAX_FLOPS or rows * max(inputs, outputs) > MAX_ELEMENTS:
         return None
     name = f"dense to {outputs}"
     return Case(name, layers.Dense(outputs), nn.Linear(inputs, outputs), (rows, inputs))

@@ -36,7 +36,7 @@ SUCCESS, NOT_INITIALIZED, INVALID_VALUE, NOT_SUPPORTED = 0, 1, 7, 15
 # Bytes of the attributes of a product, of a matrix and of a preference, from the header
 DESCRIPTOR = dict.fromkeys(range(7), 4) | {7: 4, 8: 8, 10: 8, 11: 8, 12: 8, 13: 8, 26: 4}
 LAYOUT = {0: 4, 1: 4, 2: 8, 3: 8, 4: 8, 5: 4, 6: 8}
-MOST_IN_STACK = 65535
+MAX_IN_STACK = 65535
 PREFERENCE = {0: 4, 1: 8, 3: 4, 5: 4, 6: 4, 7: 4, 8: 4, 9: 4, 12: 8}
 RELU, BIAS, DRELU, GELU, DGELU, AUX = 2, 4, 8, 32, 64, 128
 SUMS_OF_RESULT, SUMS_OF_A, SUMS_OF_B = 16, 256, 512
@@ -256,7 +256,7 @@ class _Problem:
         """All have as many matrices, and results do not overlap."""
         counts = {layout.get(5, 1) for layout in self.layouts}
         _require(len(counts) == 1)
-        _require(max(counts) <= MOST_IN_STACK, NOT_SUPPORTED)
+        _require(max(counts) <= MAX_IN_STACK, NOT_SUPPORTED)
         _require(max(counts) == 1 or (self.layouts[2].get(6) and self.epilogue == 1))
 
     def _has_vector(self) -> bool:

@@ -26,7 +26,7 @@ __all__ = ["Queue", "counters", "current_device", "submit", "wait"]
 
 Work = Callable[[], object]
 Mark = tuple["Queue", int]
-MOST_QUEUED = 1024  # launches wait for room, as in CUDA
+MAX_QUEUED = 1024  # launches wait for room, as in CUDA
 
 
 class Queue:
@@ -157,7 +157,7 @@ def submit(work: Work, stream: Any = None, *, together: bool = False) -> None:
         advance(queue, queue.issued)
     elif settings.early and settings.random.random() < settings.early:
         _run_some(queue.device)
-    if queue.issued - queue.done > MOST_QUEUED:
+    if queue.issued - queue.done > MAX_QUEUED:
         advance(queue, queue.done + 1)
 
 

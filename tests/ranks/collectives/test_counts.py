@@ -16,14 +16,14 @@ from mpidl.collectives.algorithms import ALL_REDUCE
 from mpidl.collectives.schedule import block_range
 from mpidl.comm import transport
 from mpidl.compression import create
-from tests.support.collectives.count_limits import LENGTH, MOST, refusing
+from tests.support.collectives.count_limits import LENGTH, MAX_COUNT, refusing
 
 pytestmark = pytest.mark.mpi
 
 
 @pytest.fixture
 def group(context: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
-    monkeypatch.setattr(transport, "MOST", MOST)
+    monkeypatch.setattr(transport, "MAX_COUNT", MAX_COUNT)
     made = Group(context.comm, name="counts")
     made.fast, made.shares = None, False  # by messages, as between nodes
     whole, made.comm = made.comm, refusing(made.comm)
@@ -33,7 +33,7 @@ def group(context: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
 
 
 def test_the_limit_is_one_that_fits_32_bits() -> None:
-    assert transport.MOST < 2**31
+    assert transport.MAX_COUNT < 2**31
 
 
 @pytest.mark.ranks(3, 4)
@@ -120,7 +120,7 @@ def test_compressed(context: Any, group: Group, name: str) -> None:
 
 @pytest.mark.ranks(2, 3)
 def test_objects(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "MOST", MOST)
+    monkeypatch.setattr(transport, "MAX_COUNT", MAX_COUNT)
     dist.init()
     members = dist.groups.world().group()
     whole, members.comm = members.comm, refusing(members.comm)

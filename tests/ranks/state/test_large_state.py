@@ -24,7 +24,7 @@ LENGTH = 250_001
 
 @pytest.mark.ranks(2, 3)
 def test_checkpoints_are_loaded_in_pieces(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "MOST", 70_000)
+    monkeypatch.setattr(transport, "MAX_COUNT", 70_000)
     folder = Path(context.on_root(tempfile.mkdtemp, "making a folder", str))
     buffers = {
         "parameters": np.arange(LENGTH, dtype=np.float32),
@@ -50,7 +50,7 @@ def test_checkpoints_are_loaded_in_pieces(context: Any, monkeypatch: pytest.Monk
 def test_windows_are_read_and_changed_in_pieces(
     context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport, "MOST", 70_000)
+    monkeypatch.setattr(transport, "MAX_COUNT", 70_000)
     window = Window(context.comm, LENGTH, np.float64)
     context.barrier()
     window.accumulate((context.rank + 1) % context.size, np.arange(LENGTH) + context.rank, 0)
@@ -64,7 +64,7 @@ def test_windows_are_read_and_changed_in_pieces(
 
 @pytest.mark.ranks(2, 3)
 def test_windows_accumulate_at_an_offset(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transport, "MOST", 2)
+    monkeypatch.setattr(transport, "MAX_COUNT", 2)
     window = Window(context.comm, 8, np.float64)
     window.accumulate((context.rank + 1) % context.size, np.array([1.0, 2.0, 3.0]), offset=4)
     context.barrier()

@@ -8,7 +8,7 @@ import numpy as np
 
 from mpidl.comm import mpi
 
-MOST, LENGTH = 70_000, 300_007
+MAX_COUNT, LENGTH = 70_000, 300_007
 METHODS = (
     "Send",
     "Recv",
@@ -29,7 +29,7 @@ def refusing(comm: Any) -> Any:
     def limited(method: Any) -> Any:
         def call(self: Any, *args: Any, **kwargs: Any) -> Any:
             for buffer in args:
-                assert not isinstance(buffer, np.ndarray) or buffer.size <= MOST, (
+                assert not isinstance(buffer, np.ndarray) or buffer.size <= MAX_COUNT, (
                     f"{buffer.size} elements in a message"
                 )
             return method(self, *args, **kwargs)

@@ -174,7 +174,7 @@ def test_stacks_of_any_layout(
     gpu_ops: Any, dtype: Any, how: dict[str, bool], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also more products than the library takes at once, and one factor for all of them."""
-    monkeypatch.setattr("mpidl.backend.cuda.matmul.dense.MOST", 4)
+    monkeypatch.setattr("mpidl.backend.cuda.matmul.dense.MAX_BATCH", 4)
     rng = np.random.default_rng(1)
     # 7 products of (3, 5) and (5, 2), which lie between one another
     shapes = ((3, 7, 5), (5, 2)), ((3, 5), (5, 7, 2)), ((3, 7, 5), (5, 7, 2))

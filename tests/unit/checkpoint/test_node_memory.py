@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.restarts import MOST_JOBS, forget_attempts, note_attempt
+from mpidl.checkpoint.restarts import MAX_JOBS, forget_attempts, note_attempt
 from mpidl.checkpoint.stores import node_memory
 from mpidl.checkpoint.stores.node_memory import NodeStore, file_name
 from mpidl.checkpoint.stores.partner import SnapshotKey
@@ -81,10 +81,10 @@ def test_states_of_long_ago_are_deleted(tmp_path: Path, context: Any) -> None:
 
 
 def test_jobs_that_come_no_further_are_not_started_for_ever(tmp_path: Path) -> None:
-    for _ in range(MOST_JOBS):
+    for _ in range(MAX_JOBS):
         note_attempt(tmp_path, 20)
     note_attempt(tmp_path, 25)
-    for _ in range(MOST_JOBS - 1):
+    for _ in range(MAX_JOBS - 1):
         note_attempt(tmp_path, 20)  # the later state was damaged
     with pytest.raises(CheckpointError, match="step 20"):
         note_attempt(tmp_path, 20)

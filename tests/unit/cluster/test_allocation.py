@@ -11,7 +11,7 @@ from mpidl.cluster import allocation
 from mpidl.cluster.allocation import AllocationClock, AllocationOptions, SubmittedJob
 from mpidl.cluster.schedulers.slurm import Slurm, parse_allocation
 from mpidl.launch.supervisor.notes import JobNotes
-from mpidl.launch.supervisor.rule import MOST_IDLE, AttemptHistory
+from mpidl.launch.supervisor.rule import MAX_IDLE, AttemptHistory
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ def test_ranks_that_ignore_all_signals_do_not_delay_the_requeue(monkeypatch):
 
 @pytest.mark.parametrize(("progress", "status"), [("", 76), ("chunk", 0)])
 def test_an_attempt_that_has_died_with_its_supervisor_counts(progress, status):
-    state = allocation.SupervisorState(AttemptHistory(9, MOST_IDLE - 1), running_from="")
+    state = allocation.SupervisorState(AttemptHistory(9, MAX_IDLE - 1), running_from="")
     JobNotes("job").write("attempts", msgspec.json.encode(state).decode())
     JobNotes("job").write("progress", progress)
     assert SubmittedJob(options("echo {}"), deque()).run() == (status, "")

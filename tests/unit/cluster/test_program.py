@@ -16,7 +16,7 @@ from mpidl.checkpoint.retention import checkpoint_path
 from mpidl.cli.main import main
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, set_arguments
-from mpidl.launch.supervisor.rule import MOST_IDLE
+from mpidl.launch.supervisor.rule import MAX_IDLE
 from mpidl.observe.verification import store_finding
 from tests.jobs.helpers import finish
 from tests.jobs.helpers import start as start_ranks
@@ -143,8 +143,8 @@ def test_a_crash_starts_again_while_checkpoints_get_later(stand_ins: Path) -> No
     )
     job(stand_ins, crash)
     done = start(stand_ins)
-    assert done.returncode == 139 and len((stand_ins / "started").read_text()) == 3 + MOST_IDLE
-    assert done.stderr.count("starting again") == 2 + MOST_IDLE
+    assert done.returncode == 139 and len((stand_ins / "started").read_text()) == 3 + MAX_IDLE
+    assert done.stderr.count("starting again") == 2 + MAX_IDLE
 
 
 OWN_FILES = "'--checkpoints=out %a/*.pt' '--restart-args=--from {checkpoint}' --overwrite"
@@ -227,7 +227,7 @@ def test_a_repeated_exception_tries_the_previous_checkpoint(fault, starts, statu
 
 
 @pytest.mark.parametrize(
-    ("content", "starts"), [("step", 2), ("os.urandom(9)", 1 + MOST_IDLE)], ids=["equal", "random"]
+    ("content", "starts"), [("step", 2), ("os.urandom(9)", 1 + MAX_IDLE)], ids=["equal", "random"]
 )
 def test_a_script_that_does_not_resume_ends_at_its_bug(content, starts, stand_ins):
     text = RESUMES.replace("str(step)", f"str({content})")

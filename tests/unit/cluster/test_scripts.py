@@ -15,7 +15,7 @@ import pytest
 
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, sample_script, sample_server_script, set_arguments
-from mpidl.launch.supervisor.rule import MOST_IDLE
+from mpidl.launch.supervisor.rule import MAX_IDLE
 from tests.paths import ROOT
 from tests.support.cluster.batch_scripts import (
     AGAIN,
@@ -121,12 +121,12 @@ def test_a_job_that_never_began_to_train_does_not_run_in_circles(folder: Path) -
     job = timed_job("pbs", folder)
     env = {"PATH": f"{folder}:{os.environ['PATH']}", "FOLDER": str(folder)}
     env |= JOBS["pbs"] | {"PBS_O_WORKDIR": str(folder)}
-    for _ in range(MOST_IDLE):
+    for _ in range(MAX_IDLE):
         done = subprocess.run(
             [str(job)], env=env, capture_output=True, text=True, timeout=50, check=False
         )
     assert done.returncode == 138 and "too short" in done.stderr
-    assert (folder / "calls").read_text().count("qsub") == MOST_IDLE - 1
+    assert (folder / "calls").read_text().count("qsub") == MAX_IDLE - 1
 
 
 def test_a_job_that_loses_ranks_starts_again_at_once(folder: Path) -> None:

@@ -263,7 +263,7 @@ def test_what_cannot_be_exported_is_refused_by_name(monkeypatch: pytest.MonkeyPa
     x = np.ones((2, 3), np.float32)
     found = execute(build_program(own, task, {"x": "float32"}), x=x)["raw"]
     assert_close(found, np.array(own.forward(x)[0]))
-    monkeypatch.setattr(onnx_file, "MOST_BYTES", 8)
+    monkeypatch.setattr(onnx_file, "MAX_BYTES", 8)
     with pytest.raises(ConfigError, match="2 GiB"):
         build_program(model, task, {"x": "float32"})
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from mpidl.launch.supervisor.rule import MOST_IDLE, AttemptHistory, AttemptResult, decide_restart
+from mpidl.launch.supervisor.rule import MAX_IDLE, AttemptHistory, AttemptResult, decide_restart
 
 OUTCOMES = {"exception": 12, "killed": 8, "stopped": 5, "evicted": 4, "canceled": 1, "finished": 1}
 
@@ -34,7 +34,7 @@ def expect(attempts, fallbacks):
         last.outcome in ("finished", "canceled")
         or (is_bug and (not last.can_fall_back or any(fallbacks[since:])))
         or not (last.can_resume or last.outcome == "evicted")
-        or len(attempts) - 1 - max(progressed, default=-1) >= MOST_IDLE
+        or len(attempts) - 1 - max(progressed, default=-1) >= MAX_IDLE
     ):
         return "end", False
     stays = last.outcome in ("exception", "killed") and not last.is_out_of_time

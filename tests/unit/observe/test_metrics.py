@@ -104,7 +104,7 @@ def test_without_tensorboard_there_is_a_note(
 
 def test_quick_steps_do_not_pile_up_for_tensorboard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the run would wait for their curves at its end; metrics.jsonl has all."""
-    monkeypatch.setattr(metrics, "MOST_WAITING", 3)
+    monkeypatch.setattr(metrics, "MAX_WAITING", 3)
     board: Any = SimpleNamespace(records=queue.SimpleQueue())
     for step in range(5):
         metrics._Board.add(board, "step", step, {})

@@ -16,7 +16,7 @@ from scripts import api_reference
 from tests.interface import declared
 from tests.paths import ROOT
 
-MOST_USED = """
+MAX_USED = """
     fit load init load_config Run Trainer Predictor create_ops
     nn.Model nn.Layer nn.Dense nn.Conv2D nn.Sequential nn.CrossEntropy nn.from_torch
     optim.SGD optim.Adam optim.AdamW testing.check_gradients
@@ -54,8 +54,8 @@ def test_public_names_have_docstrings_and_the_most_used_have_examples():
     }
     # A dataclass without a docstring gets its signature as one
     assert [name for name, text in docstrings.items() if re.fullmatch(r"(\w+\(.*\))?", text)] == []
-    assert len(MOST_USED) == 30
-    assert [name for name in MOST_USED if ">>>" not in docstrings[f"mpidl.{name}"]] == []
+    assert len(MAX_USED) == 30
+    assert [name for name in MAX_USED if ">>>" not in docstrings[f"mpidl.{name}"]] == []
 
 
 @pytest.mark.parametrize("group", ["numpy", "torch"])

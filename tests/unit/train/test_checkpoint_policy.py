@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl import checkpoint as ckpt
-from mpidl.checkpoint.restarts import MOST
+from mpidl.checkpoint.restarts import MAX_FAILED_RESTARTS
 from mpidl.log import route_messages
 from tests.support.checkpoints.files import save
 
@@ -40,7 +40,7 @@ def test_multiples_of_a_number_of_steps_are_kept(tmp_path: Path, context: Any) -
 def test_a_checkpoint_is_given_up_after_restarts_that_failed(tmp_path: Path, context: Any) -> None:
     said: list[str] = []
     newest = [save(tmp_path, step, context) for step in (1, 2)][1]
-    for _ in range(MOST):
+    for _ in range(MAX_FAILED_RESTARTS):
         with route_messages(said.append):
             ckpt.give_up_bad(tmp_path)
         assert newest.is_file() and not said
@@ -50,7 +50,7 @@ def test_a_checkpoint_is_given_up_after_restarts_that_failed(tmp_path: Path, con
     assert "--resume-from" in said[0] and newest.name in said[0]
     assert ckpt.load_latest(tmp_path, print).meta.step == 1
     assert ckpt.read_checkpoint(tmp_path / f"{newest.name}.bad").meta.step == 2
-    for _ in range(MOST + 1):  # the only one that is left stays
+    for _ in range(MAX_FAILED_RESTARTS + 1):  # the only one that is left stays
         ckpt.note_restart(tmp_path / "step-00000001.h5")
     with route_messages(said.append):
         ckpt.give_up_bad(tmp_path)
@@ -59,7 +59,7 @@ def test_a_checkpoint_is_given_up_after_restarts_that_failed(tmp_path: Path, con
 
 def test_progress_clears_the_count(tmp_path: Path, context: Any) -> None:
     newest = [save(tmp_path, step, context) for step in (1, 2)][1]
-    for _ in range(2 * MOST):
+    for _ in range(2 * MAX_FAILED_RESTARTS):
         ckpt.note_restart(newest)
         ckpt.forget_restarts(tmp_path)
     ckpt.give_up_bad(tmp_path)

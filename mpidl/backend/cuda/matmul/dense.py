@@ -16,7 +16,7 @@ from mpidl.backend.contract.basic import DenseOps, Space, accumulator
 from mpidl.backend.cuda.matmul.cublaslt import Epilogue
 from mpidl.backend.cuda.matmul.gemm import Products, align, gemm
 from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, bytes_of_bits
-from mpidl.backend.cuda.matmul.stacks import MOST, StackedProducts
+from mpidl.backend.cuda.matmul.stacks import MAX_BATCH, StackedProducts
 from mpidl.log import logger
 
 GRADIENTS = {"relu": Epilogue.DRELU, "gelu_tanh": Epilogue.DGELU}
@@ -147,8 +147,8 @@ class DeviceDenseOps(DenseOps):
         self, a: Array, b: Array, out: Array, *, accumulate: bool = False, subtract: bool = False
     ) -> None:
         stacks, how = self._stacks, {"accumulate": accumulate, "subtract": subtract}
-        for begin in range(0, len(out), MOST):
-            part = slice(begin, begin + MOST)
+        for begin in range(0, len(out), MAX_BATCH):
+            part = slice(begin, begin + MAX_BATCH)
             left, right = (x if x.ndim == 2 else x[part] for x in (a, b))
             if (
                 stacks is None

@@ -8,7 +8,7 @@ from mpidl.backend.cuda.matmul.cublaslt import Compute, DataType, Epilogue
 from mpidl.backend.cuda.matmul.gemm import KEPT, LAYOUT, Products, Start, side_of
 from mpidl.backend.cuda.matmul.plan import FAST_ALIGNMENT, Problem, ProductPlan, Side
 
-MOST = 63 << 10  # batch size per call: below cuBLASLt's limit of 2^16, and preserves alignment
+MAX_BATCH = 63 << 10  # batch size per call: below cuBLASLt's limit of 2^16, and preserves alignment
 
 
 class StackedProducts:
@@ -23,7 +23,7 @@ class StackedProducts:
         self._starts: dict[Any, Start | None] = {}
 
     def __call__(self, a: Any, b: Any, out: Any, *, accumulate: bool, subtract: bool) -> bool:
-        """Run a batched matmul of at most `MOST` matrices; return False if it is unsupported."""
+        """Run a batched matmul of at most `MAX_BATCH` matrices; return False if unsupported."""
         low = (a.data.ptr | b.data.ptr | out.data.ptr) & (FAST_ALIGNMENT - 1)
         key = LAYOUT(a), LAYOUT(b), LAYOUT(out), accumulate, subtract, low
         if key not in self._starts:

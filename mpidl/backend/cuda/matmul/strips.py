@@ -19,14 +19,14 @@ from mpidl.backend.contract.basic import PAIR_LOSSES, PointwiseOps, accumulator
 from mpidl.backend.cuda.launch import KernelLauncher, count_sms
 
 PART = 1 << 13  # minimum elements per partial sum
-MOST = 1 << 10  # maximum number of partial sums, which one block adds up
+MAX_PARTIAL_SUMS = 1 << 10  # maximum number of partial sums, which one block adds up
 
 
 class DeviceSumOps(PointwiseOps):
     """Whole-array sums whose result stays on the device."""
 
     def sum_into(self, x: Array, out: Array, scale: float = 1.0) -> None:
-        count = min(max(-(-x.size // PART), 1), MOST)
+        count = min(max(-(-x.size // PART), 1), MAX_PARTIAL_SUMS)
         parts = self.xp.empty(count, np.float64)
         first = "sum_byte_parts" if x.dtype == np.uint8 else "sum_parts"
         self.launch(first, x, parts, x.size, count)

@@ -28,7 +28,7 @@ MAX_ID_LENGTH = 256  # characters; a longer string is text
 KEY = "key"  # the id that `Source.keys` holds
 
 
-def with_places(source: Source, paths: Sequence[Path], said: ReadingPlan) -> Source:
+def with_places(source: Source, paths: Sequence[Path], specified: ReadingPlan) -> Source:
     """Complete the places that an importer gives. Without any, rows count over all files."""
     joined = SampleBlocks.of(paths if len(paths) == 1 else [""], [source.samples])
     places = source.places or SourcePlaces(joined)
@@ -44,7 +44,7 @@ def with_places(source: Source, paths: Sequence[Path], said: ReadingPlan) -> Sou
         if field.role == "other" and (not field.shape or field.encoded == "text")
         if is_id_name(name)
     ]
-    ids += [name for name, array in said.arrays.items() if array.kind == "id"]
+    ids += [name for name, array in specified.arrays.items() if array.kind == "id"]
     column = lru_cache(4)(partial(_read_as_written, source))
     ids = [*places.ids, *ids, *[KEY] * bool(source.keys)]
     return replace(source, places=replace(places, column=column, ids=tuple(ids)))

@@ -42,16 +42,16 @@ def describe_axes(source: Source) -> str:
     return ", ".join(parts)
 
 
-def apply_picks(source: Source, said: ReadingPlan, where: str) -> Source:
+def apply_picks(source: Source, specified: ReadingPlan, where: str) -> Source:
     """Return the source with the selected parts of its samples, and a plan that records them.
 
     A selection that names no axis of a sample is recorded without a `length`: it may select
     samples.
     """
-    if not has_selection(said):
+    if not has_selection(specified):
         return source
     resolved: list[AxisPick] = []
-    for pick in _replace_remembered(said.picks):
+    for pick in _replace_remembered(specified.picks):
         if pick.field and pick.field not in source.fields and not pick.length:
             what = f"{pick.written} names no field; the files have {describe_axes(source)}"
             raise DataError(what, file=where, option=pick.option, remedy="name one of these")
@@ -62,7 +62,9 @@ def apply_picks(source: Source, said: ReadingPlan, where: str) -> Source:
             source, applied = _pick_axis(source, name, axis, pick, where)
             resolved.append(applied)
         resolved += [] if found else [pick]
-    plan = structs.replace(source.plan or OPEN, picks=tuple(resolved), skips_gaps=said.skips_gaps)
+    plan = structs.replace(
+        source.plan or OPEN, picks=tuple(resolved), skips_gaps=specified.skips_gaps
+    )
     return replace(source, plan=plan)
 
 

@@ -31,7 +31,7 @@ class ColumnRoles(NamedTuple):
     Attributes:
         features: Columns named by the user or used by a trained model; empty for all suitable ones.
         learned: The categories of each input column of a trained model; empty for a numeric column.
-        said: The plan of each column, as far as the user or a trained model specifies it.
+        specified: The plan of each column, as far as the user or a trained model specifies it.
         optional: Whether unusable labels may be dropped, as for prediction.
         series: Columns that identify and order time series.
     """
@@ -39,13 +39,13 @@ class ColumnRoles(NamedTuple):
     labels: tuple[str, ...]
     features: Collection[str]
     learned: Mapping[str, tuple[str, ...]]
-    said: Mapping[str, ColumnPlan]
+    specified: Mapping[str, ColumnPlan]
     optional: bool
     series: tuple[str, ...] = ()
 
     def of(self, name: str) -> ColumnPlan:
         """Return the known plan of a column."""
-        return self.said.get(name, _UNKNOWN)
+        return self.specified.get(name, _UNKNOWN)
 
     def needs(self, name: str) -> bool:
         """Return whether a column must be read."""
@@ -69,11 +69,11 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
     features = tuple(_find(names, name, "--feature", where) for name in roles.features)
     labels = labels or _of_role(names, plan.columns, "label")
     features = features or tuple(learned) or _of_role(names, plan.columns, "feature")
-    said = dict(plan.columns)
+    specified = dict(plan.columns)
     for name in labels if plan.labels else ():
-        known = said.get(name, ColumnPlan())
-        said[name] = structs.replace(known, kind=known.kind or plan.labels)
-    others = {name for name, said in plan.columns.items() if said.role == "other"}
+        known = specified.get(name, ColumnPlan())
+        specified[name] = structs.replace(known, kind=known.kind or plan.labels)
+    others = {name for name, specified in plan.columns.items() if specified.role == "other"}
     if roles.apart:
         labels = ()
     elif not labels:
@@ -87,12 +87,14 @@ def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRole
                 remedy=MessageText("choose with ", Option("--label")),
             )
     features = features or _unnamed_features(names, labels, roles)
-    said |= _trained_kinds(said, labels, features, roles)
+    specified |= _trained_kinds(specified, labels, features, roles)
     for name in filter(learned.get, learned):
-        said[name] = structs.replace(said.get(name, _UNKNOWN), kind="word", words=learned[name])
+        specified[name] = structs.replace(
+            specified.get(name, _UNKNOWN), kind="word", words=learned[name]
+        )
     optional = bool(roles.known) and not roles.labels
     series = () if plan.series is None else (*plan.series.by, *plan.series.order)
-    return ColumnRoles(labels, dict.fromkeys(features).keys(), learned, said, optional, series)
+    return ColumnRoles(labels, dict.fromkeys(features).keys(), learned, specified, optional, series)
 
 
 def _unnamed_features(names: Sequence[str], labels: Sequence[str], roles: Roles) -> tuple[str, ...]:
@@ -103,13 +105,16 @@ def _unnamed_features(names: Sequence[str], labels: Sequence[str], roles: Roles)
 
 
 def _trained_kinds(
-    said: Mapping[str, ColumnPlan], labels: Sequence[str], features: Sequence[str], roles: Roles
+    specified: Mapping[str, ColumnPlan],
+    labels: Sequence[str],
+    features: Sequence[str],
+    roles: Roles,
 ) -> dict[str, ColumnPlan]:
     """Return plans for the columns whose type is known from the training data."""
     training = roles.training
     kinds: dict[str, Kind | None] = dict.fromkeys(features if training.unplanned else (), "number")
     kinds |= dict.fromkeys(labels, training.label_kind)
-    plans = {name: said.get(name, ColumnPlan()) for name in kinds}
+    plans = {name: specified.get(name, ColumnPlan()) for name in kinds}
     return {
         name: structs.replace(plan, kind=kinds[name], why="as in the training data")
         for name, plan in plans.items()
@@ -117,8 +122,10 @@ def _trained_kinds(
     }
 
 
-def _of_role(names: Sequence[str], said: Mapping[str, ColumnPlan], role: str) -> tuple[str, ...]:
-    return tuple(name for name in names if name in said and said[name].role == role)
+def _of_role(
+    names: Sequence[str], specified: Mapping[str, ColumnPlan], role: str
+) -> tuple[str, ...]:
+    return tuple(name for name in names if name in specified and specified[name].role == role)
 
 
 def _learned(names: Sequence[str], roles: Roles, where: str) -> dict[str, tuple[str, ...]]:
@@ -189,9 +196,9 @@ def is_row(names: Sequence[str], roles: Roles) -> bool:
     columns = roles.plan.columns
     if not roles.known or set(names) & set(columns):
         return False
-    inputs = {name: said for name, said in columns.items() if said.role != "label"}
+    inputs = {name: specified for name, specified in columns.items() if specified.role != "label"}
     for known in (columns, inputs):
-        kinds = [said.kind for said in known.values()]
+        kinds = [specified.kind for specified in known.values()]
         if len(kinds) == len(names) and "number" in kinds:
             pairs = zip(names, kinds, strict=True)
             cells = [name for name, kind in pairs if kind == "number"]
@@ -209,7 +216,7 @@ def rename_columns(names: Sequence[str], roles: Roles, where: str) -> tuple[str,
     columns = roles.plan.columns
     if not columns or not roles.known or set(names) <= set(columns) or roles.plan == OPEN:
         return tuple(names)
-    inputs = tuple(name for name, said in columns.items() if said.role != "label")
+    inputs = tuple(name for name, specified in columns.items() if specified.role != "label")
     for known in (tuple(columns), inputs):
         if len(known) == len(names):
             return known

@@ -29,7 +29,7 @@ from mpidl.data.tables.source import cell_error
 from mpidl.errors import DataError
 from mpidl.messages import MessageText, Option
 
-MOST = 100  # maximum number of categories for one-hot encoding
+MAX_ONE_HOT = 100  # maximum number of categories for one-hot encoding
 FEW = 20  # this many distinct integers may be classes regardless of the number of rows
 SPARSE = 1000  # integer labels above this are classes only if a tenth of the integers occur
 _NUMBERED = re.compile(r"|Unnamed: \d+|__index_level_\d+__")  # index columns of pandas
@@ -70,8 +70,8 @@ class DecimalMarks(NamedTuple):
 def find_marks(columns: Iterable[tuple[Profile, ColumnPlan]], separator: str) -> DecimalMarks:
     """Return the decimal marks that numeric cells prove, or that the user has specified."""
     marks = set()
-    for profile, said in columns:
-        marks |= {said.form} if said.form and not said.why else _proven(profile)
+    for profile, specified in columns:
+        marks |= {specified.form} if specified.form and not specified.why else _proven(profile)
     return DecimalMarks(POINT in marks, COMMA in marks, separator)
 
 
@@ -86,7 +86,7 @@ class Column(NamedTuple):
 
     Attributes:
         profile: Statistics over all cells.
-        said: The plan from the user or a trained model.
+        specified: The plan from the user or a trained model.
         named: Whether the user or a trained model names the column as a feature.
         marks: The decimal marks of the whole table.
         imputes: Whether missing values are allowed.
@@ -94,7 +94,7 @@ class Column(NamedTuple):
 
     name: str
     profile: Profile
-    said: ColumnPlan = ColumnPlan()
+    specified: ColumnPlan = ColumnPlan()
     is_label: bool = False
     named: bool = False
     where: str = ""
@@ -119,13 +119,13 @@ class Column(NamedTuple):
     def otherwise(self, *, is_suggested: bool) -> str:
         """Return the remedy for cells that are not numbers: make them categories, or drop them."""
         option = self.suggest if is_suggested else self.say
-        if self.is_label or len(self.profile.strings) <= MOST:
+        if self.is_label or len(self.profile.strings) <= MAX_ONE_HOT:
             return option("word") + " if these are categories"
         return "" if self.named else option("drop") + " to ignore the column"
 
     def plan(self, kind: Kind, why: str, unit: str | None = None, **more: Any) -> ColumnPlan:
         """Return a plan for this column, with the user's unit and missing values."""
-        unit, missing = self.said.unit or unit, self.said.missing
+        unit, missing = self.specified.unit or unit, self.specified.missing
         return ColumnPlan(kind, unit=unit, missing=missing, why=why, **more)
 
 
@@ -136,25 +136,25 @@ def decide(column: Column) -> ColumnPlan:
         DataError: The cells contradict the specified type, or only the user can resolve the type.
             The message names the first such cell and the deciding option.
     """
-    profile, said = column.profile, column.said.kind
-    if said in ("drop", "text", "id", "date"):
-        form = _date_form(column) or (_counted_form(column) if said == "date" else None)
-        return column.plan(said, "as requested", form=form or None)
+    profile, specified = column.profile, column.specified.kind
+    if specified in ("drop", "text", "id", "date"):
+        form = _date_form(column) or (_counted_form(column) if specified == "date" else None)
+        return column.plan(specified, "as requested", form=form or None)
     if not profile.cells and not _are_signs(profile):
         return column.plan("drop", "it has no values")
     if column.is_label:
         return _label(column)
-    if said is None and not column.named and _NUMBERED.fullmatch(column.name):
+    if specified is None and not column.named and _NUMBERED.fullmatch(column.name):
         return column.plan("drop", "it is a row index")
-    if said is None and not column.named and _ID.fullmatch(column.name):
+    if specified is None and not column.named and _ID.fullmatch(column.name):
         return column.plan("id", "its name denotes an id")
-    if said in ("word", "class"):
+    if specified in ("word", "class"):
         return _words(column)
     if profile.plain + profile.written == profile.cells and not _are_signs(profile):
         return _numbers(column)
     if profile.strings and {text.lower() for text in profile.strings} <= _BOOLEANS:
         return column.plan("number", "its cells are true or false", words=("False", "True"))
-    if said == "number":
+    if specified == "number":
         raise no_number(column)
     if profile.dates == profile.cells:
         return column.plan("date", "all cells are dates or times", form=_date_form(column))
@@ -163,9 +163,9 @@ def decide(column: Column) -> ColumnPlan:
     return _words(column)
 
 
-def is_id(name: str, said: ColumnPlan) -> bool:
+def is_id(name: str, specified: ColumnPlan) -> bool:
     """Return whether a column identifies samples, by its plan or its name."""
-    return said.kind == "id" or (said.kind is None and _ID.fullmatch(name) is not None)
+    return specified.kind == "id" or (specified.kind is None and _ID.fullmatch(name) is not None)
 
 
 def gaps_of(profile: Profile, plan: ColumnPlan) -> int:
@@ -213,15 +213,16 @@ def _non_numbers(strings: frozenset[str]) -> list[str]:
 
 def _date_form(column: Column) -> str | None:
     """Return the specified format if it fits, else the first date's format, or None."""
-    profile, said = column.profile, column.said.form or ""
+    profile, specified = column.profile, column.specified.form or ""
     text = profile.first.get("date", ("", ""))[1]
-    if said == SERIAL and not (text or column.said.why):
-        return said
-    is_refuted = {"%m": profile.day_first, "%d": profile.month_first}.get(said[:2])
+    if specified == SERIAL and not (text or column.specified.why):
+        return specified
+    is_refuted = {"%m": profile.day_first, "%d": profile.month_first}.get(specified[:2])
     cells = [cell for _, cell in profile.first.values()]
-    if "%" in said and not is_refuted and (fits(said, cells) or not (text or column.said.why)):
-        return said
-    known = said[:2] == "%d" if said[:2] in ("%d", "%m") else "." in text
+    accepts_any = not (text or column.specified.why)
+    if "%" in specified and not is_refuted and (fits(specified, cells) or accepts_any):
+        return specified
+    known = specified[:2] == "%d" if specified[:2] in ("%d", "%m") else "." in text
     counted = profile.day_first or profile.month_first
     day_first = profile.day_first > profile.month_first if counted else known
     return form_of(text, day_first=day_first) or None
@@ -236,7 +237,7 @@ def is_doubtful_date(plan: ColumnPlan, profile: Profile) -> bool:
 # --- numbers ---
 def _numbers(column: Column) -> ColumnPlan:
     """Return the plan of a numeric column in any notation."""
-    if column.said.kind is None and not column.named and (form := _counted_form(column)):
+    if column.specified.kind is None and not column.named and (form := _counted_form(column)):
         return column.plan("date", f"its numbers are times ({form})", form=form)
     plan = plan_numbers(column)
     if plan is None:
@@ -252,7 +253,7 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
         are_codes = all(map(_LETTERED.fullmatch, profile.strings))
         are_phrases = len(units) > FEW or any(len(unit) > 7 or " " in unit for unit in units)
         are_categories = are_codes or are_phrases or _are_levels(profile)
-        if are_categories and not (column.said.kind == "number" or column.named):
+        if are_categories and not (column.specified.kind == "number" or column.named):
             return None
         raise column.cell_error(
             "written",
@@ -273,7 +274,7 @@ def plan_numbers(column: Column) -> ColumnPlan | None:
 def _counted_form(column: Column) -> str | None:
     """Return the format of numbers that are timestamps (20240131, Excel or Unix time), or None."""
     low, high = column.profile.extent
-    declared = column.said.kind == "date"
+    declared = column.specified.kind == "date"
     stamp = STAMPS.get(len(f"{low:.0f}")) if column.profile.stamps and high < 10 * low else None
     if stamp and (stamp == "%Y%m%d" or declared or is_dated(column.name)):
         return stamp
@@ -309,14 +310,16 @@ def _units(column: Column) -> list[str]:
     Raises:
         DataError: Percentages are mixed with fractions, or degrees may need a minus sign.
     """
-    profile, said = column.profile, column.said
+    profile, specified = column.profile, column.specified
     written = sorted(unit for unit in profile.units if unit)
     units = sorted({unit.removeprefix(TIMES) for unit in written})
     are_letters = [unit.startswith(TIMES) for unit in written]
     # In a trained model's plan (`why` is set), the letters are multipliers unless they are the unit
-    is_scaled = said.unit == SCALED or (said.why and said.form and said.unit not in units)
+    is_scaled = specified.unit == SCALED or (
+        specified.why and specified.form and specified.unit not in units
+    )
     may_scale = all(are_letters) and all(len(unit) == 2 for unit in written)
-    is_unit = said.kind == "number" and len(units) == 1
+    is_unit = specified.kind == "number" and len(units) == 1
     if any(are_letters) and (is_scaled or (may_scale and not is_unit)):
         bare = {unit[2:] if unit[0] == TIMES else unit for unit in written}
         return sorted(bare - {""}) or [SCALED]
@@ -366,30 +369,32 @@ def form_of_numbers(column: Column) -> str | None:
 
 def _possible_forms(column: Column) -> set[str]:
     """Return the number formats that agree with the user, the column's cells and the table."""
-    profile, said, (point, comma, separator) = column.profile, column.said, column.marks
+    profile, specified, (point, comma, separator) = column.profile, column.specified, column.marks
     has_commas = "comma?" in profile.points
-    if said.form in (POINT, COMMA) and not said.why:
-        return {said.form}
+    if specified.form in (POINT, COMMA) and not specified.why:
+        return {specified.form}
     if proven := _proven(profile):
         return proven
     if not (has_commas or profile.grouped or "point?" in profile.points):
         return {POINT}
-    if said.form in (POINT, COMMA) and (profile.written or not point):  # as in the training data
-        return {said.form}
+    if specified.form in (POINT, COMMA) and (profile.written or not point):
+        return {specified.form}  # as in the training data
     if comma:
         return {POINT, COMMA} if point else {COMMA}
     if separator == "," or (point and separator != ";"):
         return {POINT}
     is_uniform = profile.grouped in (0, profile.cells)  # false for 1.234 beside 345
     are_decimals = separator == " " or is_uniform
-    return {POINT} if not has_commas and (point or said.why or are_decimals) else {POINT, COMMA}
+    if not has_commas and (point or specified.why or are_decimals):
+        return {POINT}
+    return {POINT, COMMA}
 
 
 def _refuse_marks(column: Column) -> None:
     """Reject an obvious sentinel value such as -999, unless the user specifies what it means."""
     profile = column.profile
     mark, sure = profile.sentinel or (0.0, False)
-    if sure and column.said.kind != "number" and not column.said.missing:
+    if sure and column.specified.kind != "number" and not column.specified.missing:
         raise column.error(
             f"the column {column.name!r} has {mark:g}, far from all its other numbers: "
             "this outlier may be a code for missing data",
@@ -431,29 +436,31 @@ def _gaps_or_words(column: Column, first: str) -> str:
 # --- words ---
 def _words(column: Column) -> ColumnPlan:
     """Return the plan of a string column: one-hot encoded, an id, or ignored."""
-    profile, said = column.profile, column.said
+    profile, specified = column.profile, column.specified
     spelled = _gaps_as_categories(column)
     words = tuple(sorted({*profile.strings, *spelled}))
-    wanted = said.kind is not None or column.named
-    if said.words:
-        return column.plan("word", "its categories are known", words=said.words)
-    if wanted and len(words) <= MOST:
+    wanted = specified.kind is not None or column.named
+    if specified.words:
+        return column.plan("word", "its categories are known", words=specified.words)
+    if wanted and len(words) <= MAX_ONE_HOT:
         _refuse_word_or_gap(column, words)
         return column.plan("word", "as requested", words=words)
     if wanted:
         raise column.error(
-            f"the column {column.name!r} is not a number and holds more than {MOST} different "
-            "values, too many for one-hot encoding",
+            f"the column {column.name!r} is not a number and holds more than {MAX_ONE_HOT} "
+            "different values, too many for one-hot encoding",
             _either("merge rare categories", _add(column.otherwise(is_suggested=True))),
         )
     if profile.unique and profile.cells >= 5:
         return column.plan("id", "each row has a different string")
-    if len(words) > MOST:
+    if len(words) > MAX_ONE_HOT:
         long = profile.length > 40 * profile.words
-        return column.plan("text" if long else "drop", f"it has more than {MOST} different words")
+        return column.plan(
+            "text" if long else "drop", f"it has more than {MAX_ONE_HOT} different words"
+        )
     if profile.missing > profile.cells and not spelled:
         text = max(profile.gaps, key=profile.gaps.__getitem__)
-        what = f"missing values ({text!r})" if text else "missing" if said.missing else "empty"
+        what = f"missing values ({text!r})" if text else "missing" if specified.missing else "empty"
         return column.plan("drop", f"most of its cells are {what}")
     _refuse_word_or_gap(column, words)
     return column.plan("word", f"it has {len(words)} different words", words=words)
@@ -471,14 +478,14 @@ def _gaps_as_categories(column: Column) -> set[str]:
     profile = column.profile
     if _are_signs(profile):
         return {"-"}
-    if column.said.kind == "class":
+    if column.specified.kind == "class":
         return class_spellings(profile)
     # Programs write NaN or nan. Among strings in the same case, these are a code and a name.
     cases = {"NAN": str.isupper, "Nan": str.istitle}
     spelled = {t for t in cases.keys() & profile.gaps if all(map(cases[t], profile.strings))}
     for text in _WORD_OR_GAP & class_spellings(profile):
         is_majority = 2 * profile.gaps[text] > profile.cells + profile.missing
-        if is_majority and (column.imputes or len(profile.gaps) == 1) and not column.said.kind:
+        if is_majority and (column.imputes or len(profile.gaps) == 1) and not column.specified.kind:
             spelled.add(text)
     return spelled
 
@@ -495,9 +502,9 @@ def _refuse_word_or_gap(column: Column, words: Collection[str]) -> None:
 # --- labels ---
 def _label(column: Column) -> ColumnPlan:
     """Return the plan of a label column: a continuous target, class indices or class names."""
-    profile, said = column.profile, column.said.kind
+    profile, specified = column.profile, column.specified.kind
     numbers = profile.plain + profile.written
-    if said == "word" or not numbers or (said == "class" and numbers < profile.cells):
+    if specified == "word" or not numbers or (specified == "class" and numbers < profile.cells):
         return _classes(column)
     if "infinite" in profile.first:
         remedy = "correct that label, or remove that line"
@@ -512,12 +519,12 @@ def _label(column: Column) -> ColumnPlan:
         )
     units = [unit for unit in profile.units if not unit.startswith(TIMES)]
     are_codes = not all(map(_MONEY.fullmatch, units)) and len(profile.strings) <= FEW
-    if (said is None and are_codes) or (said == "class" and profile.written):
+    if (specified is None and are_codes) or (specified == "class" and profile.written):
         return _classes(column)
-    if said == "class":
+    if specified == "class":
         return _numbered_classes(column)
     is_grouped = profile.grouped and form_of_numbers(column) == COMMA
-    if said == "number" or profile.written or not profile.whole or is_grouped:
+    if specified == "number" or profile.written or not profile.whole or is_grouped:
         return _numbers(column._replace(named=True))
     _refuse_marks(column)
     low, high = profile.extent
@@ -547,9 +554,9 @@ def _classes(column: Column) -> ColumnPlan:
 
 def _numbered_classes(column: Column) -> ColumnPlan:
     """Return the plan of an integer label: class indices if they are 0..n-1, else class names."""
-    values, said = column.profile.values, column.said
+    values, specified = column.profile.values, column.specified
     # A trained model's plan (`why` is set) fixes the numbering, whichever classes this file has.
-    are_indices = not said.words if said.why else values == list(range(len(values)))
+    are_indices = not specified.words if specified.why else values == list(range(len(values)))
     if are_indices:
         return column.plan("class", "as requested")
     words = tuple(f"{value:.0f}" if value == round(value) else f"{value:g}" for value in values)
@@ -585,6 +592,6 @@ def why_measured(name: str, profile: Profile, *, in_series: bool) -> str:
         steps = (high - low) / np.gcd.reduce(np.diff(profile.values).astype(np.int64))
         if 2 * count > steps or np.mean(rows < 3) >= 0.25:
             return f"only {count:,} of the integers from 0 to {high:,.0f} occur"
-    is_many = count > FEW if in_series else count > MOST and not _TARGET.fullmatch(name)
+    is_many = count > FEW if in_series else count > MAX_ONE_HOT and not _TARGET.fullmatch(name)
     are_indices = low <= 1 and high - low < count and is_balanced
     return f"it has {count:,} different integers" if is_many and not are_indices else ""

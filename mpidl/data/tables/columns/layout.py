@@ -19,7 +19,7 @@ from mpidl.data.tables.columns.choice import ColumnRoles
 from mpidl.data.tables.columns.encoding import Fields, check_labels, make_slots
 from mpidl.data.tables.columns.kinds import (
     FEW,
-    MOST,
+    MAX_ONE_HOT,
     Column,
     DecimalMarks,
     class_spellings,
@@ -110,7 +110,7 @@ class Planner(NamedTuple):
             with collect_error(errors):
                 self._check_feature(name, plans[name])
         if errors:
-            raise combine_errors(errors[:MOST])
+            raise combine_errors(errors[:MAX_ONE_HOT])
         if not features and not (labels and self.roles.plan.series):  # past labels are features
             raise DataError(
                 "has no other column that can be a feature" if labels else "has no features",
@@ -141,39 +141,41 @@ class Planner(NamedTuple):
         return plans
 
     def _decide(self, name: str, arrays: Sequence[str] = ()) -> ColumnPlan:
-        said = self.choice.of(name)
+        specified = self.choice.of(name)
         if name in arrays:
-            return ColumnPlan(said.kind or "number", why="it holds lists")
+            return ColumnPlan(specified.kind or "number", why="it holds lists")
         if name not in self.profiles:
-            why = "as requested" if said.kind == "drop" else "the model does not need it"
-            return ColumnPlan(said.kind or "drop", why=why)
+            why = "as requested" if specified.kind == "drop" else "the model does not need it"
+            return ColumnPlan(specified.kind or "drop", why=why)
         if name in self.counters:
             return ColumnPlan("drop", why="it numbers the rows")
         named = name in self.choice.features
         is_label = name in self.choice.labels
         profile = self.profiles[name]
         if name in self.choice.learned and not profile.cells and self.roles.missing:
-            return structs.replace(said, kind=said.kind or "number", why="it has no values")
+            return structs.replace(
+                specified, kind=specified.kind or "number", why="it has no values"
+            )
         series = self.roles.plan.series
         is_time = series is not None and name in series.order
         if is_time and profile.stamps and profile.plain == profile.cells:
-            said = structs.replace(said, kind=said.kind or "date")
+            specified = structs.replace(specified, kind=specified.kind or "date")
         imputes = self.roles.missing and not self.roles.defers_gaps
         try:
             plan = decide(
-                Column(name, profile, said, is_label, named, self.where, self.marks, imputes)
+                Column(name, profile, specified, is_label, named, self.where, self.marks, imputes)
             )
         except DataError:
-            is_unused = said.role == "other" or (self.choice.features and not named)
+            is_unused = specified.role == "other" or (self.choice.features and not named)
             if not is_unused or is_label or name in self.choice.series:
                 raise
             plan = ColumnPlan("drop", why="it is not needed, and its type is ambiguous")
         if is_time and plan.kind != "date" and profile.words:  # strings do not sort by time
             raise not_a_time(profile.first["word"], name, self.where)
-        is_guess = is_label and plan.kind == "class" and not (said.kind or plan.words)
+        is_guess = is_label and plan.kind == "class" and not (specified.kind or plan.words)
         if is_guess and (why := why_measured(name, profile, in_series=series is not None)):
             plan = structs.replace(plan, kind="number", why=why)
-        if plan.form == _MONTHS and profile.plain and not said.kind and series is None:
+        if plan.form == _MONTHS and profile.plain and not specified.kind and series is None:
             plan = structs.replace(plan, kind="number", form=None, why="all cells are numbers")
         unit = plan.unit or (self.units.get(name) if plan.kind == "number" else None)
         return structs.replace(plan, unit=unit) if unit else plan
@@ -345,7 +347,7 @@ def _other_reading(plan: ColumnPlan, profile: Profile) -> str:
     if plan.unit == SCALED:
         unit = "; if it is a unit, add --read NAME=number" if len(profile.units - {""}) == 1 else ""
         return f", and the letter is a multiplier{unit}"
-    if not (plan.unit or "").isalpha() or len(profile.strings) > MOST:
+    if not (plan.unit or "").isalpha() or len(profile.strings) > MAX_ONE_HOT:
         return ""
     return ", and the unit is dropped; if they are categories, add --read NAME=word"
 
@@ -356,7 +358,7 @@ def _feature_word(profile: Profile) -> str:
         return ""
     if profile.plain + profile.written == profile.cells:
         return "number"
-    return "word" if len(profile.strings) <= MOST else ""
+    return "word" if len(profile.strings) <= MAX_ONE_HOT else ""
 
 
 def group_notes(notes: Iterable[tuple[str, str]]) -> tuple[str, ...]:

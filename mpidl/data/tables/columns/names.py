@@ -18,7 +18,7 @@ def unit_in(name: str) -> str:
 
 
 def match_names(
-    names: Sequence[str], known: Mapping[str, str], said: Mapping[str, str]
+    names: Sequence[str], known: Mapping[str, str], specified: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the renames that map a file's column names to known names.
 
@@ -26,10 +26,14 @@ def match_names(
 
     Args:
         known: The unit of each known column; "" if unknown.
-        said: The user's renames, which take precedence.
+        specified: The user's renames, which take precedence.
     """
     present = set(names)
-    renames = {name: said[name] for name in names if name in said and said[name] not in present}
+    renames = {
+        name: specified[name]
+        for name in names
+        if name in specified and specified[name] not in present
+    }
     wanted = _by_plain(n for n in known if n not in present and n not in renames.values())
     free = _by_plain(n for n in names if n not in known and n not in renames) if wanted else {}
     for plain, targets in wanted.items():

@@ -57,14 +57,14 @@ class TableHeader:
 def find_header(
     text: str,
     dialect: Dialect,
-    said: bool | None = None,
+    specified: bool | None = None,
     expected: Collection[str] = (),
     first: int | None = None,
 ) -> TableHeader:
     """Detect the header in the first lines of a file.
 
     Args:
-        said: Whether the first row names the columns; None to detect it.
+        specified: Whether the first row names the columns; None to detect it.
         expected: Column names that the user has given.
         first: Index of the first row below the titles; None to detect it.
     """
@@ -73,14 +73,16 @@ def find_header(
         rows.extend(row for row in dialect.rows(text, strict=False) if row[1])
     rows = [row for row in rows if not dialect.is_doubtful(row[1])]
     if first is None:
-        first = 0 if said is False else _first(rows, dialect, expected)
-    names, below = _names(rows, first, dialect, expected) if said is None else (None, first)
+        first = 0 if specified is False else _first(rows, dialect, expected)
+    names, below = _names(rows, first, dialect, expected) if specified is None else (None, first)
     titles = rows[: first - (below == first and names is not None)]
     notes = note_skipped([" ".join(cells) for _, cells in titles], "above the table")
-    commented = _commented(text, rows, first, dialect) if said is None and names is None else []
+    commented = (
+        _commented(text, rows, first, dialect) if specified is None and names is None else []
+    )
     if commented:
         names = commented[0]
-    if said and rows:
+    if specified and rows:
         names, below = _fit(rows[first][1], dialect.width), first + 1
     if names is None:
         if first and len(rows[first - 1][1]) > 1:  # no title: a row that is too long or too short
@@ -88,7 +90,7 @@ def find_header(
         lines = rows[first - 1][0] if first else 0
         note = "the first line is not a header: the columns are named column1 to "
         note += f"column{dialect.width} (--header if it is one)"
-        shown = () if said is False else (note,)
+        shown = () if specified is False else (note,)
         return TableHeader(("",) * dialect.width, lines, False, notes=(*notes, *shown))
     names = tuple(normalize("NFC", name.strip()) for name in names)
     extra, units = _units(names, rows[below : below + FEW], dialect)

@@ -65,23 +65,25 @@ OPEN = TextHints()
 _LEAST, _MOSTLY, _NUMBERS = 3, 0.9, {",": 0.25, " ": 0.5}
 
 
-def open_rows(path: Path, said: TextHints) -> TextRows:
+def open_rows(path: Path, specified: TextHints) -> TextRows:
     """Detect a text file's format, and return a `TextRows` that reads its rows on demand.
 
     Raises:
         DataError: The file is unreadable or empty.
     """
-    plan = said.lines
-    text = open_bytes(path, plan.sheet, said.expected)
+    plan = specified.lines
+    text = open_bytes(path, plan.sheet, specified.expected)
     raw = _head(text, max(plan.skip_rows or 0, plan.header_row or 0) + SAMPLE)
     tail_bytes = 2 * ((plan.skip_footer or 0) + _FEW) * max([*map(len, raw), 1000])
-    return detect_rows(text, raw, said, min(tail_bytes, 2 * LONGEST))
+    return detect_rows(text, raw, specified, min(tail_bytes, 2 * LONGEST))
 
 
-def detect_rows(text: TextBytes, raw: list[bytes], said: TextHints, tail_bytes: int) -> TextRows:
+def detect_rows(
+    text: TextBytes, raw: list[bytes], specified: TextHints, tail_bytes: int
+) -> TextRows:
     """Detect the format of a text from its first lines `raw` and its last `tail_bytes` bytes."""
     path = text.path
-    plan, encoding = said.lines, said.encoding or "utf-8"
+    plan, encoding = specified.lines, specified.encoding or "utf-8"
     named, size = plan.header_row or 0, text.size
     above = max(plan.skip_rows or 0, named)
     footer = plan.skip_footer or 0
@@ -100,31 +102,36 @@ def detect_rows(text: TextBytes, raw: list[bytes], said: TextHints, tail_bytes: 
         kept = (n for n in (*range(named)[-1:], *range(above, len(raw))) if offsets[n] < stop)
         return [raw[n].decode(encoding, "replace") for n in kept]
 
-    separator = "," if text.is_workbook else said.separator or (told[1] if told else "")
+    separator = "," if text.is_workbook else specified.separator or (told[1] if told else "")
     dialect = find_dialect(
-        sample(footer), separator, {"none": ""}.get(plan.comment or "", plan.comment), said.quoted
+        sample(footer),
+        separator,
+        {"none": ""}.get(plan.comment or "", plan.comment),
+        specified.quoted,
     )
     footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
-    header = _find_header(sample(footer), dialect, said, path)
+    header = _find_header(sample(footer), dialect, specified, path)
     lines = above + header.lines - bool(named)
-    if said.encoding is None and is_windows(b"".join(raw[:lines])):
+    if specified.encoding is None and is_windows(b"".join(raw[:lines])):
         return note_windows(
-            detect_rows(text, raw, structs.replace(said, encoding=WINDOWS), tail_bytes)
+            detect_rows(text, raw, structs.replace(specified, encoding=WINDOWS), tail_bytes)
         )
     if (
-        said.has_text
+        specified.has_text
         and dialect.counted
-        and _begins_with_text(sample(footer), dialect, header, said)
+        and _begins_with_text(sample(footer), dialect, header, specified)
     ):
         dialect = replace(dialect, counted=False, strict=plan.comment not in (None, "none"))
         footer = count_remarks(tail, dialect) if plan.skip_footer is None else footer
     rows = TextRows(text, dialect, header, encoding, offsets[lines], lines, end, size)
     if plan.skip_footer is None:
-        footer += count_summaries(rows, tail[: len(tail) - footer], has_text=said.has_text)
+        footer += count_summaries(rows, tail[: len(tail) - footer], has_text=specified.has_text)
     upper = [line.decode(encoding, "replace") for line in raw[bool(told) : above]]
     lower = [line for _, line in tail[len(tail) - footer :]]
-    _check_inherited(rows, said, "skip_rows", upper[named:] if named or not header.named else [])
-    _check_inherited(rows, said, "skip_footer", lower)
+    _check_inherited(
+        rows, specified, "skip_rows", upper[named:] if named or not header.named else []
+    )
+    _check_inherited(rows, specified, "skip_footer", lower)
     del upper[named - 1 - bool(told) : named - bool(told) if named else 0]
     notes = (*text.notes, *note_skipped(upper, "at the top"), *header.notes)
     header = replace(header, notes=(*notes, *note_skipped(lower, "below the table")))
@@ -133,30 +140,30 @@ def detect_rows(text: TextBytes, raw: list[bytes], said: TextHints, tail_bytes: 
 
 
 def _begins_with_text(
-    lines: Sequence[str], dialect: Dialect, header: TableHeader, said: TextHints
+    lines: Sequence[str], dialect: Dialect, header: TableHeader, specified: TextHints
 ) -> bool:
     """Return whether a first column whose cells begin with digits holds text, such as "5 stars"."""
     cells = [cell for line in lines[header.lines :] for cell in dialect.cells(line)[:1]]
     cells = [cell for cell in cells if cell[:1].isdigit()]
     if 2 * sum(map(dialect.is_number, cells)) >= len(cells):
         return False
-    is_named = header.names[0].lower() in map(str.lower, said.expected)
+    is_named = header.names[0].lower() in map(str.lower, specified.expected)
     return is_named or 4 * sum(_WORD.search(cell) is not None for cell in cells) > len(cells)
 
 
 def _find_header(
-    lines: Sequence[str], dialect: Dialect, said: TextHints, path: Path
+    lines: Sequence[str], dialect: Dialect, specified: TextHints, path: Path
 ) -> TableHeader:
     """Return the header, which is the first of `lines` if the user has given its line number."""
-    if not said.lines.header_row:
-        return find_header("".join(lines), dialect, said.header, said.expected)
+    if not specified.lines.header_row:
+        return find_header("".join(lines), dialect, specified.header, specified.expected)
     first = "".join(lines[:1])
     if dialect.is_skipped(first):
         first = first.replace(dialect.comment, " " * len(dialect.comment), 1)
     names = dialect.cells(first)
     if not any(names) or any(names[dialect.width :]) or len(names) < dialect.width - 1:
         raise DataError(
-            f"line {said.lines.header_row} ({first.strip()[:40]!r}) must name {dialect.width} "
+            f"line {specified.lines.header_row} ({first.strip()[:40]!r}) must name {dialect.width} "
             f"columns, but has {len(names)} cell(s)",
             file=path,
             option="--header-row",
@@ -165,14 +172,17 @@ def _find_header(
     return find_header("".join([first, *lines[1:]]), dialect, True, first=0)
 
 
-def _check_inherited(rows: TextRows, said: TextHints, key: str, skipped: Sequence[str]) -> None:
+def _check_inherited(
+    rows: TextRows, specified: TextHints, key: str, skipped: Sequence[str]
+) -> None:
     """Reject an option of the training data that would skip what may be a sample in this file."""
     option = f"--{key.replace('_', '-')}"
     for cells in map(
-        rows.dialect.cells, skipped if key in said.inherited and getattr(said.lines, key) else ()
+        rows.dialect.cells,
+        skipped if key in specified.inherited and getattr(specified.lines, key) else (),
     ):
         if len(cells) == rows.dialect.width and any(map(rows.dialect.is_number, cells)):
-            given = f"{option} {getattr(said.lines, key)}"
+            given = f"{option} {getattr(specified.lines, key)}"
             raise DataError(
                 f"the training data were read with {given}, which would skip the row "
                 f"{' '.join(cells)[:60]!r}",

@@ -70,7 +70,7 @@ class ScannedRows(msgspec.Struct):
 
 
 def scan_text(
-    path: Path, said: TextHints, context: Context | None
+    path: Path, specified: TextHints, context: Context | None
 ) -> tuple[TextRows, list[RowBlock]]:
     """Open a file and locate its blocks of rows. Collective if `context` is given.
 
@@ -78,11 +78,11 @@ def scan_text(
         DataError: A row is malformed, or the file is not text.
     """
     with together(context, "opening a table"):
-        rows = open_rows(path, said)
+        rows = open_rows(path, specified)
     scans = _scan(rows, context)
     may_be_windows = all(scan.windows and not scan.letters for scan in scans)
-    if said.encoding is None and may_be_windows and any(scan.wrong for scan in scans):
-        rows, blocks = scan_text(path, structs.replace(said, encoding=WINDOWS), context)
+    if specified.encoding is None and may_be_windows and any(scan.wrong for scan in scans):
+        rows, blocks = scan_text(path, structs.replace(specified, encoding=WINDOWS), context)
         return note_windows(rows), blocks
     if rows.dialect.aligned and any(scan.problem for scan in scans):  # perhaps an empty cell
         rows = replace(rows, dialect=replace(rows.dialect, spans=rows.dialect.aligned))
@@ -323,7 +323,7 @@ class TextTable(TableFile):
 
 
 def open_text(
-    paths: Sequence[Path], context: Context | None = None, said: TextHints = OPEN
+    paths: Sequence[Path], context: Context | None = None, specified: TextHints = OPEN
 ) -> TextTable:
     """Open text files with the same columns as one table. Collective if `context` is given.
 
@@ -333,7 +333,7 @@ def open_text(
     parts: list[TextFile] = []
     slots: list[PlacedBlock] = []
     for path in paths:
-        rows, blocks = scan_text(path, said, context)
+        rows, blocks = scan_text(path, specified, context)
         label = f" of {path.name}" if len(paths) > 1 else ""
         parts.append(TextFile(rows, _columns(rows, blocks, parts[0] if parts else None), label))
         lines = rows.lines
@@ -342,7 +342,7 @@ def open_text(
             lines += block.lines
         if not sum(block.rows for block in blocks):
             raise _empty(rows)
-        said = structs.replace(said, expected=tuple(parts[0].columns))
+        specified = structs.replace(specified, expected=tuple(parts[0].columns))
     first = parts[0].rows
     units = {name: unit for name, unit in first.header.units.items() if name in parts[0].columns}
     notes = dict.fromkeys(note for part in parts for note in part.rows.header.notes)

@@ -27,7 +27,7 @@ from mpidl.nn.torch.convert.trace import BATCH, MOVES, Tensor, TracedCall, flat
 from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
 
 LOOKUPS = {"embedding", "index", "index_select", "repeat"}
-MOST_AXES = 3  # maximum number of spatial axes of a convolution
+MAX_AXES = 3  # maximum number of spatial axes of a convolution
 
 
 def _same_sizes(first: Shape, second: Shape) -> bool:
@@ -63,11 +63,7 @@ def multiply(x: TracedOperation) -> Counterpart:
     if is_random(factor):
         return _stochastic_depth(x, name, factor)
     shape = x.call.rows
-    if (
-        _parameter(factor) is not None
-        and x.rows(name) == shape
-        and 2 <= len(shape) <= 1 + MOST_AXES
-    ):
+    if _parameter(factor) is not None and x.rows(name) == shape and 2 <= len(shape) <= 1 + MAX_AXES:
         size = _size_of(factor)
         sizes = (*(1,) * (len(shape) - len(size)), *size)[-len(shape) :]
         wide = [axis for axis, length in enumerate(sizes) if length != 1]

@@ -20,7 +20,7 @@ from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import parse_result
 from mpidl.step import StepContext
 
-MOST_SAMPLES = 12
+MAX_SAMPLES = 12
 PARAMETERS = 4  # the last ones, whose gradients take little of a backward pass
 TOLERANCE = 1e-3  # relative; 50 times as much with mixed precision
 
@@ -44,7 +44,7 @@ class SplitProbe:
     def run(self, context: Context) -> None:
         """Warn if the loss depends on the split. The module's state is preserved. Collective."""
         layer, parts = self._layer, max(self._train.micro_batches, context.size)
-        size = min(MOST_SAMPLES, self._train.global_batch // parts)
+        size = min(MAX_SAMPLES, self._train.global_batch // parts)
         if parts == 1 or size < 2:
             return
         # With ZeRO stage 3, a rank that fails must still serve its shards to the others.

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.data.formats import open_source
-from mpidl.data.tables.columns.kinds import MOST
+from mpidl.data.tables.columns.kinds import MAX_ONE_HOT
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
@@ -49,12 +49,12 @@ def test_missing_words_are_missing_values(table: Path) -> None:
 
 
 def test_a_column_of_very_many_words_is_left_out(table: Path) -> None:
-    rows = [f"name {row},{row},{'ab'[row % 2]}" for row in range(MOST + 1)]
+    rows = [f"name {row},{row},{'ab'[row % 2]}" for row in range(MAX_ONE_HOT + 1)]
     table.write_text("\n".join(["who,size,kind", *rows]))
     source = open_source([table], "kind")
     assert source.fields["features"].columns == ("size",)
     assert any("'who'" in note for note in source.notes)
-    with raises(DataError, match=str(MOST), column="who"):
+    with raises(DataError, match=str(MAX_ONE_HOT), column="who"):
         open_source([table], "kind", features=["who", "size"])
 
 

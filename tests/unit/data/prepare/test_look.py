@@ -86,8 +86,8 @@ def test_no_more_is_read_than_is_allowed(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_labels_beyond_counting() -> None:
     found = FieldValues(classes={})
-    found.add(np.arange(look.MOST_CLASSES + 1))
-    assert found.classes is None and found.moments.count == [look.MOST_CLASSES + 1]
+    found.add(np.arange(look.MAX_CLASSES + 1))
+    assert found.classes is None and found.moments.count == [look.MAX_CLASSES + 1]
 
 
 def test_a_read_that_fails_is_noted_with_what_was_seen() -> None:

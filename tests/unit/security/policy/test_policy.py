@@ -16,7 +16,7 @@ from mpidl.errors import ConfigError, DataError, SecurityError
 from mpidl.security.identity.subject import Subject
 from mpidl.security.policy.access import load_policy, sign_policy, signature_file
 from mpidl.security.policy.policy import (
-    MOST_BYTES,
+    MAX_BYTES,
     OBJECTS,
     RIGHTS,
     ROLES,
@@ -194,7 +194,7 @@ BAD = {
     "a submitter that is none": (grant(more='submitters = ["A B"]'), "'A B'"),
     "a role's name that is none": ('[roles."A b"]\nrights = ["train"]\n', "roles"),
     "deep nesting": ("x = " + "[" * 5000 + "]" * 5000, "valid policy"),
-    "too large": ("#" * MOST_BYTES, "valid policy"),
+    "too large": ("#" * MAX_BYTES, "valid policy"),
 }
 
 

@@ -82,7 +82,7 @@ def test_a_token_that_was_accepted_is_not_forever(
             checked.verify(text, now() - HOUR)
     with pytest.raises(SecurityError, match="stale"):
         checked.verify(text, now() + timedelta(days=40))
-    monkeypatch.setattr(tokens, "MOST_KNOWN", 3)
+    monkeypatch.setattr(tokens, "MAX_KNOWN", 3)
     for _ in range(5):
         checked.verify(token(own_site), now())
     assert len(checked.known) <= 3
@@ -253,7 +253,7 @@ def test_no_bit_of_a_token_can_change(site: Site) -> None:
     for changed in flips(text):
         with pytest.raises(SecurityError):
             checked.verify(changed, now())
-    tail = jws.MOST_BYTES + 1
+    tail = jws.MAX_BYTES + 1
     for changed in (text[:-1], text + b"A", text * 2, b"", text.ljust(tail, b"A"), b"." * tail):
         with pytest.raises(SecurityError):
             checked.verify(changed, now())

@@ -55,7 +55,7 @@ def test_any_order_of_writes(keys: Path, writes: list[tuple[str, int, int]], mos
     model, rng = bytearray(), np.random.default_rng(0)
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         patch.setattr(Cipher, "encrypt_into", watched)
-        patch.setattr(sealed_writer, "MOST_PARTIAL", most)
+        patch.setattr(sealed_writer, "MAX_PARTIAL", most)
         path = Path(folder) / "file"
         writer = SealedWriter(path, sealing_keys.envelope_for(["alice"]))
         writer.start()
@@ -126,7 +126,7 @@ def test_a_write_that_fails_leaves_nothing_that_opens(
 def test_too_many_segments_written_again(
     tmp_path: Path, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sealed_writer, "MOST_REWRITTEN", 3)
+    monkeypatch.setattr(sealed_writer, "MAX_REWRITTEN", 3)
     writer = SealedWriter(tmp_path / "file", sealing_keys.envelope_for(["alice"]))
     writer.start()
     writer.write(bytes(10 * SEGMENT), 0)
