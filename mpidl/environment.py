@@ -198,6 +198,9 @@ SAVED = Variable(
     is_job_wide=True,
 )
 TRIAL = Variable("MPIDL_TRIAL", "", "internal: the plan of a trial of `mpidl check train.py`")
+DECRYPTED = Variable(
+    "MPIDL_DECRYPTED", "", "internal: a file that marks a launched job with an encrypted input"
+)
 COMMIT_STEPS = Variable(
     "MPIDL_COMMIT_STEPS",
     "0",

@@ -115,7 +115,7 @@ def _protect_captured_stderr() -> None:
 def _forget_encrypted_inputs() -> None:
     """Keep the files that one test has decrypted from deciding how the next one's are written."""
     if sealed := sys.modules.get("mpidl.storage.sealed"):
-        sealed.forget_inputs()
+        sealed._inputs.clear()
 
 
 @pytest.fixture(autouse="MPIDL_TEST_DEVICE" in os.environ)

@@ -5,6 +5,7 @@ scripts/document.py also generates scripts/slurm/train.sbatch with this module.
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -121,8 +122,8 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
         "@OVER@\n": "" if request.resubmits or script.kind == "train" else OVER,
         "@AGAIN@": again,
     }
-    for mark, piece in pieces.items():
-        text = text.replace(mark, piece)
+    # In one pass, because a user's path within a piece may look like a mark
+    text = re.sub("|".join(pieces), lambda mark: pieces[mark[0]], text)
     return render_head(scheduler, request, script) + text
 
 

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import traceback
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from mpidl.environment import DECRYPTED
 from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
-from mpidl.files import publish_new
+from mpidl.files import publish_new, sharedfs
 from mpidl.files.decoding import decode_json
 from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "ending.json"
+REDACTED = "the message is only in the job's output, because an input is encrypted"
 # Errors of gloo, NCCL and the TCPStore that mean that another rank has ended or hangs
 _PEER_LOST = re.compile(
     r"gloo.*(closed by peer|reset by peer|Broken pipe|Timed out waiting)|ncclRemoteError"
@@ -82,6 +85,26 @@ def format_failure(error: BaseException) -> str:
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(error), error, frames))
     return text.encode(errors="backslashreplace").decode()
+
+
+def redact_failure(error: BaseException) -> str:
+    """Return the text to store in place of an error's message, or "" if that may be stored.
+
+    The message may quote a sample after any rank or DataLoader worker has decrypted a file.
+    """
+    sealed = sys.modules.get("mpidl.storage.sealed")
+    is_marked = DECRYPTED.value and sharedfs.exists(Path(DECRYPTED.value))
+    if not (is_marked or (sealed and sealed.inputs_since(0))):
+        return ""
+    place = ""
+    if frames := traceback.extract_tb(error.__traceback__):
+        place = f" at {frames[-1].filename!r}, line {frames[-1].lineno}"
+    return f"{type(error).__name__}{place}: {REDACTED}"
+
+
+def summarize_failure(error: BaseException) -> str:
+    """Return the type and message of an error for a plaintext file of the run directory."""
+    return redact_failure(error) or f"{type(error).__name__}: {error}"
 
 
 def is_peer_lost(text: str) -> bool:

@@ -422,7 +422,7 @@ def observe(
 
 def _close_at_exit(observer: ScriptObserver) -> None:
     if (error := getattr(sys, "last_value", None)) is not None:
-        observer.close("error", f"{type(error).__name__}: {error}")
+        observer.close("error", ending.summarize_failure(error))
     observer.close("stopped" if observer.is_stopping else "finished")
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import io
+import json
 import os
 import shlex
 import signal
@@ -13,6 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec, module_from_spec
@@ -22,6 +24,7 @@ from typing import Any, NoReturn
 
 from mpidl.comm import launcher
 from mpidl.compat import differences
+from mpidl.environment import DECRYPTED
 from mpidl.errors import LOST, STOPPED, ConfigError, MpidlError, os_words
 from mpidl.launch import ending
 from mpidl.launch.ending import JobEnding
@@ -153,6 +156,7 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
         arguments = [*settings.arguments, *plan.arguments]
         if not settings.is_python:
             _run_program([settings.script, *arguments])
+        os.environ[DECRYPTED.name] = str(Path(plan.job, "decrypted").absolute())
         observer = ScriptObserver(
             Path(plan.job),
             rank,
@@ -279,6 +283,14 @@ def _was_stopped(observer: ScriptObserver, settings: ScriptLaunch) -> bool:
     return observer.is_stopping or by_mpidl or by_handler
 
 
+def _replace_error_file(message: str) -> None:
+    """Overwrite the traceback that PyTorch's `record` decorator has stored, if there is one."""
+    path = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))
+    with suppress(OSError):
+        if path.is_file():
+            path.write_text(json.dumps({"message": message}))
+
+
 def _fail(
     observer: ScriptObserver, error: BaseException, default_hook: Any, timeout: float
 ) -> NoReturn:
@@ -292,7 +304,10 @@ def _fail(
     reason = traceback.format_exception_only(cause)[-1].strip()
     frames = [frame for frame, _ in traceback.walk_tb(cause.__traceback__)]
     is_echo = ending.is_peer_lost(text)
-    observer.close("error", f"RankLostError: {reason}" if is_echo else reason, frames[-1])
+    if redacted := ending.redact_failure(cause):
+        _replace_error_file(redacted)
+    recorded = redacted or reason
+    observer.close("error", f"RankLostError: {recorded}" if is_echo else recorded, frames[-1])
     if isinstance(cause, OSError) and cause.filename == "/dev/tty":
         differences.TERMINAL.warn(cause.filename)
     if is_echo:
@@ -301,6 +316,8 @@ def _fail(
         text += f"another rank has ended or hangs; 'mpidl why {observer.run}' names it\n"
     text = f"{reason.splitlines()[0]} (exit status {status})\n{text.rstrip()}"
     failure = JobEnding(status, observer.rank, text)
+    if redacted:
+        failure = JobEnding(status, observer.rank, f"{redacted} (exit status {status})")
     if not ending.claim(observer.job / ending.NAME, failure):
         observer.follow(ending.read_job_ending(observer.job) or failure)
     logger.error(text, rank=observer.rank)

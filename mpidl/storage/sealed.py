@@ -6,12 +6,14 @@ This module needs no keys. It is the only part of `mpidl.storage` that `mpidl.se
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from itertools import count
 from pathlib import Path
 from threading import Lock
 
+from mpidl.environment import DECRYPTED
 from mpidl.errors import (
     CheckpointError,
     CollectiveError,
@@ -111,6 +113,15 @@ def record_input(recipients: tuple[Recipient, ...], path: object) -> None:
     """Record that an encrypted file with these recipients was opened."""
     with _lock:
         _inputs[recipients] = next(_clock), EncryptedInput(str(path), recipients)
+    if marker := DECRYPTED.value:
+        _mark_job(marker)
+
+
+@cache
+def _mark_job(marker: str) -> None:
+    """Notify the other processes of a launched job, which may receive the decrypted values."""
+    with suppress(OSError):
+        Path(marker).touch()
 
 
 def mark_inputs() -> int:
@@ -136,9 +147,3 @@ def redact_error(error: BaseException | None, mark: int = 0) -> str:
     places = (getattr(error, name, "") for name in ("setting", "option"))
     kind = ", ".join(filter(None, [type(error).__name__, *map(str, places)]))
     return f"the message is only in the job's output, because an input is encrypted ({kind})"
-
-
-def forget_inputs() -> None:
-    """Clear the record of decrypted files."""
-    with _lock:
-        _inputs.clear()

@@ -32,7 +32,7 @@ from mpidl.check.script.records import (
 from mpidl.environment import COMMIT_STEPS, SAVED, TRIAL, outside_job
 from mpidl.errors import ConfigError
 from mpidl.launch.checkpoints import choose_newest, fill_arguments
-from mpidl.launch.ending import read_ending
+from mpidl.launch.ending import REDACTED, read_ending
 from mpidl.launch.files.patterns import find_files
 from mpidl.log import logger
 
@@ -305,7 +305,7 @@ class ScriptTrial:
             time.sleep(0.05)
 
     def _describe_failure(self, folder: Path, status: int) -> str:
-        if ending := read_ending(folder / "run"):
+        if (ending := read_ending(folder / "run")) and REDACTED not in ending.text:
             text = f"rank {ending.rank}: {ending.text}"
         else:
             lines = (folder / "output").read_text(errors="replace").splitlines()

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from torch.optim import Optimizer
 
 from mpidl.accelerator.checksums import HostChecksums
+from mpidl.launch.ending import summarize_failure
 from mpidl.launch.observer import report_finding
 from mpidl.launch.steps import StepCounter, count_callers, host_learning_rate, parameter_groups
 from mpidl.launch.verify import fingerprints
@@ -141,7 +142,7 @@ class RestartVerifier:
             yield
         except Exception as error:
             if not (self._has_failed or self.rank):
-                report_finding(f"restarts are not verified: {type(error).__name__}: {error}")
+                report_finding(f"restarts are not verified: {summarize_failure(error)}")
             self._has_failed = True
             self.history.checkpoints.clear()
             self._on_change()

@@ -239,3 +239,8 @@ def test_a_chain_does_not_run_again_by_itself() -> None:
 if __name__ == "__main__":
     for each in SCHEDULERS:
         (STORED / f"{each}.sh").write_text(script(each))
+
+
+def test_a_path_that_looks_like_a_mark_is_kept() -> None:
+    odd = "/@AGAIN@/@SCRIPT@/@NOTES@.sh"
+    assert script("slurm", odd) == script("slurm").replace("/home/me/job.sh", odd)

@@ -85,6 +85,30 @@ def test_a_failure_gives_one_message(
     assert getattr(read_ending(Path("run")), "status", 0) == status
 
 
+QUOTES_A_SAMPLE = """
+import os, subprocess, sys
+decrypt = "from mpidl.storage.sealed import record_input; record_input((), 'data')"
+{}
+value = "secret".upper()
+with open(os.environ["TORCHELASTIC_ERROR_FILE"], "w") as file:
+    file.write(value)
+raise KeyError(value)
+"""
+
+
+@pytest.mark.parametrize(
+    "read",
+    ["exec(decrypt)", "subprocess.run([sys.executable, '-c', decrypt])"],
+    ids=["rank", "worker"],
+)
+def test_no_record_quotes_an_error_after_decryption(read: str) -> None:
+    Path("train.py").write_text(QUOTES_A_SAMPLE.format(read))
+    job = finish(start(1, "mpidl", "launch", "--run-dir=run", "--job-notes=notes", "train.py"))
+    assert job.status == 1 and "SECRET" in job.err
+    assert not [p for p in Path().rglob("*") if p.is_file() and b"SECRET" in p.read_bytes()]
+    assert has_line(Path("notes.ending").read_text(), "KeyError", "train.py", "line 8")
+
+
 def test_a_finished_run_is_reported_as_complete(capfd: pytest.CaptureFixture[str]) -> None:
     Path("train.py").write_text("from mpidl.launch import note_resume\nnote_resume(48)\n")
     assert main(["launch", "train.py"]) == 0

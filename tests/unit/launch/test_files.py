@@ -6,8 +6,10 @@ import multiprocessing
 import os
 import shlex
 import signal
+import struct
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -180,6 +182,27 @@ def test_a_save_replaces_only_a_plain_file_and_only_when_complete(fault):
             assert replace_safely("link.pt", write, str) == (not fault)
     assert path.read_text() == ("old" if fault else "new") and path.stat().st_mode & 0o777 == 0o640
     assert Path("link.pt").is_symlink() and not list(Path().glob(".mpidl*"))
+
+
+@pytest.mark.parametrize("reader", [None, 1234])
+def test_a_safe_save_does_not_inherit_the_acl_of_its_folder(reader: int | None) -> None:
+    def allow(path: Path, kind: str, user: int) -> None:
+        entries = [(1, 7, -1), (2, 4, user), (4, 4, -1), (16, 4, -1), (32, 0, -1)]
+        acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+        os.setxattr(path, f"system.posix_acl_{kind}", acl)
+
+    def read_permissions() -> object:
+        return path.stat().st_mode, {name: os.getxattr(path, name) for name in os.listxattr(path)}
+
+    path = Path("model.pt")
+    path.write_text("old")
+    with suppress(OSError):  # without ACLs, only the mode is compared
+        allow(Path(), "default", 65534)
+        if reader:
+            allow(path, "access", reader)
+    before = read_permissions()
+    assert replace_safely("model.pt", lambda name: Path(name).write_text("new"), str)
+    assert path.read_text() == "new" and read_permissions() == before
 
 
 KILLED = """
