@@ -19,19 +19,6 @@ UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
 LOST = 76  # exit status of a job that timed out waiting for a rank
 
-# What each exit status of `mpidl` means; docs/reference/commands.md lists them
-STATUSES = {
-    0: "success",
-    1: "an error, with one message on stderr; or `check`, `doctor`, `keys show`, `audit verify` "
-    "or `reproduce` has found a problem",
-    2: "invalid command line",
-    3: "`policy check`: not allowed",
-    STOPPED: "saved and stopped on a signal: continue with `train --resume`, or rerun `predict`",
-    LOST: "timed out waiting for other ranks, which the message lists",
-    130: "ended by Ctrl-C",
-    141: "broken pipe, as in `mpidl look DATA | head`",
-}
-
 
 class MpidlError(Exception):
     """Base of all errors that mpidl raises on purpose.

@@ -57,7 +57,7 @@ from mpidl.config import Config
 from mpidl.config.defaults import DEFAULTS
 from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
-from mpidl.errors import STATUSES
+from mpidl.errors import LOST, STOPPED
 from mpidl.migrations.opening import FORMATS
 from mpidl.options import Section, describe, documented, is_section
 from mpidl.registry import Choice, Selection
@@ -94,6 +94,19 @@ IMPLIED = {  # a run with one of these features also has the listed ones
     "closure": ["other_optimizer"],
 }
 SHARED = 3  # commands that have an argument in common, so that it is described once
+
+# What each exit status of `mpidl` means
+STATUSES = {
+    0: "success",
+    1: "an error, with one message on stderr; or `check`, `doctor`, `keys show`, `audit verify` "
+    "or `reproduce` has found a problem",
+    2: "invalid command line",
+    3: "`policy check`: not allowed",
+    STOPPED: "saved and stopped on a signal: continue with `train --resume`, or rerun `predict`",
+    LOST: "timed out waiting for other ranks, which the message lists",
+    130: "ended by Ctrl-C",
+    141: "broken pipe, as in `mpidl look DATA | head`",
+}
 
 
 def main() -> None:

@@ -29,6 +29,20 @@ ENTRY = re.compile(
 )
 
 
+def uses_tensor_cores(family: str) -> bool:
+    """Return whether a CUDA source includes mma.cuh, which needs compute capability 8.0."""
+    included: set[str] = set()
+    kernels.expand_includes((kernels.kernel_folder() / f"cuda/{family}.cu").read_text(), included)
+    return "mma.cuh" in included
+
+
+def element_types(family: str) -> tuple[str, ...]:
+    """Return the C types that the macro REAL can stand for in a CUDA source file."""
+    if uses_tensor_cores(family):
+        return ("float", "f16", "bf16")
+    return ("float", "f16", "bf16", "double")
+
+
 def compile_cubin(code: str, options: list[str]) -> tuple[bytes, str]:
     """Machine code and the compiler's log. Raises RuntimeError with the log."""
     from cuda.bindings import nvrtc
@@ -99,9 +113,9 @@ def tensor_table() -> str:
         "| --- | --- | --- | --- | --- | --- |",
     ]
     for family in kernels.cuda_families():
-        if not kernels.uses_tensor_cores(family):
+        if not uses_tensor_cores(family):
             continue
-        for real in kernels.element_types(family):
+        for real in element_types(family):
             stacked = ["-DWARPS=4"] * (family == "flash" and real != "float")  # as launched
             cubin, _, found = report(family, real, "sm_90", *COMMON, *stacked)
             products = tensor_instructions(cubin)
@@ -120,7 +134,7 @@ def table() -> str:
         "| --- | --- | --- | --- | --- |",
     ]
     for family in kernels.cuda_families():
-        if kernels.uses_tensor_cores(family):
+        if uses_tensor_cores(family):
             continue
         old, new = (report(family, "float", architecture)[2] for architecture in ("sm_80", "sm_90"))
         for name in sorted(new):

@@ -147,22 +147,6 @@ def expand_includes(text: str, included: set[str] | None = None) -> str:
     return _INCLUDE.sub(expand, text)
 
 
-def uses_tensor_cores(family: str) -> bool:
-    """Return whether a CUDA source includes mma.cuh, which needs compute capability 8.0."""
-    included: set[str] = set()
-    expand_includes(_read_cuda(f"{family}.cu"), included)
-    return "mma.cuh" in included
-
-
-def element_types(family: str) -> tuple[str, ...]:
-    """Return the C types that the macro REAL can stand for when a CUDA source file is compiled.
-
-    Tensor-core kernels do not support double.
-    """
-    short = ("float", "f16", "bf16")
-    return short if uses_tensor_cores(family) else (*short, "double")
-
-
 def cuda_families() -> list[str]:
     """Return the names of all CUDA source files, without suffix."""
     return sorted(path.stem for path in (kernel_folder() / "cuda").glob("*.cu"))

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from mpidl.performance.machine import Machine
     from mpidl.performance.step import Step, Work
 
+DDP_BUCKET_MIB = 25.0
 ONE_RANK_PER_NODE = (
     "the ranks per node are not given: one is assumed, so that every message crosses the network "
     "and no link is shared; give --ranks-per-node, or --machine with what "
@@ -118,7 +119,8 @@ class PlanCommand(Command, frozen=True):
         measured: Calibrate with a measured run: a run directory, or RANKS=MS with the time of a
             step in ms. Give one run on one node and one on two nodes, with the same batch size per
             rank. Replaces --compute-ms; a directory also supplies the model size and settings.
-        bucket_mib: Size of a gradient bucket in MiB, as in sync.bucket_mib, whose default is 4.
+        bucket_mib: Size of a gradient bucket in MiB. Give 4 to plan for the buckets that
+            `mpidl train` uses unless sync.bucket_mib is set.
         algorithm: All-reduce algorithm, as in sync.algorithm.
         zero_stage: ZeRO stage, as in sync.stage; 0 for the allreduce strategy.
         micro_batches: Micro-batches per step over all ranks, as in train.micro_batches.
@@ -140,7 +142,7 @@ class PlanCommand(Command, frozen=True):
     gradient_mb: Rate = 102.0
     compute_ms: Rate = 250.0
     measured: Annotated[tuple[str, ...], Flag(metavar="RUN|RANKS=MS")] = ()
-    bucket_mib: Rate = 25.0
+    bucket_mib: Rate = DDP_BUCKET_MIB
     algorithm: str = "auto"
     zero_stage: Annotated[Literal[0, 1, 2, 3], Flag(read=int)] = 0
     micro_batches: Positive = 4
@@ -213,6 +215,11 @@ def _plan_homogeneous(
     if not args.json:
         _print_plan(model, steps, ranges)
         print(f"\n{ACCURACY}")
+        if work.bucket_bytes == DDP_BUCKET_MIB * MIB:
+            logger.info(
+                f"this plan has buckets of {DDP_BUCKET_MIB:g} MiB, as in PyTorch's DDP; for those "
+                "that mpidl train uses by default, give --bucket-mib 4"
+            )
     if args.plot:
         title = f"{work.gradient_bytes / 1e6:g} MB of gradients, {1e3 * work.compute:.4g} ms"
         plot_plan(steps, args.plot, f"{title} of compute a step", ranges)

@@ -92,10 +92,17 @@ def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int
         if reduce:
             function(target, incoming, out=target)
         if on_round is not None:
-            sent = world[dest] if high > low else -1
-            received = world[source] if stop > start else -1
+            sent = _traced_peer(group, dest, high - low)
+            received = _traced_peer(group, source, stop - start)
             ended = time.monotonic_ns() if reduce else arrived
             on_round((group.key, group.count, sent, received, begun, arrived, ended))
+
+
+def _traced_peer(group: Group, peer: int, elements: int) -> int:
+    """Return a peer's rank in the job for a trace, or -1 if the message is empty."""
+    if elements > 0:
+        return group.world[peer]
+    return -1
 
 
 class _Execution:
@@ -110,9 +117,13 @@ class _Execution:
         self.group = group
         self.op = op
         self.tag = tag
-        self.reducer = Reducer(buffer, "sum", group.size) if op == MEAN else Reducer(buffer, op)
-        # MPI has no 16-bit floats
-        self.wire = buffer.view(np.uint16) if self.reducer.half else buffer
+        if op == MEAN:
+            self.reducer = Reducer(buffer, "sum", group.size)
+        else:
+            self.reducer = Reducer(buffer, op)
+        self.wire = buffer
+        if self.reducer.half:  # MPI has no 16-bit floats
+            self.wire = buffer.view(np.uint16)
         self.comm = group.comm
         self.MPI = mpi.load()
         self.pending: tuple[Exchange, Wait, Any] | None = None
@@ -168,7 +179,9 @@ class _Execution:
         most = min(transport.MAX_COUNT, TCP_EXCHANGE // itemsize)
         # A ring passes on the first half while the second arrives, so its links never run empty.
         is_halved = self.group.node_count > 2 and length * itemsize >= 4 * LARGE
-        return min(most, -(-length // 2)) if is_halved else most
+        if is_halved:
+            return min(most, -(-length // 2))
+        return most
 
     def _incoming(self, step: Exchange) -> tuple[Any, Any]:
         """Return the array that MPI receives into, and the array to reduce or None."""
@@ -181,7 +194,9 @@ class _Execution:
             return self.wire[start:stop], None
         self.turn ^= 1
         scratch = self.group.scratch(self.buffer, stop - start, self.turn)
-        return (scratch.view(np.uint16) if self.reducer.half else scratch), scratch
+        if self.reducer.half:
+            return scratch.view(np.uint16), scratch
+        return scratch, scratch
 
     def _exchange(self, step: Exchange) -> None:
         if self.pending is not None:
@@ -269,8 +284,8 @@ class _Timed(_Execution):
         now = time.monotonic_ns()
         dest, (low, high), source, (start, stop), _ = step
         group = self.group
-        sent = group.world[dest] if high > low else -1
-        received = group.world[source] if stop > start else -1
+        sent = _traced_peer(group, dest, high - low)
+        received = _traced_peer(group, source, stop - start)
         times = self._begun.popleft(), self._arrived or now, now
         self._on_round((group.key, group.count, sent, received, *times))
         self._arrived = 0

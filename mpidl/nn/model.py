@@ -50,12 +50,16 @@ class DescribedLayers(list[Layer]):
     def description(self, input_shape: tuple[int, ...]) -> Description | None:
         """Return the `Description`, or None if the layers or the input shape have changed."""
         same = tuple(self) == self._original and input_shape == self._description.input_shape
-        return self._description if same else None
+        if same:
+            return self._description
+        return None
 
 
 def describe_layers(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> Description | None:
     """Return the description of a built-in model, or None for any other layers."""
-    return layers.description(input_shape) if isinstance(layers, DescribedLayers) else None
+    if isinstance(layers, DescribedLayers):
+        return layers.description(input_shape)
+    return None
 
 
 # Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
@@ -172,7 +176,9 @@ class Model:
     ) -> None:
         ops, compute_dtype = _choose_types(ops, dtype, compute_dtype)
         all_layers = list(layers)
-        self.description = None if part else describe_layers(layers, tuple(input_shape))
+        self.description = None
+        if not part:  # a description stands for the whole model
+            self.description = describe_layers(layers, tuple(input_shape))
         parts = [range(len(all_layers))] if part is None else list(part)
         fuse(all_layers)
         declared, shapes = declare_layers(
@@ -264,7 +270,9 @@ class Model:
 
         That is the last layer, unless the last layer only stores the parameters of the loss.
         """
-        return self.layers[-2 if self.layers[-1].kind == LOSS else -1]
+        if self.layers[-1].kind == LOSS:
+            return self.layers[-2]
+        return self.layers[-1]
 
     def walk(self) -> Iterator[Layer]:
         """Yield all layers, including nested ones."""
@@ -311,7 +319,9 @@ class Model:
         y, get_steps = self._run_layers(layers, x, train=train, recomputes=recomputes)
         if not train:
             current.release()
-        reused = y if recomputes and y.flags.writeable else None
+        reused = None
+        if recomputes and y.flags.writeable:
+            reused = y
 
         def backward(dy: Array, ready: GradientsReady | None = None) -> Array | None:
             current.begin_backward()
@@ -322,7 +332,8 @@ class Model:
             # which the caller may have changed in place, even into that gradient.
             if recomputes or not getattr(dy.flags, "writeable", True):
                 dy = dy.copy()
-            output = None if reused is None else reused.copy()
+            if reused is not None:
+                output = reused.copy()
             try:
                 return self._propagate(get_steps(), dy, ready, start)
             finally:
@@ -414,22 +425,30 @@ class Model:
             if ready is not None and names is not None and not reports:
                 slots = self.parameters.slots
                 ready(slots[names[0]].start, slots[names[1]].stop)
-        return gradient if first or self.input_gradient else None
+        if first or self.input_gradient:
+            return gradient
+        return None
 
     def _prepare_input(self, x: Any, *, takes_ids: bool) -> Array:
         """Return `x` as a contiguous device array in the compute dtype, or as int64 ids."""
         xp = self.ops.xp
-        fields = self.layers[0].field_shapes if self.layers else None
+        fields = None
+        if self.layers:
+            fields = self.layers[0].field_shapes
         if isinstance(x, FieldBatch):
             compute_dtype = self.parameters.compute_dtype
-            return cast(Array, x) if fields else x.write_rows(xp.empty(x.shape, compute_dtype))
-        given: Array = x if isinstance(x, xp.ndarray) else self.ops.to_device(np.asarray(x))
+            if fields:
+                return cast(Array, x)
+            return x.write_rows(xp.empty(x.shape, compute_dtype))
+        given: Array = x
+        if not isinstance(x, xp.ndarray):
+            given = self.ops.to_device(np.asarray(x))
         if fields and given.shape[1:] == self.input_shape:
             return cast(Array, FieldBatch.of_rows(given, fields))
-        wanted = np.dtype(np.int64) if takes_ids else self.parameters.compute_dtype
-        kinds = "iu" if takes_ids else "fiub"
+        wanted, kinds, numbers = self.parameters.compute_dtype, "fiub", "real numbers"
+        if takes_ids:
+            wanted, kinds, numbers = np.dtype(np.int64), "iu", "integer ids"
         if given.dtype.kind not in kinds and given.dtype not in self.ops.half_types:
-            numbers = "integer ids" if takes_ids else "real numbers"
             raise ShapeError(
                 f"the model takes {numbers}, but got {given.dtype}",
                 where=f"layer {self.layers[0].name}",
@@ -457,7 +476,9 @@ def constant_weights(model: Model, *, unchanged: bool = False) -> AbstractContex
         model._packed = model.ops.make_weight_cache(*buffers)
     elif not unchanged:
         model._packed.clear()
-    return nullcontext() if model._packed is None else model._packed.selected()
+    if model._packed is None:
+        return nullcontext()
+    return model._packed.selected()
 
 
 def release_activations(model: Model) -> None:
@@ -521,7 +542,9 @@ def _trained(specs: Sequence[ParameterSpec]) -> list[str]:
 def _range(specs: Sequence[ParameterSpec]) -> tuple[str, str] | None:
     """Return the names of the first and last trainable parameter of a layer."""
     trained = _trained(specs)
-    return (trained[0], trained[-1]) if trained else None
+    if trained:
+        return (trained[0], trained[-1])
+    return None
 
 
 def _choose_types(
@@ -546,4 +569,6 @@ def _choose_types(
         raise BackendError(
             f"the {ops.name} backend cannot compute a {dtype} model in {compute}", remedy=remedy
         )
-    return (ops.rounding(compute), dtype) if compute in ops.factor_types else (ops, compute)
+    if compute in ops.factor_types:
+        return (ops.rounding(compute), dtype)
+    return (ops, compute)

@@ -98,9 +98,12 @@ class FlatParameters:
         self.slots, self.length, self.state_slots = layout.slots, layout.length, layout.state_slots
         zeros = ops.xp.zeros
         self.state: Array = zeros(layout.state_length, self.dtype)
-        copied = self.length if self.compute_dtype != self.dtype else 0
+        copied = frozen = 0
+        if self.compute_dtype != self.dtype:  # mixed precision computes with 16-bit copies
+            copied = self.length
+        if copied and layout.frozen:
+            frozen = layout.state_length
         self.copies: Array = zeros(copied, self.compute_dtype)
-        frozen = layout.state_length if copied and layout.frozen else 0
         self.frozen_copies: Array = zeros(frozen, self.compute_dtype)
         self._copied: dict[str, Array] = {}  # views, by parameter
         self._unused: dict[str, Array] = {}  # scratch gradients of frozen parameters
@@ -110,7 +113,9 @@ class FlatParameters:
         self.requests: Any = None
         self.external: Any = None
         self.tables = SparseTables(length=self.length)
-        length = 0 if self.on_demand else self.length
+        length = self.length
+        if self.on_demand:  # ZeRO stage 3 brings its own storage, and never holds all values
+            length = 0
         values, message = zeros(length, self.dtype), zeros(length + spare, self.dtype)
         self.untouched = True
         self.bindings: dict[str, Binding] = {}
@@ -174,8 +179,12 @@ class FlatParameters:
         slot = self.slots.get(name)
         if slot is None:
             slot = self.state_slots.get(name)
-            return self._copy(slot) if slot and slot.spec.has_copy else self.value(name)
-        return self._copy(slot) if slot.spec.has_copy else self.storage.value(slot)
+            if slot and slot.spec.has_copy:
+                return self._copy(slot)
+            return self.value(name)
+        if slot.spec.has_copy:
+            return self._copy(slot)
+        return self.storage.value(slot)
 
     def addend(self, name: str) -> Array:
         """Return the bias vector `name` in the dtype of activations."""
@@ -234,7 +243,9 @@ class FlatParameters:
             names: The parameters and state to initialize. None selects all.
         """
         self.untouched = False
-        for name in (*self.slots, *self.state_slots) if names is None else names:
+        if names is None:
+            names = (*self.slots, *self.state_slots)
+        for name in names:
             if not self.is_external(name):  # it has the values of its module's constructor
                 self.assign(name, self.ops.to_device(self.initial(name, seed)))
 
@@ -252,7 +263,7 @@ class FlatParameters:
 
     def initial(self, name: str, seed: int) -> NDArray[Any]:
         """Return the initial values of a parameter or state as a host array."""
-        slot = self.slots[name] if name in self.slots else self.state_slots[name]
+        slot = self.slots.get(name) or self.state_slots[name]
         spec = slot.spec
         host: NDArray[Any]
         if spec.draw is not None:
@@ -277,12 +288,16 @@ class FlatParameters:
     def tied_value(self, name: str) -> Array:
         """Return the `compute_value` of a tied parameter, or of its local copy."""
         copy = self.tied_copies.get(name)
-        return self.compute_value(name) if copy is None else copy.value
+        if copy is None:
+            return self.compute_value(name)
+        return copy.value
 
     def tied_gradient(self, name: str) -> Array:
         """Return the gradient that a tied layer accumulates into."""
         copy = self.tied_copies.get(name)
-        return self.gradient(name) if copy is None else copy.gradient
+        if copy is None:
+            return self.gradient(name)
+        return copy.gradient
 
     def is_shared(self, name: str) -> bool:
         """Return whether several local layers accumulate into the gradient of `name`."""

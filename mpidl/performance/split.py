@@ -29,7 +29,8 @@ from mpidl.step import passes_per_rank
 
 FASTEST_VARYING = ("tensor", "sequence", "pipeline", "expert", "data")
 
-BUCKET = 25 << 18  # elements per collective: the default bucket size
+# Longer buffers are priced as several collectives of this length (25 MiB of float32).
+MAX_ELEMENTS = 25 << 18
 
 
 class Links:
@@ -44,18 +45,18 @@ class Links:
         self._wait = machine.wait_us * 1e-6 / max(1, machine.ranks_per_node - 1)
         self._machines: dict[str, Machine] = {}
         self._known: dict[tuple[str, Kind, int, int], float] = {}
-        apart = 1
+        stride = 1
         for axis in FASTEST_VARYING:
             size = self.sizes[axis]
-            inside = max(1, min(size, machine.ranks_per_node // apart))
-            groups = max(1, min(machine.ranks_per_node, apart * size) // inside)
+            on_node = max(1, min(size, machine.ranks_per_node // stride))
+            groups = max(1, min(machine.ranks_per_node, stride * size) // on_node)
             self._machines[axis] = replace(
                 machine,
-                ranks_per_node=inside,
+                ranks_per_node=on_node,
                 bandwidth_gb_s=machine.bandwidth_gb_s / groups,
                 memory_gb_s=machine.memory_gb_s / groups,
             )
-            apart *= size
+            stride *= size
 
     def leaves_node(self, axis: str) -> bool:
         """Return whether the ranks of an axis span several nodes."""
@@ -83,11 +84,13 @@ class Links:
         size, machine = self.sizes[axis], self._machines[axis]
         if size == 1 or not elements:
             return 0.0
-        if kind == "pass":
-            remote, flows = self.leaves_node(axis), machine.ranks_per_node
-            return machine.message_seconds(elements * itemsize, remote, 1 if remote else flows)
-        if elements > BUCKET:  # buckets are sent sequentially
-            return elements / BUCKET * self.seconds(axis, kind, BUCKET, itemsize)
+        if kind == "send":
+            if self.leaves_node(axis):
+                return machine.message_seconds(elements * itemsize, True, 1)
+            # Within a node, all ranks send at once and share the memory bandwidth.
+            return machine.message_seconds(elements * itemsize, False, machine.ranks_per_node)
+        if elements > MAX_ELEMENTS:  # buckets are sent sequentially
+            return elements / MAX_ELEMENTS * self.seconds(axis, kind, MAX_ELEMENTS, itemsize)
         if kind == "sum":
             return price_all_reduce(machine, size, elements * itemsize, itemsize=itemsize).seconds
         if kind == "gather":
@@ -97,16 +100,21 @@ class Links:
     def sent(self, axis: str, kind: Kind, elements: float) -> float:
         """Return the minimum number of elements that a rank sends in one collective."""
         size = self.sizes[axis]
-        if kind == "pass":
-            return elements if size > 1 else 0.0
-        return elements * (size - 1) / size * (2 if kind == "sum" else 1)
+        if size == 1:
+            return 0.0
+        if kind == "send":
+            return elements
+        one_phase = elements * (size - 1) / size
+        if kind == "sum":  # a reduce-scatter and an all-gather
+            return 2 * one_phase
+        return one_phase
 
 
-CALL = 1e-5  # Python overhead in seconds per forward or backward pass of a layer
+CALL_SECONDS = 1e-5  # Python overhead in seconds per forward or backward pass of a layer
 # Fraction of a rank's idle time that is lost if ranks share cores. Other ranks compute meanwhile,
 # but MPI's busy polling takes some of their CPU time. Measured: 0 to 0.4.
 POLLING = 0.2
-REAL = 4  # bytes per element of parameters, gradients and optimizer state
+FLOAT_BYTES = 4  # bytes per element of parameters, gradients and optimizer state
 
 
 @dataclass(frozen=True)
@@ -253,6 +261,9 @@ class _Plan:
         replicas = mesh.data * mesh.expert
         self.micro_batches = passes_per_rank(job.micro_batches, replicas, round_up=job.rounds_up)
         self.samples = job.global_batch / replicas / self.micro_batches
+        self.state_shards = 1
+        if job.zero:  # every stage of ZeRO shards the optimizer's state and work
+            self.state_shards = mesh.data
 
     def estimate(self) -> MeshPlan:
         """Return the predicted time, memory use and communication volume."""
@@ -297,9 +308,9 @@ class _Plan:
         """
         ranks = self.mesh.data * self.mesh.model
         slower = 1 + self.job.spread * expected_slowest(ranks)
-        calls, rate = stage.layers * CALL, self.machine.gflops * 1e9
+        calls, rate = stage.layers * CALL_SECONDS, self.machine.gflops * 1e9
         moving = self.machine.reduce_seconds(self.samples * stage.activations * self.job.itemsize)
-        weights = self.machine.reduce_seconds(REAL * stage.parameters) / 3
+        weights = self.machine.reduce_seconds(FLOAT_BYTES * stage.parameters) / 3
         forward = self.samples * stage.forward / rate + moving + weights + calls
         backward = self.samples * stage.backward / rate + 2 * moving + 5 * weights + calls
         return slower * forward, slower * backward
@@ -325,7 +336,7 @@ class _Plan:
     def _between(self, elements: int) -> float:
         """Return the time to send the activations of a micro-batch to the next stage."""
         nbytes = math.ceil(self.samples * elements * self._wire)
-        return self.links.seconds("pipeline", "pass", nbytes, 1) + self.links.waiting("pipeline")
+        return self.links.seconds("pipeline", "send", nbytes, 1) + self.links.waiting("pipeline")
 
     def _simulate(
         self,
@@ -360,14 +371,16 @@ class _Plan:
         copy, and receives the gradients of that copy.
         """
         seconds = {axis: self.links.seconds(axis, "sum", n) for axis, n in self._sums(stage)}
-        hidden = self._compute(stage)[1] if self.links.leaves_node("data") else 0.0
-        copies = 2 * self.links.seconds("pipeline", "pass", stage.copies)
+        hidden = 0.0
+        if self.links.leaves_node("data"):
+            _, hidden = self._compute(stage)
+        copies = 2 * self.links.seconds("pipeline", "send", stage.copies)
         return sum(seconds.values()) - min(hidden, seconds["data"]) + copies
 
     def _update(self, stage: Stage) -> float:
         """Return the time of the optimizer step, which is memory-bound."""
-        local = stage.parameters / (self.mesh.data if self.job.zero else 1)
-        return self.machine.reduce_seconds(REAL * local * (1 + self.job.buffers))
+        local = stage.parameters / self.state_shards
+        return self.machine.reduce_seconds(FLOAT_BYTES * local * (1 + self.job.buffers))
 
     @property
     def _buffers(self) -> float:
@@ -380,12 +393,12 @@ class _Plan:
         """Return the memory use of the stage that needs the most."""
         per_stage = []
         for stage, kept in zip(self.stages, timeline.in_flight, strict=True):
-            state = REAL * stage.parameters * self.job.buffers
+            state = FLOAT_BYTES * stage.parameters * self.job.buffers
             elements = self.samples * (stage.activations + stage.inputs)
             per_stage.append(
                 Memory(
-                    REAL * (int(stage.parameters * self._buffers) + 2 * stage.copies),
-                    state // (self.mesh.data if self.job.zero else 1),
+                    FLOAT_BYTES * (int(stage.parameters * self._buffers) + 2 * stage.copies),
+                    state // self.state_shards,
                     int(elements * 2 * kept * self.job.itemsize),
                 )
             )
@@ -393,7 +406,7 @@ class _Plan:
 
     def _sent(self) -> dict[str, float]:
         """Return the bytes sent along each mesh axis by the pipeline stage that sends the most."""
-        every = []
+        per_stage = []
         for number, stage in enumerate(self.stages):
             sent = dict.fromkeys(vars(self.mesh), 0.0)
             passes = self.micro_batches * self.samples
@@ -402,13 +415,17 @@ class _Plan:
                 sent[message.axis] += times * self.links.sent(
                     message.axis, message.kind, message.elements
                 )
-            after = self.stages[number + 1].inputs if number + 1 < len(self.stages) else 0
-            sent["pipeline"] = self._wire * passes * (after + (stage.inputs if number else 0))
-            sent["pipeline"] += REAL * stage.copies
+            boundary = 0
+            if number + 1 < len(self.stages):  # activations go to the next stage
+                boundary += self.stages[number + 1].inputs
+            if number > 0:  # their gradients go to the previous stage
+                boundary += stage.inputs
+            sent["pipeline"] = self._wire * passes * boundary
+            sent["pipeline"] += FLOAT_BYTES * stage.copies
             for axis, elements in self._sums(stage):
-                sent[axis] += REAL * self.links.sent(axis, "sum", elements)
-            every.append(sent)
-        return max(every, key=lambda sent: sum(sent.values()))
+                sent[axis] += FLOAT_BYTES * self.links.sent(axis, "sum", elements)
+            per_stage.append(sent)
+        return max(per_stage, key=lambda sent: sum(sent.values()))
 
 
 provide_former_names(__name__)

@@ -41,7 +41,7 @@ from mpidl.parallel.samples import RankInGroup
 from mpidl.parallel.section import ParallelConfig
 from mpidl.parallel.sequence import DividedSamples
 
-Kind = Literal["sum", "gather", "all_to_all", "pass"]
+Kind = Literal["sum", "gather", "all_to_all", "send"]
 
 
 class LayerMessage(NamedTuple):
@@ -49,7 +49,7 @@ class LayerMessage(NamedTuple):
 
     Attributes:
         axis: The axis of the mesh whose ranks take part.
-        kind: "sum" (all-reduce), "gather" (all-gather), "all_to_all", or "pass" (point-to-point).
+        kind: "sum" (all-reduce), "gather" (all-gather), "all_to_all", or "send" (point-to-point).
         elements: Buffer length on each rank, for a full-length sample.
         forward: Number of such messages per forward pass.
         backward: Number of such messages per backward pass.
@@ -86,13 +86,13 @@ def _sequence_messages(layer: Layer, shape: Shape) -> Iterator[LayerMessage]:
         # In the backward pass, the gradients of the keys and values travel one additional hop.
         size = layer.attention.group.size
         heads = layer.group.size if isinstance(layer, DividedHeads) else 1
-        yield LayerMessage("sequence", "pass", 2 * inputs / heads, size - 1, 2 * size - 1)
+        yield LayerMessage("sequence", "send", 2 * inputs / heads, size - 1, 2 * size - 1)
     elif isinstance(layer, Halo):  # the size of a halo does not depend on the size of the shard
         directions = int(layer.before > 0) + int(layer.behind > 0)
         rows = (layer.before + layer.behind) / max(directions, 1)
         elements = rows * math.prod(shape[1:]) * layer.group.size
         yield LayerMessage(
-            "sequence", "pass", elements, directions, directions * layer.needs_input_gradient
+            "sequence", "send", elements, directions, directions * layer.needs_input_gradient
         )
     elif isinstance(layer, MeanOverParts):
         yield LayerMessage("sequence", "sum", math.prod(layer.output_shape(shape)), 1, 1)

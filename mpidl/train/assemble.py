@@ -1,4 +1,14 @@
-"""Builds the components of a run (data, model, strategy, optimizer, step) from its settings."""
+"""Builds the components of a run (data, model, strategy, optimizer, step) from its settings.
+
+A run has a standard step, with a task and a loss, or a custom step: a PyTorch module's own
+`training_step`. The two differ in the model, the feed and the step, and share everything else.
+
+Three groups of ranks appear here. Without model parallelism (`division` is None) they are equal.
+
+* `context`: all ranks of the run.
+* `data_ranks`: ranks that read different samples, and so split the global batch.
+* `replicas`: ranks that hold the same parameters, and so sum their gradients.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +142,9 @@ class Parts:
         """
         if self.ema is not None:
             return self.ema.applied()
-        return nullcontext() if isinstance(self.rate, Rates) else self.rate.applied()
+        if isinstance(self.rate, Rates):
+            return nullcontext()
+        return self.rate.applied()
 
 
 def assemble(
@@ -153,13 +165,23 @@ def assemble(
 
 def _constructing_for_run(config: Config, ranks: int) -> AbstractContextManager[None]:
     """Return a context in which a PyTorch module is constructed for training."""
-    is_flat = construction_options().conservative or config.parallel.divides_model
-    train, external = config.train, False if is_flat else None
-    is_sharded = config.sync.strategy == "zero" and getattr(config.sync.options, "stage", 0) == 2
-    choices = {"external": external, "shards_gradients": is_sharded, "frozen": config.model.frozen}
-    parts = max(ranks, train.micro_batches if train.sets_micro_batches else 1)
-    choices["samples"] = -(-train.global_batch // parts)
-    return constructing(seed=train.seed, precision=train.precision, trains=True, **choices)
+    train = config.train
+    external = None  # the module's size decides whether frozen weights stay outside the buffers
+    if construction_options().conservative or config.parallel.divides_model:
+        external = False
+    passes = ranks
+    if train.sets_micro_batches:
+        passes = max(ranks, train.micro_batches)
+    is_stage_2 = config.sync.strategy == "zero" and getattr(config.sync.options, "stage", 0) == 2
+    return constructing(
+        seed=train.seed,
+        precision=train.precision,
+        trains=True,
+        external=external,
+        shards_gradients=is_stage_2,
+        frozen=config.model.frozen,
+        samples=-(-train.global_batch // passes),
+    )
 
 
 def _assemble_all(config: Config, context: Context, observers: Observers, saved: int) -> Parts:
@@ -168,7 +190,9 @@ def _assemble_all(config: Config, context: Context, observers: Observers, saved:
     division = _divide_ranks(config, context)
     with _kernels_of_run(config, context):
         name, tf32 = config.backend.name, bool(config.backend.tf32)
-        make_task = None if has_step else partial(choose_task, data.train.manifest, config)
+        make_task = None
+        if not has_step:
+            make_task = partial(choose_task, data.train.manifest, config)
         sharding = partial(shard_modules, config, context)
         ops = create_model_ops(name, config.model, context, make_task, tf32=tf32, sharding=sharding)
         prepare_cublas(config.backend, ops)
@@ -210,12 +234,20 @@ def assemble_on(
 
     Args:
         connect: Builds the gradient synchronization strategy.
+        has_step: Whether the run has a custom step.
         saved: The `saved_micro_batches` of `assemble`.
     """
-    context = data.context
-    data_ranks = division.data_ranks if division else context
-    task, inputs, run = _build_model(config, data, division, ops, has_step=has_step)
-    model = inputs.model
+    context = data_ranks = replicas = data.context
+    if division is not None:
+        data_ranks, replicas = division.data_ranks, division.replicas
+    # Each part needs the one before: the model decides the micro-batches, the feed the number of
+    # steps, and the strategy which parameters the optimizer of this rank holds.
+    if has_step:
+        task, model = _build_custom_model(config, data, ops)
+    else:
+        task, model = _build_standard_model(config, data, division, ops)
+    run = _connect_model(config, model, division, context)
+    inputs = _build_inputs(config, data, task, model, division)
     config, reason = choose_micro_batches(config, model, data, has_step=has_step, saved=saved)
     teacher = private = None
     if config.task.distill.run:
@@ -226,26 +258,15 @@ def assemble_on(
         private = _prepare_privacy(config, data.train, teacher, context)
     plan, feed = _build_feed(config, data, inputs, data_ranks, private, teacher)
     run = _complete_run_info(run, plan, feed, context, division)
-    replicas = division.replicas if division else context
     select_sparse_tables(config, model, task, run)
     strategy = connect(config.sync, model.parameters, replicas, run)
     note_small_batch_norm(config.train, model, feed.local_micro_batches, context)
-    shares = None if division else choose_shares(plan, feed, strategy, context)
-    options = StepOptions(
-        micro_batches=feed.local_micro_batches,
-        clip_norm=config.optim.clip_norm,
-        scale_loss=config.train.precision == "float16",
-        graphs=config.backend.graphs,
-        seed=config.train.seed,
-        through=task.through_steps(model),
-        private=private,
-        queued=config.fault.mode == "off"
-        and config.train.shares != "measured"
-        and not config.optim.changes_momentum,  # a CUDA graph would keep the first momentum
-        ahead=not config.checkpoint.memory_steps,
-        timed=None if shares is None else shares.speedometer.time,
-    )
+    options = _choose_step_options(config, inputs, feed.local_micro_batches, private)
+    shares = None
+    if division is None:
+        shares = choose_shares(plan, feed, strategy, context)
     if shares is not None:
+        options = replace(options, timed=shares.speedometer.time)
         observers = (*observers, shares.speedometer)
     optimizer = build_run_optimizer(config, model, strategy, context)
     pieces = StepPieces(data, task, feed, strategy, optimizer, options, observers)
@@ -256,8 +277,38 @@ def assemble_on(
     _track_python_state(step, evaluator, private is not None)
     with context.fail_together("building the optimizer"):
         ema = build_ema(config, step, evaluator)
-    components = data, task, teacher, feed, step, rate, evaluator, shares, private, ema
-    return Parts(plan, *components, reason)
+    return Parts(
+        plan=plan,
+        data=data,
+        task=task,
+        teacher=teacher,
+        feed=feed,
+        step=step,
+        rate=rate,
+        evaluator=evaluator,
+        shares=shares,
+        private=private,
+        ema=ema,
+        unsplit_reason=reason,
+    )
+
+
+def _choose_step_options(
+    config: Config, inputs: Inputs, micro_batches: int, private: PrivateSteps | None
+) -> StepOptions:
+    return StepOptions(
+        micro_batches=micro_batches,
+        clip_norm=config.optim.clip_norm,
+        scale_loss=config.train.precision == "float16",
+        graphs=config.backend.graphs,
+        seed=config.train.seed,
+        through=inputs.task.through_steps(inputs.model),
+        private=private,
+        queued=config.fault.mode == "off"
+        and config.train.shares != "measured"
+        and not config.optim.changes_momentum,  # a CUDA graph would keep the first momentum
+        ahead=not config.checkpoint.memory_steps,
+    )
 
 
 def _divide_ranks(config: Config, context: Context) -> Division | None:
@@ -311,49 +362,72 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
     return data, has_step
 
 
-def _build_model(
-    config: Config, data: DataSets, division: Division | None, ops: Ops, *, has_step: bool
-) -> tuple[Task, Inputs, RunInfo]:
-    """Build this rank's model; return the task, the model's `Inputs` and a partial `RunInfo`."""
+def _build_custom_model(config: Config, data: DataSets, ops: Ops) -> tuple[Task, Model]:
+    """Wrap a module that has its own `training_step`. Collective."""
     reader, context = data.train, data.context
-    loss = config.loss if not has_step and _has_trained_loss(config, ops, context) else None
-    levels = {} if has_step else measure_run_levels(config, reader, context)
+    sharding = shard_modules(config, context)
+    with context.fail_together("setting up the model"), sharding:
+        from mpidl.modeling.custom.batches import select_fields
+        from mpidl.modeling.custom.build import build_step_model
+        from mpidl.modeling.custom.settings import check_settings
+        from mpidl.task.custom import describe_inputs
+
+        check_settings(config)
+
+        def examine(layer: object) -> None:
+            select_fields(config.data, reader, ", ".join(config.data.folders))
+            try_large_module(config, data, ops, layer)
+
+        model = build_step_model(config.model, ops, config.train.precision, examine)
+        return config.task.create(describe_inputs(reader.manifest)), model
+
+
+def _build_standard_model(
+    config: Config, data: DataSets, division: Division | None, ops: Ops
+) -> tuple[Task, Model]:
+    """Choose the task, and build this rank's part of a model for it. Collective."""
+    reader, context = data.train, data.context
+    loss = None
+    if _has_trained_loss(config, ops, context):
+        loss = config.loss
+    levels = measure_run_levels(config, reader, context)
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        if has_step:
-            from mpidl.modeling.custom.batches import select_fields
-            from mpidl.modeling.custom.build import build_step_model
-            from mpidl.modeling.custom.settings import check_settings
-            from mpidl.task.custom import describe_inputs
+        return _match_task_and_model(config, reader, division, ops, loss, levels)
 
-            check_settings(config)
 
-            def examine(layer: object) -> None:
-                select_fields(config.data, reader, ", ".join(config.data.folders))
-                try_large_module(config, data, ops, layer)
-
-            model = build_step_model(config.model, ops, config.train.precision, examine)
-            task = config.task.create(describe_inputs(reader.manifest))
-        else:
-            task, model = _build_standard_model(config, reader, division, ops, loss, levels)
+def _connect_model(
+    config: Config, model: Model, division: Division | None, context: Context
+) -> RunInfo:
+    """Connect the parts of a split model, check it, and return a partial `RunInfo`. Collective."""
+    replicas = context
+    with context.fail_together("setting up the model"):
         if division is not None:
+            replicas = division.replicas
             division.connect(model)
             for note in division.notes():
                 logger.info(note)
-        replicas = context.size if division is None else division.replicas.size
-        run = check_built_model(config, model, replicas, host_memory=ops.name == "numpy")
+        on_host = model.ops.name == "numpy"
+        return check_built_model(config, model, replicas.size, host_memory=on_host)
+
+
+def _build_inputs(
+    config: Config, data: DataSets, task: Task, model: Model, division: Division | None
+) -> Inputs:
+    """Return what converts this rank's stored samples into the model's inputs. Collective."""
+    reader, context = data.train, data.context
     if config.model.weights or is_code(config.model.name):
         keep_pretrained_normalization(task, reader.fields, config, model, context)
     is_custom_data = config.data.custom_splits or config.data.source
     if division is None or config.augment.entries or is_custom_data:
-        return task, Inputs(task, model), run
+        return Inputs(task, model)
     from mpidl.modeling.model_parallel import RankSamples, find_local_rows
 
     rows = find_local_rows(task, RankSamples(model, division))
     if rows is not None:  # with sequence parallelism, each rank reads only its rows
         rows.select(reader)
-    return task, Inputs(task, model, rows), run
+    return Inputs(task, model, rows)
 
 
 def _has_trained_loss(config: Config, ops: Ops, context: Context) -> bool:
@@ -369,7 +443,7 @@ def _has_trained_loss(config: Config, ops: Ops, context: Context) -> bool:
     return bool(layers)
 
 
-def _build_standard_model(
+def _match_task_and_model(
     config: Config,
     reader: Reader | Mixture,
     division: Division | None,
@@ -459,7 +533,8 @@ def _build_feed(
     reader, context = datasets.train, datasets.context
     labels = [name for name, field in reader.fields.items() if field.role == "label"]
     label = next(iter([field.name for field in inputs.spec.target.fields] or labels), None)
-    label = label or (data.label if isinstance(data.label, str) else None)
+    if not label and isinstance(data.label, str):
+        label = data.label
     draw = Draw(data.weights, data.balance, data.epoch_samples, label)
     strata = draw.strata(reader, data_ranks)
     ranks = sync.chosen.training_ranks(sync.options, data_ranks.size)
@@ -475,7 +550,8 @@ def _build_feed(
             pairs=config.augment.pairs,
         )
         sampler = replace(sampler, order=data.sample_order, drop_last=data.drop_last)
-        sampler = private.sampler(sampler) if private else sampler
+        if private:
+            sampler = private.sampler(sampler)
         augmented = None
         if config.augment.entries:
             from mpidl.train.feed.augmentation import augment

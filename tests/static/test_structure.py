@@ -77,6 +77,10 @@ def parameters(node: ast.FunctionDef | ast.AsyncFunctionDef, *, has_settings: bo
 
 def test_files_are_short() -> None:
     long = {str(path.relative_to(ROOT)): len(path.read_text().splitlines()) for path in PYTHON}
+    # Newcomers read the files of the tours first, so these get room for plain code and comments.
+    page = (ROOT / "docs/architecture.md").read_text()
+    for path in set(re.findall(r"^\| \d[^|]*\| `(mpidl/\S+\.py)` \|", page, re.MULTILINE)):
+        long[path] -= 100
     assert {path: lines for path, lines in long.items() if lines > FILE} == {}
 
 

@@ -20,7 +20,7 @@ def to_module_layout(step: RecordedStep, origins: Mapping[str, WeightOrigin]) ->
             module_name: part
             for name, values in tensors.items()
             if name in origins
-            for module_name, part in origins[name].give(values).items()
+            for module_name, part in origins[name].to_module(values).items()
         }
 
     start = replace(step.input, parameters=convert(step.input.parameters))

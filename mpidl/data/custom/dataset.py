@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, ClassVar, Self
 
 import numpy as np
+from numpy.typing import NDArray
 
 from mpidl import step
 from mpidl.data.custom.dropping import mark_dropped, unmarked
@@ -445,3 +446,17 @@ def _source_of(samples: Any, index: int) -> Any:
         start = samples.cumulative_sizes[part - 1] if part else 0
         return _source_of(samples.datasets[part], index - start)
     return samples
+
+
+def value_to_array(value: Any) -> NDArray[Any]:
+    """Convert a tensor or another value of a sample; the dtype is `object` if that fails."""
+    try:
+        if hasattr(value, "detach"):
+            value = value.detach().cpu()
+        if hasattr(value, "resolve_conj"):  # PyTorch conjugates and negates lazily
+            value = value.resolve_conj().resolve_neg()
+            if str(value.dtype) == "torch.bfloat16":  # NumPy lacks this type
+                value = value.float()
+        return np.asarray(value)
+    except (ValueError, TypeError, RuntimeError):
+        return np.array(None)

@@ -488,9 +488,9 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
                 arrays[short] = variable.packing.decode(stored)
                 if variable.plan.axes:
                     plans[short] = variable.plan
-        plan = ReadingPlan(arrays={n: structs.replace(entry, why="") for n, entry in plans.items()})
-        plan = plan.with_words(roles.plan)
-        parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=plan)))
+        axes = ReadingPlan(arrays={n: structs.replace(entry, why="") for n, entry in plans.items()})
+        axes = axes.with_words(roles.plan)
+        parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=axes)))
     plan = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
     places = SourcePlaces(SampleBlocks.of(paths, [part.samples for part in parts]))
     return replace(

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.data.custom.dataset import CustomDataset
+from mpidl.data.custom.dataset import CustomDataset, value_to_array
 from mpidl.data.custom.hashes import sample_leaves
 from mpidl.data.formats.roles import with_named_roles
 from mpidl.data.schema.plan import OPEN, ReadingPlan
@@ -48,7 +48,7 @@ class _DatasetSamples:
                 if name in names:
                     raise ValueError("another field has the same name")
                 names.add(name)
-                array = _to_array(value)
+                array = _to_stored(value)
             except (TypeError, ValueError, RuntimeError, OverflowError) as error:
                 raise DataError(
                     f"field {name!r} of {self.locate(index)} cannot be stored: {error}",
@@ -59,12 +59,12 @@ class _DatasetSamples:
             yield name, TEXT if isinstance(value, str) else array.dtype.name, array
 
 
-def _to_array(value: Any) -> NDArray[Any]:
+def _to_stored(value: Any) -> NDArray[Any]:
     if isinstance(value, str):
         value = value.encode(errors="surrogateescape")
     if isinstance(value, bytes):
         return np.frombuffer(value, np.uint8)
-    array = np.asarray(value.detach().cpu() if hasattr(value, "detach") else value)
+    array = value_to_array(value)
     if array.dtype.kind not in "biuf" or array.dtype.itemsize > 8:
         kind = f"{type(value).__name__} of dtype {array.dtype}"
         raise TypeError(f"expected real numbers or a string, got {kind}")

@@ -180,7 +180,9 @@ class Loader:
         # The checksums for the second window must not delay the job's first batch
         is_verifying = self.reader.verifies_on_read and not self._has_started
         self._has_started = True
-        depth = AHEAD if self._pool and not is_verifying else 1
+        depth = 1
+        if self._pool and not is_verifying:
+            depth = AHEAD
         ahead = deque(self._fetch(epoch, windows, waiting) for _ in range(depth))
         try:
             while (loaded := self._next(ahead)) is not None:
@@ -256,11 +258,13 @@ class Loader:
             except BaseException as error:  # raised where the batches are taken
                 future.set_exception(error)
                 return
-            memory = None if self._keep or not self._spare else self._spare.popleft()
+            memory = None
+            if self._spare and not self._keep:
+                memory = self._spare.popleft()
         try:
-            loaded = (
-                self._read_frames(epoch, window) or self._read(window, memory) if window else None
-            )
+            loaded = None  # marks the end of the epoch
+            if window:
+                loaded = self._read_frames(epoch, window) or self._read(window, memory)
             future.set_result(loaded)
         except BaseException as error:
             future.set_exception(error)
@@ -291,7 +295,9 @@ class Loader:
         if kept is not None and kept.window.pieces == window.pieces:
             return replace(kept, window=window, in_order=False)
         place = _batch_order(window)
-        threads = self._threads if self._waits or self.reader.is_cpu_bound else 1
+        threads = 1
+        if self._waits or self.reader.is_cpu_bound:
+            threads = self._threads
         with Span("reading", "read a window"):
             arrays = self.reader.read(window.pieces, memory, place, threads=threads)
         check_values(self.reader, arrays, window.pieces, place, self.missing)

@@ -12,9 +12,16 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.custom.collation import is_pair
+from mpidl.data.custom.dataset import value_to_array
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.loading.validate import check_values
-from mpidl.data.prepare.fields import Tally, absent_classes, complete_fields, local_segments
+from mpidl.data.prepare.fields import (
+    Tally,
+    absent_classes,
+    complete_fields,
+    local_segments,
+    scan_blocks,
+)
 from mpidl.data.schema.field import Arrays, Field, describe_field, to_storable
 from mpidl.errors import DataError
 from mpidl.log import route_messages
@@ -61,7 +68,7 @@ class PairStacker:
         return arrays
 
     def _stack(self, values: list[Any], indices: list[int], part: str) -> NDArray[Any]:
-        arrays = list(map(_to_array, values))
+        arrays = list(map(value_to_array, values))
         for index, value, array in zip(indices, values, arrays, strict=True):
             if array.dtype.kind not in "biuf":
                 problem = f"must be a numeric array, but is a {type(value).__name__}"
@@ -74,15 +81,6 @@ class PairStacker:
             )
         stacked: NDArray[Any] = to_storable(np.array(arrays))
         return stacked
-
-
-def _to_array(value: Any) -> NDArray[Any]:
-    try:
-        if hasattr(value, "detach"):  # NumPy has no bfloat16
-            value = (value.float() if "bfloat16" in str(value.dtype) else value).numpy(force=True)
-        return np.asarray(value)
-    except (ValueError, TypeError, RuntimeError):
-        return np.array(None)
 
 
 def first_fields(reader: CustomReader, *, real_labels: bool = False) -> dict[str, Field]:
@@ -113,15 +111,11 @@ def scan_fields(reader: CustomReader, context: Context) -> dict[str, Field]:
     step = min(SCAN_SAMPLES, max(1, SCAN_BYTES // reader.manifest.sample_bytes))
     segments = local_segments(len(reader), step, context.rank, context.size)
     with context.fail_together(f"scanning {reader.dataset.name}"):
-        for number, (start, stop) in segments.items():
-            for low in range(start, stop, step):
-                pieces = [(low, min(low + step, stop))]
-                arrays = reader.read(pieces)
-                check_values(reader, arrays, pieces)
-                for name, array in arrays.items():
-                    tallies[name].add(array, fields[name].role)
-            for tally in tallies.values():
-                tally.finish_segment(number)
+        for block in scan_blocks(segments, step, tallies.values()):
+            arrays = reader.read([block])
+            check_values(reader, arrays, [block])
+            for name, array in arrays.items():
+                tallies[name].add(array, fields[name].role)
     parts = context.allgather_object(tallies, dict[str, Tally])
     with context.fail_together(f"scanning {reader.dataset.name}"):
         is_labeled = len(fields) > 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -109,6 +109,20 @@ def local_segments(samples: int, step: int, rank: int, ranks: int) -> dict[int, 
     count = min(-(-samples // step), MAX_SEGMENTS)
     numbers = range(count * rank // ranks, count * (rank + 1) // ranks)
     return {n: (n * samples // count, (n + 1) * samples // count) for n in numbers}
+
+
+def scan_blocks(
+    segments: Mapping[int, tuple[int, int]], step: int, tallies: Collection[Tally]
+) -> Iterator[tuple[int, int]]:
+    """Yield the (start, stop) ranges of up to `step` samples that the caller adds to `tallies`.
+
+    Each segment is finished in the tallies after its last block.
+    """
+    for number, (start, stop) in segments.items():
+        for low in range(start, stop, step):
+            yield low, min(low + step, stop)
+        for tally in tallies:
+            tally.finish_segment(number)
 
 
 def has_statistics(field: Field) -> bool:

@@ -25,6 +25,7 @@ from mpidl.data.prepare.fields import (
     has_statistics,
     local_segments,
     note_roles,
+    scan_blocks,
     without_moments,
 )
 from mpidl.data.prepare.in_place import PlacedSplit, find_slow_files, place_samples
@@ -316,19 +317,16 @@ class _Scan:
             memory: Arrays | None = None
             step = max(1, READ_BYTES // sum(field.sample_bytes for field in reader.fields.values()))
             segments = local_segments(rows, step, self.context.rank, self.context.size)
-            for segment, (low, high) in segments.items():
-                for start in range(low, high, step):
-                    pieces = _evenly_spaced(start, min(start + step, high), rows, len(reader))
-                    memory = reader.read(pieces, memory, threads=self.context.cores.used)
-                    numbers = np.concatenate([np.arange(*piece) for piece in pieces])
-                    for name, array in memory.items():
-                        fill, role = reader.fields[name].fill, reader.fields[name].role
-                        good = local[name].add(array, fill, numbers)
-                        gaps = self._allows_missing(name)
-                        tallies[name].add(with_nan(array, fill) if gaps else good, role)
-                    self.progress(len(numbers), self.total)
-                for name in names:
-                    tallies[name].finish_segment(segment)
+            for start, stop in scan_blocks(segments, step, [tallies[name] for name in names]):
+                pieces = _evenly_spaced(start, stop, rows, len(reader))
+                memory = reader.read(pieces, memory, threads=self.context.cores.used)
+                numbers = np.concatenate([np.arange(*piece) for piece in pieces])
+                for name, array in memory.items():
+                    fill, role = reader.fields[name].fill, reader.fields[name].role
+                    good = local[name].add(array, fill, numbers)
+                    gaps = self._allows_missing(name)
+                    tallies[name].add(with_nan(array, fill) if gaps else good, role)
+                self.progress(len(numbers), self.total)
         everywhere = self.context.allgather_object(local, dict[str, MissingValues])
         return {
             name: reduce(MissingValues.merged, (part[name] for part in everywhere), MissingValues())

@@ -29,6 +29,7 @@ from mpidl.data.prepare.fields import (
     infer_fields,
     local_segments,
     note_roles,
+    scan_blocks,
     without_moments,
 )
 from mpidl.data.prepare.shared_file import Placement, WrittenRows, find_placements, write_rows
@@ -453,9 +454,7 @@ class _Writer:
             segment: Index under which the statistics of these samples are stored. It fixes the
                 order in which statistics are merged.
         """
-        start, stop = samples
-        for low in range(start, stop, self._step):
-            high = min(low + self._step, stop)
+        for low, high in scan_blocks({segment: samples}, self._step, self.tallies.values()):
             for name, array in self._read(low, high).items():
                 if not isinstance(array, Ragged):
                     yield name, low - first, array
@@ -463,8 +462,6 @@ class _Writer:
                     row = int(self.offsets[name][low] - self.offsets[name][first])
                     yield f"{name}/values", row, array.values
             self.progress(high - low)
-        for tally in self.tallies.values():
-            tally.finish_segment(segment)
 
     @property
     def _step(self) -> int:

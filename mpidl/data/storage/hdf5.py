@@ -22,7 +22,8 @@ from mpidl.comm import losses, mpi
 from mpidl.comm.protected import is_protected, unencrypted_comm
 from mpidl.data.schema.field import WHOLE, Part
 from mpidl.data.schema.ranges import Ranges
-from mpidl.data.storage.staged_copy import ArrivingFile, PartialFile, arriving
+from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
+from mpidl.data.storage.staged_copy import ArrivingFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
 from mpidl.extras import pip_install
@@ -207,7 +208,8 @@ def _open_arriving(part: ArrivingFile, chunk_cache: bool, remedy: str) -> Any:
         return open_file(part.path, chunk_cache=chunk_cache, remedy=remedy)
     refuse_plain(part.path)
     try:
-        return h5py.File(PartialFile(part), "r", **({} if chunk_cache else {"rdcc_nbytes": 0}))
+        stream = OffsetStream(FileBytes(part.path, part).read, part.about.size)
+        return h5py.File(stream, "r", **({} if chunk_cache else {"rdcc_nbytes": 0}))
     except (OSError, RuntimeError) as error:
         part.copy.raise_failure()
         raise _open_error(error, part.path, "r", remedy) from error

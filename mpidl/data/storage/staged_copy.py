@@ -7,8 +7,6 @@ until the bytes that it needs have arrived.
 
 from __future__ import annotations
 
-import io
-import os
 import socket
 import threading
 import time
@@ -301,42 +299,6 @@ def arriving(path: Path | str) -> ArrivingFile | None:
         return None
     part = ArrivingFile(path, copy, copy.numbers[path.name])
     return None if part.is_done else part
-
-
-class PartialFile(io.RawIOBase):
-    """A file object for h5py whose reads block until their bytes have arrived."""
-
-    def __init__(self, part: ArrivingFile) -> None:
-        super().__init__()
-        self._part = part
-        self._at = 0
-        self._file = os.open(part.path, os.O_RDONLY)
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return self._at
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        base = {os.SEEK_SET: 0, os.SEEK_CUR: self._at, os.SEEK_END: self._part.about.size}[whence]
-        self._at = base + offset
-        return self._at
-
-    def readinto(self, buffer: Any) -> int:
-        view = memoryview(buffer).cast("B")
-        self._part.wait(self._at, self._at + len(view))
-        count = os.preadv(self._file, [view], self._at)
-        self._at += count
-        return count
-
-    def close(self) -> None:
-        if not self.closed:
-            os.close(self._file)
-        super().close()
 
 
 def read_arriving_rows(

@@ -165,7 +165,7 @@ def _adopt_converted(
         ]
         problems += misfits
         if not misfits:
-            adopted[name] = origin.take(tensors)
+            adopted[name] = origin.from_module(tensors)
     for name in sorted(tensors.keys() - used):
         is_counter = name.endswith("num_batches_tracked")
         if not is_counter and not np.array_equal(tensors[name], current[name]):

@@ -77,6 +77,14 @@ class ModulePass:
 class TorchModule(Layer, PythonState):
     """A layer that runs a PyTorch module.
 
+    The layer goes through these states:
+
+    1. Unbound: the module owns its tensors, and test passes find its shapes and side effects.
+    2. Bound, after `bind`: its parameters are views of the flat buffer. Another seed or a
+       checkpoint may still replace the instance (`_attach`).
+    3. Dirty, from a forward pass until no backward pass is pending: its buffers are newer than the
+       flat state. They are stored only then, because autograd may still read them.
+
     Args:
         make: Returns a new module. Its random initial parameters follow from the seed of the run.
         arguments: The calling convention of the module.
@@ -169,7 +177,9 @@ class TorchModule(Layer, PythonState):
         """Return float64 if the module has any double-precision parameter, else float32."""
         self._try(shape)
         is_wide = any(parameter.dtype in WIDE for parameter in self.module.parameters())
-        return np.dtype(np.float64 if is_wide else np.float32)
+        if is_wide:
+            return np.dtype(np.float64)
+        return np.dtype(np.float32)
 
     def try_on_device(self, ops: Ops, precision: str = "") -> None:
         """Give the test passes the device and the precision of a step, which kernels may need."""
@@ -222,7 +232,9 @@ class TorchModule(Layer, PythonState):
         trainable = [tensor for tensor in module.parameters() if tensor.requires_grad]
         if not pager.is_large([*trainable, *factory.find_external(module).values()]):
             return None
-        return "model.compile is set" if self._compile else pager.find_obstacle(module)
+        if self._compile:
+            return "model.compile is set"
+        return pager.find_obstacle(module)
 
     def _draw(self, name: str, seed: int) -> NDArray[Any]:
         """Return the initial value of a parameter or buffer in a run with this seed."""
@@ -234,7 +246,9 @@ class TorchModule(Layer, PythonState):
             if self._is_bound and (seed != self._blueprint.seed or not self.is_reproducible):
                 self._attach(module, seed)
         tensor = self._initial.pop(name)
-        return stored(pager.read(tensor) if pager else tensor)
+        if pager:
+            tensor = pager.read(tensor)
+        return stored(tensor)
 
     def _take_initial(self, module: Any, seed: int) -> None:
         """Keep the values of a new instance for `_draw`, and set the external parameters."""
@@ -276,14 +290,16 @@ class TorchModule(Layer, PythonState):
         module, blueprint = self.module, self._blueprint
         if parameters.dtype != self.parameter_dtype(self._trial.input.shape):
             blueprint.factory.cast = self._dtype  # as the model's author has asked for
-            self.input_dtype = self.input_dtype if self.takes_ids else self._dtype
+            if not self.takes_ids:
+                self.input_dtype = self._dtype
             module = blueprint.construct(blueprint.seed)
         self.is_constructed_once, blueprint.is_reused = blueprint.is_reused, False
         options, pager = blueprint.factory.options, blueprint.factory.pager
         named = module.named_parameters()
         if frozen := {n: p for n, p in named if parameters.is_external(f"{self.name}.{n}")}:
-            is_sharded = pager is not None and (parameters.on_demand or options.shards_all)
-            requests = pager.requests if pager and is_sharded else None
+            requests = None
+            if pager is not None and (parameters.on_demand or options.shards_all):
+                requests = pager.requests
             self._external = ExternalWeights(frozen, f"{self.name}.", self._device, requests)
             parameters.external = self._external
         self._take_initial(module, blueprint.seed)
@@ -309,21 +325,23 @@ class TorchModule(Layer, PythonState):
                 move_module(module, self._device.kind)
             else:
                 self._external.attach(module)
+            place = self.name, self.parameters, self._device
             if self._is_bound:
                 self._binding.rebind(module)
             elif pager is not None and self.parameters.on_demand:
-                place = self.name, self.parameters, self._device
                 self._binding = ShardedBinding(module, *place, pager.requests)
+            elif self._external and self._blueprint.factory.options.shards_all:
+                self._binding = ReadOnlyBinding(module, *place)
             else:
-                is_read_only = self._external and self._blueprint.factory.options.shards_all
-                kind = ReadOnlyBinding if is_read_only else ParameterBinding
-                self._binding = kind(module, self.name, self.parameters, self._device)
+                self._binding = ParameterBinding(module, *place)
             self._binding.is_compiled = self._compile
             resized = self._trial.effects.resized
             self._state = BufferState(module, state, self.parameters, self._device, resized)
             self._attributes = Attributes(module, self._stored_ids(), self._device.kind)
         self._attributes.unstable = self._blueprint.unstable
-        self._run = compile_module(module, self.title) if self._compile else module
+        self._run = module
+        if self._compile:
+            self._run = compile_module(module, self.title)
         self._pending: weakref.WeakSet[ModulePass] = weakref.WeakSet()
         self._is_dirty = False  # the module's buffers may be newer than the flat state
         self._is_registered = False
@@ -339,7 +357,9 @@ class TorchModule(Layer, PythonState):
         """Return the ids of the tensors that the flat buffers hold, or that are external."""
         named, slots = self.module.named_parameters(), self.parameters.slots
         stored = self._state.stored_ids() | {id(p) for n, p in named if f"{self.name}.{n}" in slots}
-        return stored.union(map(id, self._external.parameters.values() if self._external else ()))
+        if self._external:
+            stored.update(map(id, self._external.parameters.values()))
+        return stored
 
     def refresh(self) -> None:
         """Update the module's tensors with the current values in the model's flat buffers."""
@@ -365,7 +385,9 @@ class TorchModule(Layer, PythonState):
 
     def summarize_construction(self) -> int:
         self._constants = ()  # the comparison of the ranks finds unseeded values
-        return self._attributes.checksum() if self.is_constructed_once else 0
+        if self.is_constructed_once:
+            return self._attributes.checksum()
+        return 0
 
     def compare_constructions(self) -> None:
         if self.is_constructed_once:
@@ -392,7 +414,10 @@ class TorchModule(Layer, PythonState):
                     self._external.check()
                 self._state.reclaim()
                 is_restored = self.is_constructed_once and undo.restore()
-            self._attach(self.module if is_restored else self._blueprint.construct(seed), seed)
+            if is_restored:
+                self._attach(self.module, seed)
+            else:
+                self._attach(self._blueprint.construct(seed), seed)
             self.import_state(saved)
 
         return restore
@@ -406,9 +431,10 @@ class TorchModule(Layer, PythonState):
                 flat, rounded = flat_tensors(source), self._state.rounded_names()
                 exact = {id(t) for name, t in flat.items() if f"{self.name}.{name}" not in rounded}
                 changes = self._attributes.changes(exact, source)
-        if (constants := self._constants) is None:
-            constants = self._attributes.small_arrays() if self.is_constructed_once else ()
-        return export_state(self._attributes, changes, self._blueprint.seed, constants)
+        constants = self._constants
+        if constants is None and self.is_constructed_once:
+            constants = self._attributes.small_arrays()
+        return export_state(self._attributes, changes, self._blueprint.seed, constants or ())
 
     def import_state(self, data: bytes) -> None:
         saved = decode_state(data, self.title)
@@ -447,7 +473,9 @@ class TorchModule(Layer, PythonState):
             self._device.seeded(*self.runtime.key, self.number), self.title, not len(x)
         )
         with self._device.working(), self._binding.gathering():
-            batch = self._dummy_batch(x) if this.absent else x
+            batch = x
+            if this.absent:
+                batch = self._dummy_batch(x)
             # A module that keeps its input would see the next batch in the same memory.
             copy = self._trial.effects.has_changes
             inputs = self.arguments.tensors(batch, self.input_dtype, self._device, copy=copy)
@@ -456,19 +484,29 @@ class TorchModule(Layer, PythonState):
             call = partial(self.arguments.call, self._run, inputs)
             self._run_forward(this, call, "the forward pass", train=train)
             y = self._to_array(this.result)
-        return y[:0] if this.absent else y, partial(self._propagate, this, inputs)
+        if this.absent:
+            y = y[:0]
+        return y, partial(self._propagate, this, inputs)
 
     def _propagate(self, this: ModulePass, inputs: Any, dy: Array) -> Array | None:
         """Run the backward pass from the gradient of the outputs."""
         outputs = this.result
         with self._device.working():
-            slope = torch.zeros_like(outputs) if this.absent else to_tensor(dy, self._device)
+            if this.absent:  # the pass still runs, because other ranks wait in its collectives
+                slope = torch.zeros_like(outputs)
+            else:
+                slope = to_tensor(dy, self._device)
             roots = [outputs] if outputs.requires_grad else []
             self.backward(this, roots, [slope.to(outputs.dtype)], self.runtime.ready)
             if not self.needs_input_gradient:
                 return None
-            dx = self._to_array(torch.zeros_like(inputs) if inputs.grad is None else inputs.grad)
-        return dx[:0] if this.absent else dx
+            gradient = inputs.grad
+            if gradient is None:  # the outputs do not depend on the inputs
+                gradient = torch.zeros_like(inputs)
+            dx = self._to_array(gradient)
+        if this.absent:
+            return dx[:0]
+        return dx
 
     def _run_forward(
         self, this: ModulePass, call: Callable[[], Any], part: str, *, train: bool
@@ -544,10 +582,12 @@ class TorchModule(Layer, PythonState):
         """Call the module's `train`, and record what an override of it sets on its first call."""
         methods = {type(part).train for part in self.module.modules()}
         is_watched = train not in self._seen_modes and len(methods | {torch.nn.Module.train}) > 1
-        before = self.export_state().values if is_watched else {}
-        self.module.train(train)
         if is_watched:
+            before = self.export_state().values
+            self.module.train(train)
             self.set_by_mode |= set(self.export_state().values.items() - before.items())
+        else:
+            self.module.train(train)
         self._mode, self._seen_modes = train, self._seen_modes | {train}
 
     def _release_batch_norm(self, module: Any) -> None:
@@ -568,8 +608,10 @@ class TorchModule(Layer, PythonState):
                 raise
             cause = failures.describe_failure(error, self.module)
             has_half = self._external is not None and self._external.has_half
-            is_dtype_error = has_half and failures.may_concern_dtypes(error)
-            raise (FrozenWeightsError if is_dtype_error else MpidlError)(
+            error_type = MpidlError
+            if has_half and failures.may_concern_dtypes(error):
+                error_type = FrozenWeightsError
+            raise error_type(
                 f"{part} fails{this.describe_batch()}: {cause}",
                 where=this.where,
                 setting="model.name",

@@ -74,7 +74,10 @@ class TreeSum:
         ops = self._parameters.ops
         levels = self._levels_to_merge()
         # Park the subtree until its sibling is finished. The final sum stays in the message.
-        total = gradients if self.is_last else self._partial[len(levels)][start:stop]
+        if self.is_last:
+            total = gradients
+        else:
+            total = self._partial[len(levels)][start:stop]
         if not levels and not self.is_last:
             ops.assign(total, gradients)
         for level in levels:
@@ -124,7 +127,9 @@ class GradientAccumulator(TreeSum):
     @property
     def callback(self) -> GradientsReady | None:
         """The `ready` argument of the current backward pass: None unless it is the last one."""
-        return self.on_gradients_ready if self.is_last else None
+        if self.is_last:
+            return self.on_gradients_ready
+        return None
 
     def accumulate(self, start: int, stop: int) -> None:
         """Unscale the gradients [start, stop) of the current micro-batch, and add them."""

@@ -9,6 +9,7 @@ import pytest
 from mpidl.backend import kernels
 from mpidl.backend.signature import CUDA
 from mpidl.backend.table import KERNELS
+from scripts.kernel_report import element_types, uses_tensor_cores
 from tests.gpu.mock_cupy.harness import KERNEL
 from tests.gpu.mock_cupy.nvrtc import report
 
@@ -21,9 +22,7 @@ HEADS = {
 }
 
 
-CASES = [
-    (family, real) for family in kernels.cuda_families() for real in kernels.element_types(family)
-]
+CASES = [(family, real) for family in kernels.cuda_families() for real in element_types(family)]
 
 
 @pytest.mark.parametrize(("family", "real"), CASES)
@@ -36,7 +35,7 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
     assert names and set(found) == set(names)
     for name, (registers, shared, spilled) in found.items():
         assert spilled == 0, f"{name} spills {spilled} bytes"
-        most = 255 if kernels.uses_tensor_cores(family) else 128
+        most = 255 if uses_tensor_cores(family) else 128
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 

@@ -31,6 +31,17 @@ class ParameterBinding:
     Implements `mpidl.nn.usage.Binding`, through which a training step learns what the
     module has done with its parameters.
 
+    A binding is untracked at first, which suffices for inference. After `track`, it also records
+    the parameters that the module changes, and each step makes these calls:
+
+    1. For each micro-batch: `before_forward`, `begin_pass`, `after_forward`, `before_backward` and
+       `after_backward`. Changes are recorded only while the module's code runs.
+    2. `add_usage` reports the unused, changed and unfrozen parameters of the step.
+    3. `end_step` keeps or undoes the changes. `accept_update` marks the optimizer's own writes, so
+       that they do not count as changes.
+
+    `release` removes all hooks and patches. `rebind` starts again with another instance.
+
     Args:
         module: The module, already on `device`.
         prefix: Name of the layer, which precedes each parameter name in the flat buffer.
@@ -57,7 +68,7 @@ class ParameterBinding:
         self._tracking = Tracking()
         self._is_tracked = False
         self.cleanup = ExitStack()
-        self._changes: ChangeTracker | None = None
+        self._changes: ChangeTracker | None = None  # None unless `track` asks for changes
         self._restored: Sequence[bool] | None = None  # flags from a checkpoint, until a pass
         self._adopt(module)
         self.before_forward()
@@ -73,6 +84,7 @@ class ParameterBinding:
             self.set_requires_grad(self._restored)
 
     def _adopt(self, module: Any) -> None:
+        """Set all attributes that belong to one instance of the module."""
         prefix, parameters, device = self._prefix, self._parameters, self._device
         self._module = module
         named = {f"{prefix}.{name}": tensor for name, tensor in module.named_parameters()}
@@ -81,6 +93,7 @@ class ParameterBinding:
             tensor.requires_grad_(False)
         self.trained = {n: p for n, p in module.named_parameters() if p.requires_grad}
         bound = {f"{prefix}.{name}": tensor for name, tensor in self.trained.items()}
+        # Trainable parameters come first, so one index serves `names` and all lists below.
         self.names = [*bound, *self._frozen]
         self._tensors = list(bound.values())
         self._gradients = self._gradient_class(bound, parameters, device, self._observe)
@@ -88,11 +101,13 @@ class ParameterBinding:
         self._dtype = getattr(torch, parameters.dtype.name)
         # float32 parameters in a float64 buffer are copies, which every pass renews
         self._has_copies = any(tensor.dtype.to_real() != self._dtype for tensor in self._tensors)
+        # Where `before_forward` has put the parameters. Another address reveals `w.data = ...`.
         self._storage: Storage | None = None
         self._views: list[Any] = [None] * len(bound)
         self._addresses = [0] * len(bound)
-        self._absent = False
-        self._watch: FrozenWatch | None = None
+        self._absent = False  # the current pass runs on placeholders
+        self._watch: FrozenWatch | None = None  # from the first tracked pass until `release`
+        # A checkpoint stores `requires_grad` of all parameters, as of the last backward pass.
         self._all = [*self._tensors, *self._frozen.values()]
         self._flags = [tensor.requires_grad for tensor in self._all]
 
@@ -115,9 +130,10 @@ class ParameterBinding:
 
     def compiling(self) -> AbstractContextManager[None]:
         """Return a context for a forward pass, in which a GPU's graphs are split at the buckets."""
-        nbytes = self._tracking.bucket_bytes if self._tracking.early else 0
-        splits = nbytes and self.is_compiled and self._device.kind != "cpu"
-        return splitting_graphs(nbytes) if splits else nullcontext()
+        nbytes = self._tracking.bucket_bytes
+        if nbytes and self._tracking.early and self.is_compiled and self._device.kind != "cpu":
+            return splitting_graphs(nbytes)
+        return nullcontext()
 
     def before_collective(self) -> None:
         """Prepare for a collective, such as a batch norm all-reduce, during a pass."""
@@ -137,8 +153,11 @@ class ParameterBinding:
         for index, tensor in enumerate(self._tensors):
             if index not in changed:  # later micro-batches of a step see the changed values
                 array = self._parameters.value(self.names[index])
-                view = self._device.tensor(array.copy() if transient else array)
-                view = torch.view_as_complex(view) if tensor.is_complex() else view
+                if transient:
+                    array = array.copy()
+                view = self._device.tensor(array)
+                if tensor.is_complex():
+                    view = torch.view_as_complex(view)
                 tensor.data = self._views[index] = view = view.to(tensor.dtype)
                 self._addresses[index] = view.data_ptr()
 
@@ -243,8 +262,7 @@ class ParameterBinding:
         return moved
 
     def _end_pass(self) -> None:
-        """Copy reassigned parameters to the flat buffer, and undo the changes of non-training
-        passes.
+        """Copy reassigned parameters to the flat buffer, and undo temporary changes.
 
         Do not call this before the backward pass, which may still read the old values.
         """

@@ -20,7 +20,7 @@ from mpidl.nn.layer import Layer, Shape
 from mpidl.nn.layers.embedding import Embedding
 from mpidl.nn.layers.reshape import Permute, Reshape
 from mpidl.nn.torch.convert.trace import BATCH, Tensor, TracedCall, elements
-from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
+from mpidl.nn.torch.convert.weights import LayerInitializer, WeightOrigin
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class Counterpart:
     layout: Axes
     branches: list[Branch] = field(default_factory=list)
     join: str = ""
-    weighted: list[Weighted] = field(default_factory=list)
+    weighted: list[LayerInitializer] = field(default_factory=list)
 
 
 class TracedOperation:
@@ -252,4 +252,4 @@ def weighted(
     layer: Layer, sources: dict[str, WeightOrigin], layout: Axes, before: Sequence[Layer] = ()
 ) -> Counterpart:
     """Return the `Counterpart` of an operation whose layer is initialized from module tensors."""
-    return Counterpart([*before, layer], layout, weighted=[Weighted(layer, dict(sources))])
+    return Counterpart([*before, layer], layout, weighted=[LayerInitializer(layer, dict(sources))])

@@ -27,8 +27,8 @@ from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module
 from mpidl.nn.torch.convert.weights import (
     ConvertedWeights,
     Draw,
+    LayerInitializer,
     Sources,
-    Weighted,
     by_name,
     state_of,
 )
@@ -182,7 +182,7 @@ class Converted:
             PyTorch module.
     """
 
-    def __init__(self, layers: list[Layer], weighted: list[Weighted]) -> None:
+    def __init__(self, layers: list[Layer], weighted: list[LayerInitializer]) -> None:
         self.layers = layers
         self._weighted = weighted
 
@@ -282,7 +282,7 @@ def _check_layers(module: Any, title: str) -> None:
             )
 
 
-def _check_tensors(module: Any, weighted: list[Weighted], title: str) -> None:
+def _check_tensors(module: Any, weighted: list[LayerInitializer], title: str) -> None:
     """Reject a module if the converted layers would not train the same tensors in the same way.
 
     Raises:
@@ -313,8 +313,8 @@ def make_model(converted: Converted, module: Any, shape: Shape, ops: Ops, **more
         more: Further arguments of `Model`.
     """
     state = state_of(module)
-    converted.draw_by(lambda source, seed: source.take(state))
+    converted.draw_by(lambda source, seed: source.from_module(state))
     model = Model(converted.layers, shape, ops, **more)
     model.parameters.initialize(0)
-    converted.draw_by(lambda source, seed: source.take(state_of(module)))
+    converted.draw_by(lambda source, seed: source.from_module(state_of(module)))
     return model

@@ -83,4 +83,4 @@ class OwnCounterpart:
             for tensor in origin.tensors
             if (draw := self._draws[tensor.name]) is not None
         }
-        return origin.take(values)
+        return origin.from_module(values)

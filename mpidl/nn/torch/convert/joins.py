@@ -24,7 +24,7 @@ from mpidl.nn.torch.convert.context import (
 )
 from mpidl.nn.torch.convert.images import scale
 from mpidl.nn.torch.convert.trace import BATCH, MOVES, Tensor, TracedCall, flat
-from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin
+from mpidl.nn.torch.convert.weights import LayerInitializer, WeightOrigin
 
 LOOKUPS = {"embedding", "index", "index_select", "repeat"}
 MAX_AXES = 3  # maximum number of spatial axes of a convolution
@@ -131,7 +131,7 @@ def _elementwise(x: TracedOperation, join: str) -> Counterpart:
 
 def _constant(
     x: TracedOperation, value: Any, layout: Axes, shape: Shape
-) -> tuple[list[Layer], list[Weighted]]:
+) -> tuple[list[Layer], list[LayerInitializer]]:
     """Return layers that output `value`, an operand independent of the input, in `layout`.
 
     The second result is a list that links the layers' weight to the PyTorch parameter. It is empty
@@ -158,7 +158,7 @@ def _constant(
 
 def _table(
     x: TracedOperation, value: Any, layout: Axes, shape: Shape
-) -> tuple[list[Layer], list[Weighted]]:
+) -> tuple[list[Layer], list[LayerInitializer]]:
     """Return layers that output `value`, which is a PyTorch parameter or a selection of its rows.
 
     The first layer stores the whole parameter as its weight. The second result is a list that links
@@ -171,7 +171,7 @@ def _table(
     if np.array_equal(np.sort(index, axis=None), np.arange(count)):
         layer = Constant(index.shape)
         origin = WeightOrigin((tensor,), lambda values: values.reshape(-1)[index])
-        return [layer], [Weighted(layer, {"weight": origin})]
+        return [layer], [LayerInitializer(layer, {"weight": origin})]
     width = tensor.shape[-1]
     for axis, size in enumerate(index.shape):
         rows = np.moveaxis(index, axis, -1)
@@ -184,7 +184,7 @@ def _table(
         layers = [layer, AlongAxis(0, chosen), Reshape(*rows.shape)]
         layers += [Permute(*back)] if axis != len(shape) - 1 else []
         origin = WeightOrigin((tensor,), lambda values: values.reshape(-1, width))
-        return layers, [Weighted(layer, {"weight": origin})]
+        return layers, [LayerInitializer(layer, {"weight": origin})]
     x.call.refuse(
         f"using only a part of {tensor.name} {tensor.shape} for samples of shape {shape} is not "
         "supported"

@@ -13,7 +13,7 @@ from mpidl.nn.layers.reshape import AlongAxis, Pick
 from mpidl.nn.torch.convert import axes
 from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, plain
 from mpidl.nn.torch.convert.trace import TracedCall
-from mpidl.nn.torch.convert.weights import Weighted, WeightOrigin, source
+from mpidl.nn.torch.convert.weights import LayerInitializer, WeightOrigin, source
 
 KINDS = {"lstm": LSTM, "gru": GRU}
 PARTS = "x.weight", "h.weight", "x.bias", "h.bias"  # in the module's order
@@ -109,7 +109,7 @@ def recurrent(x: TracedOperation) -> Counterpart:
         steps = x.shape("input")[0]
         layers = [AlongAxis(0, np.eye(steps)[::-1]), layer, AlongAxis(0, np.eye(steps)[::-1])]
     counterpart = Counterpart([*x.arranged("input", plain), *layers], plain(x.call.shape))
-    counterpart.weighted.append(Weighted(layer, _sources(tensors)))
+    counterpart.weighted.append(LayerInitializer(layer, _sources(tensors)))
     return counterpart
 
 

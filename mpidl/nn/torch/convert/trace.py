@@ -44,19 +44,19 @@ class Tensor:
     Attributes:
         name: Name in the `state_dict` of the module.
         shape: Shape of the tensor as the operation receives it.
-        turned: Whether the operation receives the tensor transposed.
+        is_transposed: Whether the operation receives the tensor transposed.
         value: The values of a buffer, or None for a parameter.
     """
 
     name: str
     shape: Shape
-    turned: bool = False
+    is_transposed: bool = False
     value: Any = field(default=None, compare=False, repr=False)
 
     @property
     def transposed(self) -> Tensor:
         """The transpose of this matrix."""
-        return replace(self, shape=self.shape[::-1], turned=not self.turned)
+        return replace(self, shape=self.shape[::-1], is_transposed=not self.is_transposed)
 
 
 @dataclass(eq=False)

@@ -37,20 +37,21 @@ class WeightOrigin:
     tensors: tuple[Tensor, ...]
     arrange: Callable[..., Values]
 
-    def take(self, state: Mapping[str, Values]) -> Values:
+    def from_module(self, state: Mapping[str, Values]) -> Values:
         """Return the converted parameter, given the module's tensors by name."""
         return self.arrange(*(_as_used(tensor, state[tensor.name]) for tensor in self.tensors))
 
-    def give(self, value: Values) -> dict[str, Values]:
+    def to_module(self, value: Values) -> dict[str, Values]:
         """Return the module's tensors by name, given the converted parameter."""
         sizes = [int(np.prod(tensor.shape, dtype=np.int64)) for tensor in self.tensors]
         ends = np.cumsum(sizes)
-        numbers = [
+        # Rearranging the elements' indices shows where each element of `value` came from.
+        indices = [
             np.arange(end - size, end).reshape(tensor.shape)
             for tensor, size, end in zip(self.tensors, sizes, ends, strict=True)
         ]
         whole = np.empty(ends[-1], value.dtype)
-        whole[self.arrange(*numbers).reshape(-1)] = value.reshape(-1)
+        whole[self.arrange(*indices).reshape(-1)] = value.reshape(-1)
         parts = np.split(whole, ends[:-1])
         pairs = zip(self.tensors, parts, strict=True)
         return {tensor.name: _as_used(tensor, part.reshape(tensor.shape)) for tensor, part in pairs}
@@ -58,7 +59,9 @@ class WeightOrigin:
 
 def _as_used(tensor: Tensor, value: Values) -> Values:
     """Transpose a value if the operation receives the tensor transposed."""
-    return value.T if tensor.turned else value
+    if tensor.is_transposed:
+        return value.T
+    return value
 
 
 Sources = dict[str, WeightOrigin]
@@ -69,8 +72,17 @@ def source(tensor: Tensor, arrange: Callable[[Values], Values] = np.asarray) -> 
     return WeightOrigin((tensor,), arrange)
 
 
-class Weighted:
-    """Wraps a layer's `declare` method to initialize its parameters from a PyTorch module."""
+class LayerInitializer:
+    """Makes a converted layer take its initial parameters from a PyTorch module.
+
+    It replaces the `declare` method of the layer's instance. A wrapper layer would not do, because
+    fusion, export and model parallelism choose by the layer's class.
+
+    Attributes:
+        sources: The origin of each of the layer's parameters, by name.
+        draw: Returns an initial value for a seed. Until it is set, the layer keeps its own values.
+        weights: Once it is set, the parameters also carry their names in the module.
+    """
 
     def __init__(self, layer: Layer, sources: Sources) -> None:
         self.layer = layer
@@ -82,9 +94,9 @@ class Weighted:
 
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         """Return the layer's parameter specs, with the PyTorch module's values and names."""
-        return [self._drawn(spec) for spec in self._declare(shape)]
+        return [self._with_module_values(spec) for spec in self._declare(shape)]
 
-    def _drawn(self, spec: ParameterSpec) -> ParameterSpec:
+    def _with_module_values(self, spec: ParameterSpec) -> ParameterSpec:
         origin, draw = self.sources.get(spec.name), self.draw
         if origin is None or draw is None:
             return spec
@@ -92,11 +104,11 @@ class Weighted:
         if self.weights is None:
             return spec
         names = tuple(self.weights.aliases[tensor.name] for tensor in origin.tensors)
-        given = {field.name: getattr(spec, field.name) for field in fields(ParameterSpec)}
-        return ModuleParameter(**given, module_names=names, source=self.weights)
+        common = {field.name: getattr(spec, field.name) for field in fields(ParameterSpec)}
+        return ModuleParameter(**common, module_names=names, source=self.weights)
 
 
-def by_name(weighted: Iterable[Weighted]) -> Sources:
+def by_name(weighted: Iterable[LayerInitializer]) -> Sources:
     """Return the `WeightOrigin` of each parameter, by its name in the model."""
     return {
         f"{entry.layer.name}.{name}": origin
@@ -138,7 +150,7 @@ class ConvertedWeights:
         state |= {name: state[name].detach().clone() for name in self.aliases}
         for name, origin in self.origins.items():
             value = model.ops.to_host(model.parameters.value(name))
-            for tensor, part in origin.give(value).items():
+            for tensor, part in origin.to_module(value).items():
                 for alias in self.aliases[tensor]:
                     state[alias].copy_(torch.from_numpy(part))
         return state

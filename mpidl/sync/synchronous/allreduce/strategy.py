@@ -118,7 +118,9 @@ class AllReduce(SynchronousStrategy):
     @classmethod
     def _recipe_warmup(cls, options: Section) -> float | None:
         choice = getattr(options, "compression", CompressionChoice())
-        return None if choice.name == "none" else getattr(choice.chosen, "_recipe_warmup", None)
+        if choice.name == "none":
+            return None
+        return getattr(choice.chosen, "_recipe_warmup", None)
 
     @classmethod
     def sums_gradients(cls, options: Any) -> bool:
@@ -178,8 +180,9 @@ class AllReduce(SynchronousStrategy):
             from mpidl.sync.synchronous.allreduce.noise import NoiseMeter
 
             self.meter = NoiseMeter(parameters, self.group)
-        tunes = chosen.tune_buckets and self.overlap != "off"
-        self.tuner = BucketTuner(TUNED) if tunes else None
+        self.tuner = None
+        if chosen.tune_buckets and self.overlap != "off":
+            self.tuner = BucketTuner(TUNED)
         # without overlap, gradients and scalars share one message
         self._single = self.compressor is None and self.overlap == "off" and not parameters.tables
         if self._single and on_host and chosen.algorithm == "auto":
@@ -228,7 +231,10 @@ class AllReduce(SynchronousStrategy):
         self.gradient_bucket_bytes = nbytes
         order = self._order
         if self.overlap == "off":
-            length = len(self.parameters.message) if self._single else self.parameters.length
+            if self._single:
+                length = len(self.parameters.message)
+            else:
+                length = self.parameters.length
             buckets = [Bucket(0, length, "all gradients")]
         else:
             elements = max(nbytes // self.parameters.dtype.itemsize, 1)
@@ -246,7 +252,10 @@ class AllReduce(SynchronousStrategy):
         self._exchanges = count = self._exchanges + 1
         # A step that is captured as a CUDA graph must keep its buckets.
         may_replay = self.queues and self.overlap == "stream" and self.parameters.ops.captures
-        is_due = count == 1 if may_replay else count & (count - 1) == 0 or count % AGREE_EVERY == 0
+        if may_replay:
+            is_due = count == 1
+        else:  # at each power of two, so often at first, and then at regular intervals
+            is_due = count & (count - 1) == 0 or count % AGREE_EVERY == 0
         may_reorder = self.sends_early and (self.compressor is None or self.compressor.any_order)
         if is_due and may_reorder and len(self.dispatcher.buckets) > 1:
             order = self._order
@@ -297,7 +306,9 @@ class AllReduce(SynchronousStrategy):
     def way(self) -> str:
         """Return the transport between GPUs, and whether the host sends compressed packets."""
         packed = super().way and self._packs_on_host
-        return "packed, through host memory" if packed else super().way
+        if packed:
+            return "packed, through host memory"
+        return super().way
 
     def queue_exchange(self) -> None:
         """All-reduce the remaining gradient buckets, and then the loss, counts and flags."""
@@ -342,7 +353,10 @@ class AllReduce(SynchronousStrategy):
     def load_state(self, state: RunState) -> None:
         super().load_state(state)
         # A run without a compressor, or of release 0.6.0, has not stored the count.
-        updates = self.exchange.count if self.optimizer is None else self.optimizer.count
+        if self.optimizer is None:
+            updates = self.exchange.count
+        else:
+            updates = self.optimizer.count
         self.exchange.count = int(state.take_number("exchanges", updates))
         if self.compressor is not None:
             saved = state.take_section("compression")
@@ -354,7 +368,9 @@ class AllReduce(SynchronousStrategy):
             self.meter.load_state(state.take_section("noise"))
 
     def report(self) -> dict[str, Any]:
-        report = super().report() | (self.meter.report() if self.meter is not None else {})
+        report = super().report()
+        if self.meter is not None:
+            report |= self.meter.report()
         if self.group.node_count > 1:
             estimate = self.exchange.estimate_link_bytes() + self.sent
             report["link_bytes"] = objects.bcast(self.group.comm, estimate, int)
