@@ -107,7 +107,7 @@ def test_ranks_that_divide_heads_begin_with_their_part() -> None:
 
     module = torch.nn.TransformerEncoderLayer(8, 2, 8, 0.0, batch_first=True)
     found = Conversion(module, (3, 8)).make()
-    found.draw_by(lambda origin, seed: origin.take(state_of(module)))
+    found.draw_by(lambda origin, seed: origin.from_module(state_of(module)))
     every = [one for layer in found.layers for one in layer.walk()]
     whole = next(one for one in every if isinstance(one, SelfAttention))
     parts = [DividedHeads(whole, cast(Any, RankInGroup(rank, 2))) for rank in range(2)]
