@@ -12,6 +12,7 @@ from cryptography import x509
 
 from mpidl.errors import ConfigError, SecurityError, nearest
 from mpidl.files import check_folder, reading, writing
+from mpidl.log import logger
 from mpidl.security.authority import authority, enrolment, requests
 from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import fingerprint
@@ -354,6 +355,10 @@ def token(args: MakeToken) -> Result:
     text = make_token(signer, args.subject, args.audience, args.role, lifetime)
     with writing(args.out):
         keystore.write_private(args.out, text.encode() + b"\n")
+    try:
+        keystore.read_private(args.out, len(text) + 1)
+    except SecurityError as error:  # other clients, and a copy elsewhere, can still use it
+        logger.warning(f"'mpidl query' will reject the token in this folder: {error}")
     lines = [f"a token of {args.subject} for {args.audience}, signed by {subject}: {args.out}"]
     return {"subject": args.subject, "audience": args.audience, "lines": lines}
 

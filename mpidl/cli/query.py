@@ -17,6 +17,7 @@ from mpidl.cli.arguments import Plaintext
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.errors import ConfigError
 from mpidl.files import check_folder, refuse_existing, writing
+from mpidl.log import logger
 from mpidl.storage import open_output
 
 if TYPE_CHECKING:
@@ -102,6 +103,8 @@ def _connect(args: QueryCommand) -> tuple[Callable[[], ModelClient], ModelDescri
     from mpidl.serving.client.following import InferenceClient, choose_model
 
     if args.address is None and find_channel(args.server, args.wait):
+        if args.token or args.identity:
+            logger.warning("--token and --identity have no effect: a channel's files are plaintext")
         folder_client = FolderClient(args.server, args.wait or FILES_WAIT)
         models = {model.name: model for model in folder_client.models()}
         name = choose_model(list(models), args.model)

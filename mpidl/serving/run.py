@@ -270,6 +270,7 @@ async def _listen(
         models,
         tls.fingerprint if tls else "",
         control.token_file,
+        server.instance,
     )
     if any(v.about.context or embeds_text(v) for v in server.repository.versions()):
         logger.notice(f"for OpenAI clients: {_client_variables(location)}")

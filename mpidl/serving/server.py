@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -98,6 +99,7 @@ class Server:
         access: The access rules; None allows every client.
 
     Attributes:
+        instance: A random id, which distinguishes this server from others on the same port.
         draining: Whether the server is shutting down and rejects new requests.
         pending_bytes: Total size of the requests being read, queued or answered.
     """
@@ -110,6 +112,7 @@ class Server:
         self.dispatcher = dispatcher
         self.health = WorkerHealth(dispatcher)
         self.settings = repository.settings.server
+        self.instance = secrets.token_hex(16)
         self.draining = False
         self.pending_bytes = 0
         self.started = time.time()

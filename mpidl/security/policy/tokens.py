@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -98,6 +99,14 @@ def make_token(
             remedy="use lowercase letters, digits, '.', '-', '_' in names, and 1 to 16 roles",
         ) from error
     return jws.sign(TYPE, content, signer.key, signer.chain)
+
+
+def read_audience(text: str, file: Path) -> str:
+    """Return the audience of a client's own token, without verifying the token."""
+    try:
+        return decode_json(jws.parse(text, TYPE, file).payload, Claims).aud
+    except UNDECODABLE as error:
+        raise jws.malformed(file) from error
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,9 @@ from mpidl.extras import load_extra
 if TYPE_CHECKING:
     from mpidl.security.identity.identity import SiteTrust
 
+# OpenSSL's reasons for a plaintext response to a handshake
+_NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
+
 
 @dataclass(frozen=True)
 class Login:
@@ -31,16 +34,14 @@ class Login:
     identity: str = ""
     token_file: Path | None = None
 
-    @property
-    def headers(self) -> dict[str, str]:
-        """The HTTP headers, with the current token. Raises SecurityError if others can read it."""
+    def read_token(self) -> str:
+        """Return the current token, or "". Raises SecurityError if others can read it."""
         if self.token_file is None:
-            return {}
+            return ""
         load_extra("cryptography", "authenticating with a token")
         from mpidl.security.identity.keystore import read_private
 
-        content = read_private(self.token_file, 16 << 10)
-        return {"Authorization": f"Bearer {content.decode('ascii', 'replace').strip()}"}
+        return read_private(self.token_file, 16 << 10).decode("ascii", "replace").strip()
 
     @cached_property
     def context(self) -> ssl.SSLContext:
@@ -56,33 +57,62 @@ class Login:
         return client_context(SiteTrust.load(), folder, passphrase)
 
 
-class PinnedConnection(http.client.HTTPSConnection):
-    """An HTTPS connection that accepts only one server certificate.
+class VerifiedConnection(http.client.HTTPSConnection):
+    """An HTTPS connection that verifies the server's certificate before it sends anything.
 
     Args:
         timeout: Socket timeout in seconds.
-        fingerprint: Hexadecimal SHA-256 of the expected certificate.
+        fingerprint: Hexadecimal SHA-256 of the expected certificate; "" if it is unknown.
+
+    Attributes:
+        token: The token of `login`, whose audience the server must be.
     """
 
     def __init__(
-        self, host: str, port: int, timeout: float, context: ssl.SSLContext, fingerprint: str
+        self, host: str, port: int, timeout: float, login: Login, fingerprint: str
     ) -> None:
-        super().__init__(host, port, timeout=timeout, context=context)
+        self.token = login.read_token()
+        super().__init__(host, port, timeout=timeout, context=login.context)
+        self._token_file = login.token_file
         self._fingerprint = fingerprint
 
     def connect(self) -> None:
-        """Connect, and raise SecurityError before sending anything if the certificate differs."""
-        super().connect()
-        connected: Any = self.sock
-        actual = hashlib.sha256(connected.getpeercert(True)).hexdigest()
-        if not hmac.compare_digest(actual, self._fingerprint):
+        """Connect. Raises SecurityError if the server must not receive the requests."""
+        try:
+            super().connect()
+            connected: Any = self.sock
+            self._verify(connected.getpeercert(True))
+        except BaseException as error:
             self.close()
-            raise SecurityError(
+            if getattr(error, "reason", "") in _NOT_TLS and not self._fingerprint:
+                raise self._reject(
+                    "a token or an identity requires TLS, but the server does not use it",
+                    "start the server with --identity, or omit --token and --identity to send "
+                    "the samples unencrypted",
+                ) from error
+            raise
+
+    def _verify(self, certificate: bytes) -> None:
+        from mpidl.security.identity.servers import identify_server
+        from mpidl.security.policy.tokens import read_audience
+
+        actual = hashlib.sha256(certificate).hexdigest()
+        if self._fingerprint and not hmac.compare_digest(actual, self._fingerprint):
+            raise self._reject(
                 "the server presented another certificate than the one recorded in its "
                 "endpoint.json",
-                where=f"https://{self.host}:{self.port}",
-                remedy="check which program listens on that port; nothing was sent to it",
+                "check which program listens on that port",
             )
+        name = identify_server(certificate)
+        if self._token_file and (audience := read_audience(self.token, self._token_file)) != name:
+            raise self._reject(
+                f"the token's audience is {audience!r}, but the server is {name!r}",
+                f"if you trust that server, get a token with --audience {name}",
+            )
+
+    def _reject(self, what: str, remedy: str) -> SecurityError:
+        where = f"https://{self.host}:{self.port}"
+        return SecurityError(what, where=where, remedy=f"{remedy}; nothing was sent")
 
 
 # gRPC's Python API cannot require TLS 1.3. Instead, TLS 1.2 is limited to a cipher suite that needs
@@ -107,7 +137,7 @@ def client_context(
         passphrase: Passphrase of the client's key, or None if it is not encrypted.
     """
     context = tls_context(ssl.PROTOCOL_TLS_CLIENT, trust)
-    context.check_hostname = False  # jobs run on any node: the name in the certificate is checked
+    context.check_hostname = False  # jobs run on any node; see `VerifiedConnection`
     if folder is not None:
         context.load_cert_chain(folder / "tls-certificate.pem", folder / KEY, passphrase)
     return context

@@ -29,7 +29,14 @@ from mpidl.serving.client.rest import (
     ModelDescription,
     UnreachableError,
 )
-from mpidl.serving.protocol.endpoint import FILE, MODELS, Endpoint, place_of, read_endpoint
+from mpidl.serving.protocol.endpoint import (
+    FILE,
+    MODELS,
+    Endpoint,
+    place_of,
+    read_endpoint,
+    warn_if_replaceable,
+)
 from mpidl.serving.protocol.tensors import NAMES
 
 T = TypeVar("T")
@@ -211,14 +218,22 @@ def find_server(
 def _connect(
     place: Path, address: tuple[str, int] | None, login: Login | None, timeout: float
 ) -> Client:
-    """Create a client, with TLS if endpoint.json lists a certificate."""
+    """Create a client, with TLS if it has credentials or endpoint.json lists a certificate."""
     if address is not None and not place.is_file():
-        return Client(*address, timeout)
+        return Client(*address, timeout, login=login)
     endpoint = read_endpoint(place)
+    warn_if_replaceable(place)
     if endpoint.token_file and login == Login():
         login = Login(token_file=Path(endpoint.token_file))
     host, port = address or reach(endpoint)
-    return Client(host, port, timeout, login=login, fingerprint=endpoint.fingerprint)
+    return Client(
+        host,
+        port,
+        timeout,
+        login=login,
+        fingerprint=endpoint.fingerprint,
+        instance=endpoint.instance,
+    )
 
 
 def reach(endpoint: Endpoint) -> tuple[str, int]:

@@ -17,7 +17,8 @@ from numpy.typing import NDArray
 
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
 from mpidl.files.decoding import decode_json
-from mpidl.serving.access.tls import Login, PinnedConnection
+from mpidl.serving.access.tls import Login, VerifiedConnection
+from mpidl.serving.protocol.endpoint import INSTANCE
 from mpidl.serving.protocol.errors import TIMED_OUT, ServingError
 from mpidl.serving.protocol.tensors import (
     MAX_AXES,
@@ -31,6 +32,7 @@ HEADER_LENGTH = "Inference-Header-Content-Length"
 TIMEOUT = 60.0  # socket timeout in seconds
 MAX_ANSWER = 1 << 30
 BUSY = 503
+MISDIRECTED = 421
 LOCKED_OUT = 429
 PAUSES = (0.05, 0.2, 0.5, 1.0, 2.0, 4.0)  # seconds before the same request is sent again
 LOOK = "check the server's models and their inputs on its page /ui"
@@ -168,8 +170,9 @@ class Client:
     Args:
         port: The REST port.
         timeout: Socket timeout in seconds.
-        login: Credentials, for a server that requires authentication.
-        fingerprint: SHA-256 of the server's TLS certificate; "" for plain HTTP.
+        login: Credentials, which require TLS.
+        fingerprint: SHA-256 of the server's TLS certificate, or "".
+        instance: The instance id that the server must have; "" accepts any server.
     """
 
     def __init__(
@@ -180,14 +183,19 @@ class Client:
         *,
         login: Login | None = None,
         fingerprint: str = "",
+        instance: str = "",
     ) -> None:
-        self.where = f"http{'s' if fingerprint else ''}://{Address(host, port).text}"
+        login = login or Login()
+        uses_tls = bool(fingerprint) or login != Login()
+        self.where = f"http{'s' * uses_tls}://{Address(host, port).text}"
+        self._instance = instance
         self._connection: http.client.HTTPConnection
-        self._headers: dict[str, str] = {}
-        if fingerprint:
-            login = login or Login()
-            self._headers = login.headers
-            self._connection = PinnedConnection(host, port, timeout, login.context, fingerprint)
+        # A server with an instance id is mpidl's, which compresses no response.
+        self._headers = {INSTANCE: instance} if instance else {"Accept-Encoding": "identity"}
+        if uses_tls:
+            self._connection = VerifiedConnection(host, port, timeout, login, fingerprint)
+            if self._connection.token:
+                self._headers["Authorization"] = f"Bearer {self._connection.token}"
         else:
             self._connection = http.client.HTTPConnection(host, port, timeout=timeout)
 
@@ -312,8 +320,41 @@ class Client:
     def _exchange(
         self, method: str, path: str, body: bytes | None, headers: Mapping[str, str]
     ) -> http.client.HTTPResponse:
-        self._connection.request(method, path, body, {**headers, **self._headers})
-        return self._connection.getresponse()
+        connection = self._connection
+        if self._instance and connection.sock is None:
+            self._confirm_instance()
+        connection.putrequest(method, path, skip_accept_encoding=True)
+        if body is not None:
+            connection.putheader("Content-Length", str(len(body)))
+        for name, value in {**headers, **self._headers}.items():
+            connection.putheader(name, value)
+        connection.endheaders(body)
+        response = connection.getresponse()
+        if response.status == MISDIRECTED:  # a proxy's connection may outlive the server
+            raise self._reject_server()
+        return response
+
+    def _confirm_instance(self) -> None:
+        """Open a connection, and compare the server's id before a token or a sample is sent.
+
+        The id in each request is not enough, because other programs and old releases ignore it.
+        """
+        self._connection.request("GET", "/v2/health/live")
+        response = self._connection.getresponse()
+        if response.status == BUSY:  # before the request has reached the application
+            raise ConnectionRefusedError("the server has too many connections")
+        if response.headers.get(INSTANCE) != self._instance:
+            raise self._reject_server()
+        response.read(MAX_ANSWER)
+
+    def _reject_server(self) -> UnreachableError:
+        self._connection.close()
+        return UnreachableError(
+            "another server listens on this port: its instance id is not the one in endpoint.json",
+            where=self.where,
+            remedy="a server that was killed leaves that file behind. Start it again, or wait for "
+            "it with --wait; with --address, check the tunnel and use the current endpoint.json",
+        )
 
     def _decode(self, text: bytes | memoryview, kind: type[T]) -> T:
         try:

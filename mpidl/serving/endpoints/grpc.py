@@ -18,7 +18,14 @@ from mpidl.serving.endpoints.json_body import (
     whole_number,
 )
 from mpidl.serving.models.describe import schema_as_strings
-from mpidl.serving.protocol.errors import InvalidRequest, ServingError, Unavailable, invalid_input
+from mpidl.serving.protocol.endpoint import INSTANCE
+from mpidl.serving.protocol.errors import (
+    InvalidRequest,
+    ServingError,
+    Unavailable,
+    invalid_input,
+    other_instance,
+)
 from mpidl.serving.protocol.tensors import convert_numbers, decode_raw, view_raw
 from mpidl.serving.scheduling.outliers import CLIENT
 from mpidl.serving.server import MAX_INPUTS, InferRequest, InferResponse, Server, max_inputs
@@ -308,10 +315,13 @@ class Service:
 
     def _admit(self, name: str, context: Any) -> Subject | None:
         """Authenticate a call before reading its message; return None if that is not required."""
+        metadata = context.invocation_metadata() or ()
+        for key, value in metadata:
+            if key == INSTANCE and value != self.server.instance:
+                raise other_instance()
         if self.server.access.is_open or name in OPEN:
             return None
         shown = context.auth_context().get("x509_pem_cert")
-        metadata = context.invocation_metadata() or ()
         header = next((value for key, value in metadata if key == "authorization"), None)
         certificate = ssl.PEM_cert_to_DER_cert(shown[0].decode()) if shown else None
         address = context.peer().partition(":")[2].rpartition(":")[0]

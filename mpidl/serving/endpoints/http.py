@@ -41,12 +41,14 @@ from mpidl.serving.endpoints.openai_api import (
 )
 from mpidl.serving.models.repository import Version
 from mpidl.serving.page import HEADERS, read_page_file
+from mpidl.serving.protocol.endpoint import INSTANCE
 from mpidl.serving.protocol.errors import (
     InvalidRequest,
     NotFound,
     ServingError,
     TooLarge,
     Unavailable,
+    other_instance,
     parsing_json,
 )
 from mpidl.serving.scheduling.outliers import CLIENT
@@ -56,6 +58,7 @@ Receive = Callable[[], Awaitable[dict[str, Any]]]
 TEXT = b"text/plain; version=0.0.4; charset=utf-8"
 T = TypeVar("T")
 CHALLENGE = ((b"www-authenticate", b"Bearer"),)  # RFC 9110, 15.5.2
+INSTANCE_HEADER = INSTANCE.encode()
 LARGE = 1 << 15  # responses with this many numbers are encoded in a thread, off the event loop
 CODINGS = {b"gzip": 31, b"deflate": 15}  # window bits for zlib
 
@@ -86,6 +89,7 @@ class Application:
 
     def __init__(self, server: Server) -> None:
         self.server = server
+        self._instance = server.instance.encode()
 
     async def __call__(self, scope: dict[str, Any], receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -122,6 +126,8 @@ class Application:
         method, parts = scope["method"], scope["path"].strip("/").split("/")
         access, allowed = self.server.access, self.server.settings.allowed_hosts
         check_host(access, allowed, scope)
+        if get_header(scope, INSTANCE_HEADER) not in (None, self._instance):
+            raise other_instance()
         if method == "GET" and parts[0] in ("", "ui"):  # the web page needs no authentication
             return _page(scope["path"])
         subject = authenticate_peer(access, scope, parts)
@@ -167,7 +173,7 @@ class Application:
             case ["v2"]:
                 return _json(server.metadata())
             case ["v2", "health", "live"]:
-                return _json({"live": True})
+                return Answer(b'{"live":true}', headers=((INSTANCE_HEADER, self._instance),))
             case ["v2", "health", "ready"]:
                 return _state(server.ready)
             case ["metrics"]:

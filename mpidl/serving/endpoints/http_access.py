@@ -140,7 +140,11 @@ CERTIFICATE = "mpidl.certificate"  # in the state of a connection
 
 def get_header(scope: dict[str, Any], name: bytes) -> bytes | None:
     """Return the header with this lowercase name from an ASGI scope, or None."""
-    return next((value for key, value in scope["headers"] if key == name), None)
+    headers: list[tuple[bytes, bytes]] = scope["headers"]
+    for key, value in headers:  # several times per request; a generator takes twice as long
+        if key == name:
+            return value
+    return None
 
 
 def authenticate_peer(

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from mpidl.errors import ConfigError
 from mpidl.registry import Registry
 from mpidl.serving.client.following import choose_model
-from mpidl.serving.client.rest import Address
+from mpidl.serving.client.rest import Address, Client
 from mpidl.serving.protocol import endpoint
 from mpidl.serving.protocol.tensors import TensorSpec, check_datatype
 
@@ -81,6 +81,9 @@ def read_address(text: str, protocol: str) -> Address:
             raise ConfigError(
                 what, where=text, remedy=f"run '{remedy}', then use the address 127.0.0.1:PORT"
             )
+        if server.instance and not server.fingerprint:
+            with Client(server.target, server.http_port, instance=server.instance) as client:
+                client.is_ready()  # raises if another server has taken the port
         return Address(server.target, server.grpc_port if protocol == "grpc" else server.http_port)
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import os
 import socket
+import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Annotated
 
@@ -23,6 +25,7 @@ from mpidl.log import logger
 FILE = "endpoint.json"
 MODELS = "models.json"  # lists the served models in the folder of `--channel`
 MAX_BYTES = 1 << 16
+INSTANCE = "mpidl-instance"  # the HTTP header and gRPC metadata key with a server's instance id
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 EVERYWHERE = ("0.0.0.0", "::")
 # These values are printed in shell commands, so they must not contain shell metacharacters
@@ -42,6 +45,7 @@ class Endpoint(msgspec.Struct, frozen=True):
         started: Start time in UTC, in ISO 8601 format.
         fingerprint: SHA-256 of the server's certificate; "" if it does not use TLS.
         token_file: Path of a file with a bearer token that local clients may use, or "".
+        instance: A random id of this server process; "" up to release 0.7.0.
     """
 
     host: Host
@@ -54,6 +58,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     started: Annotated[str, msgspec.Meta(max_length=64)]
     fingerprint: Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
     token_file: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    instance: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,64}\Z")] = ""
 
     @property
     def is_here(self) -> bool:
@@ -91,6 +96,7 @@ def describe_endpoint(
     models: list[str],
     fingerprint: str = "",
     token_file: str = "",
+    instance: str = "",
 ) -> Endpoint:
     """Return the host, ports and other connection details of the server in this process."""
     return Endpoint(
@@ -104,6 +110,7 @@ def describe_endpoint(
         time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         fingerprint,
         token_file,
+        instance,
     )
 
 
@@ -181,6 +188,26 @@ def _is_there(endpoint: Endpoint, path: Path) -> bool:
     with suppress(OSError, DataError, ConfigError):
         return read_endpoint(path) == endpoint
     return False
+
+
+def warn_if_replaceable(path: Path) -> None:
+    """Warn if another user can change an endpoint file, and so redirect its clients."""
+    others_write = stat.S_IWGRP | stat.S_IWOTH
+    with suppress(OSError):
+        for part in dict.fromkeys([path, path.parent, path.resolve().parent]):
+            status = part.stat()
+            is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
+            if status.st_uid not in (0, os.geteuid()):
+                _warn_of_redirection(path, f"{part} belongs to another user")
+                return
+            if status.st_mode & others_write and not is_sticky:
+                _warn_of_redirection(path, f"run 'chmod go-w {part}'")
+                return
+
+
+@cache
+def _warn_of_redirection(path: Path, detail: str) -> None:
+    logger.warning(f"others can change {path}, and so send your requests elsewhere: {detail}")
 
 
 def read_endpoint(path: Path) -> Endpoint:

@@ -64,6 +64,12 @@ class TooLarge(ServingError):
     status, code = 413, "RESOURCE_EXHAUSTED"
 
 
+class Misdirected(ServingError):
+    """The request names the instance id of another server."""
+
+    status, code = 421, "FAILED_PRECONDITION"
+
+
 class Unsupported(ServingError):
     """The request uses a part of the protocol that is not implemented."""
 
@@ -92,6 +98,12 @@ class TooMany(ServingError):
     """The client exceeded a rate limit or is locked out."""
 
     status, code = 429, "RESOURCE_EXHAUSTED"
+
+
+def other_instance() -> Misdirected:
+    """Return the error for a request that was meant for another server process."""
+    what = "the request names the instance id of another server"
+    return Misdirected(what, remedy="read that server's endpoint.json again")
 
 
 def invalid_input(name: str, problem: str, remedy: str = "") -> InvalidRequest:
