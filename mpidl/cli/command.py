@@ -91,6 +91,8 @@ class OptionGroup(Section, frozen=True):
             if is_section(kind):
                 values[field.name] = kind.take(given)
                 continue
+            if field.name in cls.HIDDEN and field.name not in given:
+                continue
             value = given[field.name]
             values[field.name] = tuple(value or ()) if _repeats(kind) else value
             if value != field.default and any(

@@ -24,7 +24,7 @@ from mpidl.cli.arguments import (
 )
 from mpidl.cli.batch import ErrorFile, Overwrite, Restart, describe_code, run_job, use_model
 from mpidl.cli.command import Command, Duty, Flag, JsonObject
-from mpidl.cli.model_flags import ModelFlags
+from mpidl.cli.model_flags import LanguageModelFlags
 from mpidl.comm.context import Context, init
 from mpidl.compat import differences
 from mpidl.errors import DataError, MpidlError
@@ -87,7 +87,7 @@ class GenerateCommand(Command, frozen=True):
     reading: RecordFlags = RecordFlags()
     seal_for: Recipients = ()
     plaintext: Plaintext = False
-    model: ModelFlags = ModelFlags()
+    model: LanguageModelFlags = LanguageModelFlags()
 
     def run(self) -> JsonObject:
         """Generate the completions. Collective."""

@@ -8,3 +8,9 @@ class ModelFlags(ModelOptions, OptionGroup, frozen=True):
     """The `ModelOptions` of a command, in its field `model`."""
 
     TITLE = "loading the model"
+
+
+class LanguageModelFlags(ModelFlags, frozen=True):
+    """The `ModelFlags` of a command that takes no fields."""
+
+    HIDDEN = ("tile",)
