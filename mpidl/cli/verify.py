@@ -29,9 +29,11 @@ class VerifyCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         trusted = site_security().choose(trusted=self.trusted).load_trusted()
+        from mpidl.data.admission import verify_originals
         from mpidl.security.signing.files import verify
 
         verified = verify(self.path, trusted, self.signature)
+        verify_originals(self.path, verified.statement.digests)
         files = len(verified.statement.predicate.resources)
         if not self.json:
             print(f"intact: {self.path}, {files} file(s), signed by {verified.signatory.name}")

@@ -6,27 +6,33 @@ Each check runs only if the security settings require it.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.manifest import NAME, Manifest, parse_manifest
+from mpidl.data.schema.manifest import FORMAT, MAX_MANIFEST_BYTES, NAME, Manifest, parse_manifest
+from mpidl.data.storage.described.origins_file import ORIGINS, note_missing_origins, verify_origins
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.shard_checks import verify_shard
 from mpidl.errors import ConfigError, SecurityError
-from mpidl.files import reading
-from mpidl.storage import Access, SecurityConfig, unseal_bytes
+from mpidl.files import read_limited, reading
+from mpidl.log import logger
+from mpidl.storage import Access, SecurityConfig, is_sealed, unseal_bytes
 
 
 class DataAccess(Access):
     """Extends the access checks of `Access` with the verification of signed datasets."""
 
-    def data_set(self, folder: Path | str) -> str:
+    def data_set(self, folder: Path | str, original: str = "") -> str:
         """Verify that a trusted key has signed a dataset's manifest and the checksums in it.
 
         This method does not read the shard files. `Reader` compares them with the checksums later,
         if `data.verify` is set.
+
+        Args:
+            original: The dataset of which `folder` is a staged copy. A copy has no origins.
 
         Returns:
             The SHA-256 of the signed manifest, or "" if no signature is required.
@@ -58,6 +64,11 @@ class DataAccess(Access):
             known = shard.file in signed if as_sealed else signed.get(shard.file) == shard.sha256
             if shard.mtime_ns is None and not known:
                 raise _not_covered(f"the signature does not cover {shard.file}", where)
+        origins = Path(original or folder, ORIGINS)
+        if manifest.origins and ORIGINS in signed and origins.parent.is_dir():
+            if not origins.exists():
+                raise _not_covered("was signed, and is missing now", str(origins))
+            verify_origins(origins, manifest)
         return digest
 
     def check_verifies(self, verify: bool) -> None:
@@ -93,9 +104,45 @@ def verify_datasets(
         access.check_verifies(verify)
         for folder in folders:
             access.require_data(folder)
-        return [access.data_set(folder) for folder in copies or folders]
+        return [access.data_set(*pair) for pair in zip(copies or folders, folders, strict=True)]
 
     return check() if context is None else context.on_root(check, "verifying signatures", list[str])
+
+
+def verify_originals(folder: Path, signed: Collection[str]) -> None:
+    """Compare the files that the datasets in a signed folder use in place with their manifests.
+
+    Args:
+        signed: The relative paths of the signed files.
+
+    Raises:
+        DataError: An original file is missing or has changed.
+    """
+    paths = [folder / name for name in signed]
+    with_shards = {path.parent for path in paths if path.suffix == ".h5"}
+    for path in paths:
+        if path.name != NAME:
+            continue
+        if is_sealed(path):
+            if path.parent in with_shards:  # it has no originals, so no key is needed
+                continue
+        elif FORMAT.encode() not in read_limited(path, MAX_MANIFEST_BYTES):
+            continue
+        try:
+            manifest = _read(path.parent)[0]
+        except SecurityError as error:
+            logger.warning(f"the original files of {path.parent} are not verified: {error.what}")
+            continue
+        note_missing_origins(path.parent, manifest)
+        if not manifest.in_place:
+            continue
+        for shard in manifest.shards:
+            verify_shard(Path(shard.file), shard, checksum=True)
+        if not all(shard.sha256 for shard in manifest.shards):
+            logger.warning(
+                f"only the sizes and times of the original files of {path.parent} are verified; "
+                "'mpidl index --checksum' covers their content"
+            )
 
 
 def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Context | None) -> None:
@@ -155,7 +202,7 @@ def _read(folder: Path | str) -> tuple[Manifest, str, str]:
     """
     path = Path(folder) / NAME
     with reading(path):
-        stored = path.read_bytes()
+        stored = read_limited(path, MAX_MANIFEST_BYTES)
         raw = unseal_bytes(stored, path)
     content, file = (hashlib.sha256(each).hexdigest() for each in (raw, stored))
     return parse_manifest(raw, path), content, file

@@ -304,6 +304,22 @@ def writing(path: Path | str) -> Iterator[None]:
         ) from error
 
 
+def check_file_size(path: Path, size: int, limit: int) -> None:
+    """Raise `DataError` if a file that is held in memory has more than `limit` bytes."""
+    if size > limit:
+        what = f"must have at most {limit:,} bytes, but has {size:,}"
+        remedy = "copy the file again if it is damaged; otherwise split the dataset"
+        raise DataError(what, file=path, remedy=remedy)
+
+
+def read_limited(path: Path, limit: int) -> bytes:
+    """Return the bytes of a file after `check_file_size`. Raises OSError if it is unreadable."""
+    with path.open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        check_file_size(path, size, limit)
+        return file.read(size)  # a device has no size and may have no end
+
+
 def read_error(error: Exception, path: Path | str, remedy: str = COPY) -> DataError:
     """Convert a Python or HDF5 error from reading `path` to a DataError.
 

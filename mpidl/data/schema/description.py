@@ -20,6 +20,8 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray, PackedColumn, to_utf8
 
 MAX_BLOCKS = 1 << 26
+FEW_BLOCKS = 1 << 20  # up to here, their number is not compared with the size of the dataset
+MAX_BLOCKS_PER_SAMPLE = 1 << 16  # a split lists the blocks of the other splits too
 MAX_PICKED = 1 << 26  # positions along one axis
 GREGORIAN = ("standard", "gregorian", "proleptic_gregorian")  # CF calendars of ordinary dates
 _Axis = Annotated[int, Meta(ge=0, le=32)]
@@ -223,6 +225,10 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def __post_init__(self) -> None:
         count = self.numbers.length
+        if self.blocks.files.length > max(FEW_BLOCKS, count * MAX_BLOCKS_PER_SAMPLE):
+            raise ValueError(
+                f"{self.blocks.files.length:,} blocks are too many for {count} samples"
+            )
         low, high = self.numbers.extent
         if not count or low < 0 or high >= self.blocks.starts[-1]:
             raise ValueError("the samples are outside their files")

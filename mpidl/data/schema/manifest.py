@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -13,13 +14,13 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 
 import mpidl
-from mpidl.data.schema.description import SampleTable
+from mpidl.data.schema.description import FEW_BLOCKS, SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.packing import StoredPacking
 from mpidl.data.schema.plan import ReadingPlan, has_selection
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
-from mpidl.files import meant, read_error, reading
+from mpidl.files import check_file_size, meant, read_error, read_limited, reading
 from mpidl.files.decoding import decode_tree
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.storage import unseal_bytes, write_sealed
@@ -32,6 +33,7 @@ FORMAT = "mpidl-shards"
 VERSION = 8  # earlier ones: see mpidl.migrations
 DESCRIBED_VERSION = 7  # written for samples with places, windows or named axes
 PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
+MAX_MANIFEST_BYTES = 1 << 30
 Layout = Literal["shards", "shared", "in-place"]
 
 
@@ -277,7 +279,7 @@ def read_stored_manifest(folder: Path | str) -> bytes:
     """Return the bytes of `folder`/manifest.json without decrypting them; see `load_manifest`."""
     path = Path(folder) / NAME
     try:
-        return path.read_bytes()
+        return read_limited(path, MAX_MANIFEST_BYTES)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
         what, remedy = "cannot read the manifest", _missing_manifest_remedy(Path(folder))
         raise DataError(f"{what}: {error.strerror}", file=path, remedy=remedy) from error
@@ -348,7 +350,24 @@ def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
     yield from _packing_problems(manifest)
 
 
+def _files_can_hold(manifest: Manifest, blocks: int) -> bool:
+    """Return whether the source files have at least one byte for each group or listed row."""
+    for shard in manifest.shards:
+        size = shard.bytes
+        with suppress(OSError):  # a staged copy is read without the original
+            size = min(size, Path(shard.file).stat().st_size)
+        blocks -= size
+        if blocks <= 0:
+            return True
+    return False
+
+
 def _table_problems(manifest: Manifest, table: SampleTable) -> Iterator[str]:
+    # This comes first: a few bytes can describe millions of blocks, which the next check expands.
+    blocks = sum(part.files.length for part in table.blocks)
+    is_plausible = blocks <= max(FEW_BLOCKS, manifest.rows * len(table.slices))
+    if not (is_plausible or _files_can_hold(manifest, blocks)):
+        yield f"it claims {blocks:,} blocks of samples, which is more than its files can hold"
     yield from table.find_problems()
     files = {shard.file for shard in manifest.shards if not (shard.packing or shard.groups)}
     if not manifest.in_place or any(not files.issuperset(part.paths) for part in table.blocks):
@@ -475,6 +494,7 @@ def _statistics_problems(
 def save_manifest(folder: Path, manifest: Manifest, seal: SealingKey | None = None) -> None:
     """Write `folder`/manifest.json, encrypted if `seal` is given."""
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2)
+    check_file_size(folder / NAME, len(text), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
     write_sealed(folder / NAME, text + b"\n", seal)
 
 

@@ -16,6 +16,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.errors import DataError
 
 MAX_RUNS = 64  # more are compressed
+MAX_ARRAY_BYTES = 1 << 33  # after decompression
 LIMIT = 1 << 60  # differences of smaller integers fit into int64
 _Length = Annotated[int, Meta(ge=1, le=1 << 40)]
 _Integer = Annotated[int, Meta(ge=-2 * LIMIT, le=2 * LIMIT)]
@@ -28,6 +29,11 @@ class PackedArray(msgspec.Struct, frozen=True, dict=True, tag="array", forbid_un
     dtype: Annotated[str, Meta(pattern=r"^([<>|]([biu]1|[iuf][248])|\|S[1-9][0-9]{0,4})\Z")]
     length: _Length
     data: bytes
+
+    def __post_init__(self) -> None:
+        if (size := self.length * int(self.dtype[2:])) > MAX_ARRAY_BYTES:
+            what = f"a column must have at most {MAX_ARRAY_BYTES:,} bytes, but has {size:,}"
+            raise DataError(what, remedy="shard or index the data again, in smaller datasets")
 
     @staticmethod
     def of(values: NDArray[Any]) -> PackedArray:

@@ -20,14 +20,12 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
+from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, NAME, Manifest, load_manifest
 from mpidl.data.storage.locations import FileSource, is_remote, open_file_source
 from mpidl.data.storage.staged_copy import STATE, CopiedFile, CopyDescription, NodeCopy, copied_name
 from mpidl.errors import DataError, MpidlError, UnreadableError, os_remedy
 from mpidl.files import is_own, node_folder, reserve, write_file
 from mpidl.storage import SIGNATURE
-
-MAX_MANIFEST_BYTES = 1 << 30  # size limit of a manifest in bytes
 
 
 class Original(msgspec.Struct, frozen=True):

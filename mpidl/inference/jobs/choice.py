@@ -14,11 +14,12 @@ from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.prepare.recall import open_for_step, with_other_arrays
+from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.layout.origins import describe_origins
 from mpidl.data.sources.source import Source, name_files
-from mpidl.data.storage.described.origins_file import ORIGINS, load_origins
+from mpidl.data.storage.described.origins_file import ORIGINS, load_origins, note_missing_origins
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.files import reading
@@ -115,12 +116,18 @@ class WorkChooser:
         else:
             work = self._open_records(paths, resources)
         if not choice.is_custom and is_dataset(paths):
-            work.read_origins = lambda: load_origins(paths[0], load_manifest(paths[0]))
+            work.read_origins = lambda: self._read_origins(paths[0])
             work.hides_origins = (paths[0] / ORIGINS).exists()
             work.has_checksums = self._context.on_root(
                 lambda: not load_manifest(paths[0]).in_place, PREPARING, bool
             )
         return work
+
+    def _read_origins(self, folder: Path) -> SampleOrigins | None:
+        manifest = load_manifest(folder)
+        if self._context.is_root:
+            note_missing_origins(folder, manifest)
+        return load_origins(folder, manifest)
 
     def _open_arrays(
         self, paths: Sequence[Path], choice: DataChoice, resources: ExitStack

@@ -208,7 +208,7 @@ class PredictionJob:
             return None
         origins = work.read_origins() if work.read_origins else None
         if origins is None:
-            reason = "the samples are not from arrays or tables, or their dataset predates 0.7.0"
+            reason = "the samples are not from arrays or tables, or their dataset lacks origins.bin"
             if out.suffix == NETCDF:
                 what = f"NetCDF needs the source of each sample, but {reason}"
                 raise ConfigError(what, option="--out", remedy="write a .h5 file, or shard again")

@@ -11,21 +11,26 @@ import msgspec
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.manifest import Manifest, described_version
 from mpidl.errors import DataError, MpidlError
-from mpidl.files import reading
+from mpidl.files import check_file_size, read_limited, reading
 from mpidl.files.decoding import decode_msgpack
+from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, check_version
-from mpidl.storage import unseal_bytes, write_sealed
+from mpidl.storage import content_sha256, unseal_bytes, write_sealed
 
 if TYPE_CHECKING:
     from mpidl.data.storage.reader import Reader
     from mpidl.storage import SealingKey
 
 ORIGINS = "origins.bin"
+MAX_ORIGINS_BYTES = 1 << 32
+SMALL_BYTES = 1 << 24  # a larger file is loaded only after its checksum has been compared
+_REMEDY = "copy the file again, or delete it to predict without the source columns"
 
 
 def save_origins(folder: Path, origins: SampleOrigins, seal: SealingKey | None) -> str:
     """Write the origins into a dataset's folder, and return their SHA-256."""
     encoded = msgspec.msgpack.encode(add_version(origins))
+    check_file_size(folder / ORIGINS, len(encoded), MAX_ORIGINS_BYTES * 99 // 100)  # for sealing
     write_sealed(folder / ORIGINS, encoded, seal)
     return hashlib.sha256(encoded).hexdigest()
 
@@ -34,6 +39,24 @@ def with_origins(manifest: Manifest, digest: str) -> Manifest:
     """Return the manifest with the result of `save_origins`."""
     version = described_version(manifest.plan)
     return msgspec.structs.replace(manifest, version=version, origins=digest)
+
+
+def verify_origins(path: Path, manifest: Manifest) -> None:
+    """Raise `DataError` unless the file belongs to the manifest. It is read in pieces."""
+    with reading(path):
+        check_file_size(path, path.stat().st_size, MAX_ORIGINS_BYTES)
+        _compare_digest(content_sha256(path), path, manifest)
+
+
+def _compare_digest(digest: str, path: Path, manifest: Manifest) -> None:
+    if digest != manifest.origins:
+        raise DataError("does not match the SHA-256 in the manifest", file=path, remedy=_REMEDY)
+
+
+def note_missing_origins(folder: Path, manifest: Manifest) -> None:
+    """Log a note if a dataset was copied without its origins."""
+    if manifest.origins and not (folder / ORIGINS).exists():
+        logger.notice(f"{folder / ORIGINS} is missing, so predictions get no source columns")
 
 
 def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
@@ -46,17 +69,17 @@ def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
     if not (manifest.origins and path.exists()):
         return None
     with reading(path):
-        encoded = unseal_bytes(path.read_bytes(), path)
-    remedy = "copy the file again, or delete it to predict without the source columns"
-    if hashlib.sha256(encoded).hexdigest() != manifest.origins:
-        raise DataError("does not match the SHA-256 in the manifest", file=path, remedy=remedy)
+        if path.stat().st_size > SMALL_BYTES:
+            verify_origins(path, manifest)
+        encoded = unseal_bytes(read_limited(path, MAX_ORIGINS_BYTES), path)
+    _compare_digest(hashlib.sha256(encoded).hexdigest(), path, manifest)
     check_version(encoded, "sample origins", path, msgspec.msgpack.decode)
     try:
         origins = decode_msgpack(encoded, SampleOrigins)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-        raise DataError(f"is invalid: {error}", file=path, remedy=remedy) from error
+        raise DataError(f"is invalid: {error}", file=path, remedy=_REMEDY) from error
     if origins.numbers.length != manifest.samples:
-        raise DataError("does not have the dataset's number of samples", file=path, remedy=remedy)
+        raise DataError("does not have the dataset's number of samples", file=path, remedy=_REMEDY)
     return origins
 
 
