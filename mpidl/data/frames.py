@@ -30,12 +30,21 @@ class FrameChoice:
     axes: Mapping[str, tuple[int, ...]]
     lengths: tuple[int, ...]
     starts: Callable[[Indices, tuple[int, int], int], Indices]
+    is_required = False  # whether whole samples are no substitute
 
-    def saves_reading(self, source: Reader | Mixture, samples: Indices) -> bool:
-        """Return whether reading the windows of `samples` is cheaper than reading them whole."""
+    def saves_reading(
+        self, source: Reader | Mixture, samples: Indices, *, is_repeated: bool = False
+    ) -> bool:
+        """Return whether reading the windows of `samples` is cheaper than reading them whole.
+
+        Args:
+            is_repeated: Whether further boxes of the same samples will be read.
+        """
         fields = source.fields
         size = sum(fields[name].sample_bytes for name in self.axes)
-        is_dense = not any(field.ragged for field in fields.values())
+        # Shards flatten a ragged sample, but the original files keep its axes.
+        cut = self.axes if source.manifest.table else {}
+        is_dense = all({*field.axes} <= {*cut.get(name, ())} for name, field in fields.items())
         if size < MIN_BYTES or source.uses_mpi or not (is_dense and len(samples)):
             return False
         for reader, _, local in _by_reader(source, samples):
@@ -51,7 +60,8 @@ class FrameChoice:
                 row = local[:1] if windows is None else windows.starts.take(local[:1])
                 lengths = dict(zip(np.subtract(axes, is_windowed), self.lengths, strict=True))
                 slices = reader.open_slices(reader.manifest.copies.get(name, name))
-                if not slices.saves_reading(int(table.numbers.take(row)[0]), lengths):
+                number = int(table.numbers.take(row)[0])
+                if not slices.saves_reading(number, lengths, is_repeated=is_repeated):
                     return False
         return True
 

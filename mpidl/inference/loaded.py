@@ -287,20 +287,24 @@ class LoadedRun(LoadedModel):
         if task is self.task or self.meta.quantized is not None:
             return
         self.placement.check_rebuilding("take another grid size than that of the training data")
+        if not task.spec.tiles or task.for_model().input_shape != self.model.input_shape:
+            self.model = self._rebuild(task)
+        self.task, self.spec = task, task.spec
+        self.inputs = self.own_inputs = Inputs(task, self.model)
+        self.through = task.through_samples(self.model)
+
+    def _rebuild(self, task: Task) -> Model:
+        """Return the model for another grid size, with the same parameters and state."""
         with as_saved(self.meta):
-            model, trained = (
-                rebuild_for_data(self.config, task, self.ops),
-                self.model.parameters,
-            )
+            model = rebuild_for_data(self.config, task, self.ops)
+        trained = self.model.parameters
         check_same_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
         for name in filter(trained.is_external, trained.state_slots):
             model.parameters.assign(name, trained.value(name))
         model.parameters.untouched = False
         load_python_state(model, python_state_of(self.model))
-        self.task, self.spec, self.model = task, task.spec, model
-        self.inputs = self.own_inputs = Inputs(task, model)
-        self.through = task.through_samples(model)
+        return model
 
 
 class LoadedModule(LoadedModel):

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import starmap
 from typing import Any, Protocol
 
@@ -21,13 +22,14 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.missing import find_missing, mask_name
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import UNDECODABLE, CheckpointError, is_out_of_memory
+from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, is_out_of_memory
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
+from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.logits import padded_logits
 from mpidl.nn.losses.base import RegressionLoss
 from mpidl.nn.model import release_activations
@@ -35,6 +37,7 @@ from mpidl.optim import RunState
 from mpidl.options import Rate
 from mpidl.step import EPOCH_MEAN
 from mpidl.task import Evaluation, Scored, Task
+from mpidl.task.base import fit_sample
 from mpidl.task.device import score_outputs
 from mpidl.task.metrics import Sums
 
@@ -72,7 +75,9 @@ class CheckedReader:
         return len(self._reader)
 
     def read(self, low: int, high: int) -> Arrays:
-        arrays = self._reader.read([(low, high)], threads=self._threads)
+        return self._check(self._reader.read([(low, high)], threads=self._threads), low, high)
+
+    def _check(self, arrays: Arrays, low: int, high: int) -> Arrays:
         fields = self._reader.fields
         masks = {mask_name(n): find_missing(arrays[n], fields[n].fill) for n in self.masked}
         check_values(self._reader, arrays, [(low, high)], missing=self._missing)
@@ -160,6 +165,8 @@ def step_metrics(task: Task, accuracy: float, terms: TermSums | None = None) -> 
 
 def pass_size(model: Model, through: Forward) -> int:
     """Return the batch size of an inference pass that fits the device's memory budget."""
+    if isinstance(through, Tiled):  # its samples are large, and may differ in size
+        return 1
     numbers = 4 * (math.prod(model.input_shape) + math.prod(through.output_shape))
     sample = numbers + sum(row.activation_bytes for row in summarize(model))
     most = size = model.ops.pass_samples
@@ -194,6 +201,7 @@ class _EvaluationPasses:
         max_samples: The largest batch of a pass.
         may_split: Whether to halve `max_samples` if the GPU runs out of memory, which requires
             that the passes do not communicate.
+        resize: Returns the `inputs` for a sample, if the samples differ in size.
     """
 
     model: Model
@@ -203,6 +211,7 @@ class _EvaluationPasses:
     max_samples: int
     may_split: bool
     on_batch: OnBatch | None = None
+    resize: Callable[[Arrays], Inputs] | None = None
 
     def add(self, sums: Sums, arrays: Arrays, start: int, stop: int) -> None:
         """Add the samples [start, stop) of the dataset, which `arrays` holds, to `sums`."""
@@ -224,6 +233,10 @@ class _EvaluationPasses:
             logger.info(f"out of GPU memory: evaluating {self.max_samples} sample(s) at a time")
 
     def _run(self, sums: Sums, arrays: Arrays, start: int) -> Sums:
+        if self.resize is not None:
+            self.inputs = self.resize(arrays)
+            self.through = self.inputs.task.through_samples(self.model)
+            self.inputs.task.loss_of_evaluation(self.loss)  # tells it how the loss is weighted
         task = self.inputs.task
         self.model.runtime.key = 0, EVALUATION, start
         features, targets = self.inputs.features(arrays), self.inputs.targets(arrays)
@@ -241,6 +254,13 @@ class _EvaluationPasses:
         release_activations(self.model)
         self.loss.workspace.release()
         self.model.ops.trim_memory()
+
+
+def _resize_inputs(inputs: Inputs, where: str, arrays: Arrays) -> Inputs:
+    """Return the `Inputs` for the size of one sample."""
+    task = fit_sample(inputs.task, {name: a.shape[1:] for name, a in arrays.items()}, where)
+    inputs.model.accept(task.for_model().input_shape)  # the sample may be smaller than a tile
+    return Inputs(task, inputs.model)
 
 
 def evaluate(
@@ -282,6 +302,12 @@ def evaluate(
     is_lockstep = model.parameters.gathers_in_passes or model.always_collective
     may_split = bool(model.ops.memory) and division is None and not is_lockstep
     passes = _EvaluationPasses(model, through, loss, inputs, batch, may_split, on_batch)
+    if isinstance(data, Reader) and data._varies:
+        if is_lockstep and context.size > 1:
+            what = "ranks that run each pass together cannot evaluate samples of different sizes"
+            remedy = "use ZeRO stage 2, or held-out samples of one size"
+            raise ConfigError(what, setting="data.tile", remedy=remedy, agreed=True)
+        passes.resize = partial(_resize_inputs, inputs, str(data.folder))
     allocations = model.ops.allocations
     serving = model.parameters.storage.serving("evaluating")
     loss.runtime = model.runtime

@@ -28,7 +28,7 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
 from mpidl.nn.layers.tiled import Tiled
-from mpidl.nn.losses.base import WeightedLoss
+from mpidl.nn.losses.base import WeightedLoss, squeeze
 from mpidl.options import Section
 from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
@@ -254,8 +254,7 @@ class Task(ABC):
         if not tiles:
             return model
         size = self.for_model().input_shape[:-1]
-        margins = tuple(n // 8 if tiles.margin is None else tiles.margin for n in tiles.size)
-        return Tiled(model, self.input_shape[:-1], size, margins)
+        return Tiled(model, self.input_shape[:-1], size, tiles.margins)
 
     def for_model(self) -> Task:
         """Return the task for which the model is built: that of one tile, if there are tiles.
@@ -470,6 +469,25 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
         layout = spec.layout if len(labels) > 1 else "series"
         target = replace(target, shape=join_shapes([field.shape for field in labels], layout))
     return type(task)(task.options, replace(spec, features=features, target=target))
+
+
+def fit_sample(task: Task, shapes: Mapping[str, Shape], where: str) -> Task:
+    """Return the task for one of the samples that differ in size, given its fields' shapes.
+
+    Raises:
+        DataError: They differ in more than the size of one common grid.
+    """
+    fitted = regrid(task, shapes)
+    fitted.dtype = task.dtype
+    for field in (*fitted.spec.features, *fitted.spec.target.fields):
+        if squeeze(shape := shapes.get(field.name, field.shape)) != squeeze(field.shape):
+            raise DataError(
+                f"expected {field.name!r} of shape {field.shape}, got {shape}",
+                file=where,
+                column=field.name,
+                remedy="give all fields of a sample one grid, with the channels of the training",
+            )
+    return fitted
 
 
 def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:

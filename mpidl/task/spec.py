@@ -161,6 +161,13 @@ class Tiles(msgspec.Struct, frozen=True):
     size: Shape
     margin: int | None = None
 
+    @property
+    def margins(self) -> Shape:
+        """The margin along each axis."""
+        if self.margin is None:
+            return tuple(length // 8 for length in self.size)
+        return (self.margin,) * len(self.size)
+
 
 class TargetSpec(msgspec.Struct, frozen=True):
     """The targets that a model is trained on.

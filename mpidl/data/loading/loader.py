@@ -272,11 +272,11 @@ class Loader:
     def _read_frames(self, epoch: int, window: EpochWindow) -> _LoadedWindow | None:
         """Read only the frames that the steps use. Return None if whole samples are cheaper."""
         frames = self.frames
-        if frames is None or self._keep or window.partners:
+        if frames is None or window.partners or (self._keep and not frames.is_required):
             return None
         batches = [sample_numbers(window.pieces, rows) for rows in window.rows]
         samples = np.concatenate([np.empty(0, np.int64), *batches])
-        if not frames.saves_reading(self.reader, samples):
+        if not (frames.is_required or frames.saves_reading(self.reader, samples)):
             return None
         steps = enumerate(batches, window.first_step)
         starts = [frames.starts(batch, (epoch, step), self.sampler.seed) for step, batch in steps]

@@ -225,7 +225,8 @@ def require_dense(fields: Mapping[str, Field], where: str, setting: str = "") ->
                 setting=setting,
                 remedy="give the model a training_step method, which receives ragged fields; or "
                 "pad them with 'mpidl shard --pad 0'; or name dense fields in data.feature and "
-                "data.label",
+                "data.label. For images or volumes, set augment.patch and data.tile (in a "
+                "prediction: --tile)",
             )
 
 

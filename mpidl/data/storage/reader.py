@@ -91,6 +91,7 @@ class Reader:
 
     _deferred: ShardVerifier | None = None  # verifies each shard when it is first opened
     _verifies_blocks = False
+    _varies = False  # see `VolumeReader`
     _checks_on_open = False  # whether `_check_shards` has left out files
     _cheap_reads = RECENT_READS  # since a read from a shard last had to decode or hash
 

@@ -18,13 +18,23 @@ from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import NAME as MANIFEST
-from mpidl.data.schema.manifest import load_manifest, new_manifest
+from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dense
 from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
+from mpidl.data.storage.reader import Reader
+from mpidl.data.volumes import (
+    LatestSample,
+    SampleBox,
+    Shapes,
+    VolumeReader,
+    list_varying,
+    read_dense,
+    with_shapes,
+)
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
@@ -65,7 +75,12 @@ class RawSamples:
         source = order_columns(source, {field.name: field.columns for field in fields})
         self.source = source
         self._where = where
-        self._fields = first = source.fields
+        self._latest = LatestSample(source.read)
+        self.varies = bool(spec.tiles and list_varying(source.fields))
+        first = source.fields
+        if self.varies:
+            first = with_shapes(first, _measure_raw(source, 0))
+        self._fields = first
         self.units = {name: field.units for name, field in first.items() if field.units}
         self._names = self._choose_features()  # model's field name -> source's field name
         self._renumbered: NDArray[np.int64] | None = None
@@ -88,6 +103,8 @@ class RawSamples:
         for field in spec.features:
             source_name = names[field.name]
             actual = self._fields.get(source_name)
+            if actual is not None:
+                require_dense({source_name: actual}, self._where)
             if actual is None or actual.shape != field.shape:
                 raise self._mismatch_error(field, source_name)
             refuse_other(source_name, actual, field, self._where, "the training data")
@@ -214,7 +231,23 @@ class RawSamples:
         return self.source.samples
 
     def read(self, low: int, high: int) -> Arrays:
-        raw = self.source.read(low, high)
+        if self.varies:
+            return self._convert(read_dense(self.source.read, low), low)
+        return self._convert(self.source.read(low, high), low)
+
+    def measure(self, sample: int) -> Shapes:
+        """Return the shapes of the model's fields in a sample."""
+        shapes = _measure_raw(self.source, sample)
+        return {name: shapes[source_name] for name, source_name in self._names.items()}
+
+    def read_box(self, sample: int, box: SampleBox) -> Arrays:
+        """Return a box of a sample. Importers read whole samples, so the latest one is kept."""
+        box = box._replace(axes={self._names[name]: axes for name, axes in box.axes.items()})
+        whole = self._latest.get(sample)
+        names = filter(None, [*self._names.values(), self._key])
+        return self._convert(box.cut({name: whole[name] for name in names}), sample)
+
+    def _convert(self, raw: Arrays, low: int) -> Arrays:
         arrays = {name: np.asarray(raw[source_name]) for name, source_name in self._names.items()}
         for field in self._spec.target.fields:
             if field.name in arrays:
@@ -301,7 +334,13 @@ def _target_shape(shape: tuple[int, ...], wanted: FieldSpec) -> tuple[int, ...]:
     return wanted.shape if squeeze(shape) == squeeze(wanted.shape) else shape
 
 
-Shapes = dict[str, tuple[int, ...]]
+def _measure_raw(source: Source, sample: int) -> Shapes:
+    shapes = {}
+    for name, field in source.fields.items():
+        if name in source.sizes and sample < source.samples:
+            field = field.with_sizes(field.axes, source.sizes[name][sample : sample + 1])
+        shapes[name] = field.shape
+    return shapes
 
 
 def follow_samples(
@@ -332,9 +371,12 @@ def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) 
     """Return the shape of each field. Errors are ignored here and reported by the later read."""
     with suppress(MpidlError, OSError):
         if is_dataset(paths):
-            return {n: field.shape for n, field in load_manifest(paths[0]).fields.items()}
-        fields = open_as_trained(paths, spec, options).fields
-        return {name: field.shape for name, field in fields.items()}
+            fields = load_manifest(paths[0]).fields
+            if not (spec.tiles and list_varying(fields)):
+                return {name: field.shape for name, field in fields.items()}
+            with Reader(paths[0]) as reader:
+                return VolumeReader(reader).measure(0)
+        return _measure_raw(open_as_trained(paths, spec, options), 0)
     return {}
 
 
@@ -359,7 +401,7 @@ class SampleSource(Protocol):
         """Close all files."""
 
 
-class _StoredSamples(CheckedReader):
+class StoredSamples(CheckedReader):
     """A `SampleSource` over a stored dataset. The constructor is collective.
 
     Args:
@@ -377,6 +419,10 @@ class _StoredSamples(CheckedReader):
         kinds = {name: (field.shape, field.dtype) for name, field in fields.items()}
         self._key = find_key(kinds, names)
         self._reader.select([*names, self._key])
+        if task.spec.tiles:
+            with context.fail_together(f"reading {folder}"):
+                self._reader = self._volumes = VolumeReader(reader)
+        self.varies = self._reader._varies
         columns = (self._reader.manifest.plan or OPEN).columns.values()
         form = next((column.form for column in columns if column.kind == "id"), None) or ""
         self._digits = form.count("0") if self._key == "id" else 0
@@ -388,6 +434,14 @@ class _StoredSamples(CheckedReader):
             columns[KEY] = np.char.zfill(columns[KEY].astype(f"S{self._digits}"), self._digits)
         return columns
 
+    def measure(self, sample: int) -> Shapes:
+        """Return the shapes of the fields in a sample, for a task with tiles."""
+        return self._volumes.measure(sample)
+
+    def read_box(self, sample: int, box: SampleBox) -> Arrays:
+        """Return a box of a sample, for a task with tiles."""
+        return self._check(self._volumes.read_box(sample, box, self._threads), sample, sample + 1)
+
     def read_ids(self, rows: range) -> Columns:
         """Read samples, and return only their index and key columns."""
         return self.ids(rows.start, self.read(rows.start, rows.stop))
@@ -396,7 +450,7 @@ class _StoredSamples(CheckedReader):
         self._reader.close()
 
 
-def open_keys(folder: Path, task: Task, context: Context) -> _StoredSamples | None:
+def open_keys(folder: Path, task: Task, context: Context) -> StoredSamples | None:
     """Open only the id field of a stored dataset, if it has one. Collective."""
 
     def has_key() -> bool:
@@ -404,7 +458,7 @@ def open_keys(folder: Path, task: Task, context: Context) -> _StoredSamples | No
         return bool(find_key({name: (f.shape, f.dtype) for name, f in fields.items()}, ()))
 
     is_keyed = context.on_root(has_key, f"opening {folder}", bool)
-    return _StoredSamples(folder, [], task, context) if is_keyed else None
+    return StoredSamples(folder, [], task, context) if is_keyed else None
 
 
 def open_samples(
@@ -430,12 +484,16 @@ def open_samples(
     names: list[str] = []
     with context.fail_together(f"opening {where}"):
         if is_dataset(paths):
-            task.check(load_manifest(paths[0]), where, needs_label=scored)
+            manifest = load_manifest(paths[0])
+            if spec.tiles:  # the shapes of ragged fields are checked sample by sample
+                shapes = {f.name: f.shape for f in (*spec.features, *spec.target.fields)}
+                manifest = replace(manifest, fields=with_shapes(manifest.fields, shapes))
+            task.check(manifest, where, needs_label=scored)
             names = [field.name for field in spec.features]
             if scored:
                 names = [*spec.field_names, *task.extra_fields]
     if names:
-        samples = _StoredSamples(paths[0], names, task, context)
+        samples = StoredSamples(paths[0], names, task, context)
     else:
         given = {**(options or {}), "context": context}
         samples = open_raw(paths, task, scored=scored, options=given, loud=context.is_root)

@@ -87,7 +87,7 @@ class ArrayWork(ChunkWork):
         self._outputs, self._where = outputs, where
         self._loss = None if loss is None else predictor.task.loss_of_evaluation(loss)
         self._batch, self._reading = batch_size(predictor), Lock()
-        self._chunk = chunk = chunk_size(predictor, len(samples))
+        self._chunk = chunk = self._choose_chunk()
         self.at_once = max(1, min(AT_ONCE, _samples_that_fit(predictor) // chunk))
         # A custom dataset seeds the generators that the model uses too.
         self.prefetches = not isinstance(samples, DatasetSamples)
@@ -96,16 +96,24 @@ class ArrayWork(ChunkWork):
         self.forecast_steps = max((output.steps for output in outputs), default=0)
         self._plan_layout()
 
+    def _choose_chunk(self) -> int:
+        return chunk_size(self.predictor, len(self._samples))
+
+    def _probe(self, rows: range) -> Computed:
+        return self._predict(rows, self._read(rows))
+
     def _plan_layout(self, **more: bool) -> None:
         """Predict one sample, and describe the outputs; `more` must match for a job to resume."""
         samples, outputs, spec = self._samples, self._outputs, self.predictor.spec
         if any(output.needs_masks for output in outputs):
             samples.masked = [field.name for field in spec.features if field.missing]
         probed = range(min(len(samples), PROBED))
-        rows, first = first_success(probed, lambda rows: self._predict(rows, self._read(rows)))
+        rows, first = first_success(probed, self._probe)
         self.good_row = rows.start
         columns = {name: (a.shape[1:], a.dtype.str) for name, a in first.columns.items()}
         options = {"outputs": self._names, "metrics": self._loss is not None}
+        if spec.tiles:  # a resumed job must not mix the results of two tilings
+            options["tiles"] = [*spec.tiles.size, *spec.tiles.margins]
         about, notes = self.describe(len(samples), self._data, **options, **more)
         labels = spec.target.fields or spec.features  # a rollout predicts its features
         units = {f"value_{f.name}": samples.units.get(f.name, f.units or "") for f in labels}

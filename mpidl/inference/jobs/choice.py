@@ -27,6 +27,7 @@ from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.samples import (
     RawSamples,
     SampleSource,
+    StoredSamples,
     follow_samples,
     identify_samples,
     is_dataset,
@@ -34,6 +35,7 @@ from mpidl.inference.inputs.samples import (
     open_samples,
 )
 from mpidl.inference.jobs.arrays import ArrayWork
+from mpidl.inference.jobs.volumes import VolumeWork
 from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
@@ -145,7 +147,15 @@ class WorkChooser:
         resources.enter_context(closing(samples))
         with context.fail_together(PREPARING):
             digest = digest or identify_samples(paths, options)
-            work = ArrayWork(predictor, samples, digest, self._outputs, self._loss, choice.name)
+            details = digest, self._outputs, self._loss, choice.name
+            work: ArrayWork
+            if _can_resize_tiles(predictor) and isinstance(samples, RawSamples | StoredSamples):
+                work = VolumeWork(predictor, samples, *details)
+            elif getattr(samples, "varies", False):
+                what = "a quantized or split model cannot take samples of different sizes"
+                raise ConfigError(what, file=choice.name, remedy="use the run's own checkpoint")
+            else:
+                work = ArrayWork(predictor, samples, *details)
         if isinstance(samples, RawSamples):
             _add_origins(work, samples.source)
         elif options.keys() - {"tokenizer"} and context.is_root:
@@ -257,6 +267,13 @@ class WorkChooser:
                 )
             is_row = bool(columns)
             return RecordPrediction(predictor, files, mapping, wanted, scored=scored, is_row=is_row)
+
+
+def _can_resize_tiles(predictor: Predictor) -> bool:
+    """Return whether a model works in tiles, and can be rebuilt for other sizes."""
+    if not predictor.spec.tiles or type(predictor) is not Predictor:
+        return False
+    return predictor.meta.quantized is None
 
 
 def _add_origins(work: ChunkWork, source: Source) -> None:

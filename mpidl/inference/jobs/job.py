@@ -24,6 +24,7 @@ from mpidl.inference.jobs.choice import PredictionSettings, WorkChooser
 from mpidl.inference.jobs.sharded import ChunkLoop, Progress, Store, check_inputs_unchanged
 from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.begun import read_begun_job
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.results.lock import lock_partial
@@ -43,7 +44,7 @@ from mpidl.inference.results.output import (
 )
 from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.sources import SourceColumns
-from mpidl.inference.results.store import PredictionFile, read_begun_job, remove_partial
+from mpidl.inference.results.store import PredictionFile, remove_partial
 from mpidl.log import logger
 from mpidl.pretrained.preview import TokenCounts
 from mpidl.storage import SealFor, choose_protection, write_output
@@ -187,6 +188,8 @@ class PredictionJob:
                 work.add_variables()
         layout = replace(work.layout, seal_for=choose_protection(settings.seal_for, context))
         layout = replace(layout, sources=sources)
+        if not layout.seal_for:
+            work.scratch = file.parent
         kind = SealedStore if layout.seal_for else PredictionFile
         store = kind(file, layout, context, restart=restart)
         try:

@@ -29,9 +29,9 @@ from mpidl.inference.jobs.chunks import FEW_RECORDS, ChunkLimits, cut_chunks
 from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, attempt
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
+from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
-from mpidl.inference.results.store import BegunJob
 from mpidl.nn import CrossEntropy
 from mpidl.pretrained.preview import TokenCounts, describe_classes, describe_example, match_classes
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -15,9 +16,9 @@ from mpidl.data.schema.description import SampleOrigins
 from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
+from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import LENGTHS, SIZES, Notes, PredictionLayout
-from mpidl.inference.results.store import BegunJob
 from mpidl.pretrained.preview import TokenCounts
 from mpidl.task import Evaluation
 
@@ -40,6 +41,7 @@ class Computed:
             per sample. An output that the layout lacks is ignored.
         sums: The metric sums of consecutive chunks, from the chunk of the first sample on.
         terms: See `ChunkNote`.
+        is_assembled: Whether `columns` already are the result of `assemble_chunk`.
     """
 
     rows: Sequence[int]
@@ -47,6 +49,7 @@ class Computed:
     sums: NDArray[np.float64] | None = None
     terms: Sequence[bytes] = ()
     counts: TokenCounts = field(default_factory=TokenCounts)
+    is_assembled: bool = False
 
 
 @dataclass(frozen=True)
@@ -95,6 +98,7 @@ class ChunkWork(ABC):
         hides_origins: Whether the sample number is not simply the row of one file.
         keeps_answers: Whether its stream stores the results of single samples.
         forecast_steps: The N of the output forecast:N, or 0.
+        scratch: A folder for temporary files with results; None if these must stay in memory.
     """
 
     predictor: Predictor
@@ -108,6 +112,7 @@ class ChunkWork(ABC):
     hides_origins = False
     keeps_answers = False
     forecast_steps = 0
+    scratch: Path | None = None
 
     @abstractmethod
     def read(self, rows: range) -> Any:
@@ -231,6 +236,8 @@ def assemble_chunk(
         if sums is not None and part.sums is not None:
             first = (part.rows[0] - rows.start) // length
             sums[first : first + len(part.sums)] += part.sums
+    if len(parts) == 1 and parts[0].is_assembled:
+        return dict(parts[0].columns), sums
     if len(parts) == 1 and parts[0].rows == rows and not layout.ragged:  # avoid a copy
         return {name: parts[0].columns[name] for name in layout.columns}, sums
     columns = {}

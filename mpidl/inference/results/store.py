@@ -14,11 +14,11 @@ import json
 import math
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -37,11 +37,12 @@ from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout
 from mpidl.inference.results.output import ABOUT, publish_result
-from mpidl.inference.results.parts import PartFiles
+from mpidl.inference.results.parts import PartFiles, Place
+from mpidl.inference.results.spilled import BLOCK_BYTES, SpilledArray
 from mpidl.launch.supervisor.notes import note_chunk
 from mpidl.log import logger
 
-Columns = Mapping[str, NDArray[Any]]
+Columns = Mapping[str, NDArray[Any] | SpilledArray]
 Masks = Mapping[int, NDArray[np.bool_]]  # the rows to keep, of the chunks that have bad records
 DONE, SUMS, CLASS_NAMES = "done", "sums", "class_names"
 BOUNDS = "chunk_bounds"  # `PredictionLayout.bounds`
@@ -54,38 +55,6 @@ UNVERIFIED = ("0.1.0", "0.2.0", "0.3.0", "0.4.0")  # releases that stored no che
 
 class OtherPrediction(DataError):
     """Raised if an existing partial file belongs to a different prediction."""
-
-
-class BegunJob(NamedTuple):
-    """The chunks of an interrupted job. It keeps them even if a record has been corrected."""
-
-    chunk: int
-    bounds: NDArray[np.int64] | None
-    has_variables: bool = False
-
-
-def read_begun_job(final: Path, samples: int, context: Context) -> BegunJob | None:
-    """Return the chunks of an interrupted job with this number of samples, or None. Collective."""
-    path = partial_path(final)
-
-    def read() -> tuple[int, list[int], bool]:
-        damaged = DataError, OSError, KeyError, TypeError, ValueError, RecursionError
-        if sharedfs.exists(path):
-            with suppress(*damaged), hdf5.open_file(path) as file:  # `PredictionFile` reports it
-                if BOUNDS not in file:
-                    about = json.loads(file.attrs[ABOUT])
-                    return max(int(about["chunk"]), 0), [], "variables" in about
-                bounds = hdf5.trusted_dataset(file, BOUNDS, path)[: samples + 1].astype(np.int64)
-                if [*bounds[:1], *bounds[-1:]] == [0, samples] and (np.diff(bounds) > 0).all():
-                    return 0, bounds.tolist(), False
-        return 0, [], False
-
-    chunk, bounds, has_variables = context.on_root(
-        read, f"reading {path}", tuple[int, list[int], bool]
-    )
-    if not (chunk or bounds):
-        return None
-    return BegunJob(chunk, np.array(bounds) if bounds else None, has_variables)
 
 
 class PredictionFile:
@@ -338,7 +307,10 @@ class PredictionFile:
         low, high = self.layout.rows(int(chunks[0]))[0], self.layout.rows(int(chunks[-1]))[1]
         with writing(self.path):
             for name, (shape, dtype) in self.layout.columns.items():
-                array = np.ascontiguousarray(columns[name], dtype).reshape(high - low, *shape)
+                if isinstance(column := columns[name], SpilledArray):
+                    self._put_spilled(column, self._offsets[name] + low * column.nbytes)
+                    continue
+                array = np.ascontiguousarray(column, dtype).reshape(high - low, *shape)
                 row = array.nbytes // max(high - low, 1)
                 self._put(name, chunks, array, self._offsets[name] + low * row)
             if sums is not None:
@@ -361,16 +333,33 @@ class PredictionFile:
         """Write the rows of `chunks` to one dataset."""
         self._write(array, offset)
 
+    def _put_spilled(self, column: SpilledArray, offset: int) -> None:
+        """Write the output of one sample, which is never encrypted."""
+        for block in column.read_blocks(offset):
+            self._write(np.frombuffer(block, np.uint8), offset)
+            offset += len(block)
+
+    def _append(self, blocks: Iterable[bytes]) -> Place:
+        """Append one or more blocks to this rank's part file, and return their common place."""
+        size = 0
+        for block in blocks:
+            rank, offset, length = self._parts.append(block)
+            self._unsynced.note_write(block, offset, rank)
+            size += length
+        return rank, offset + length - size, size
+
     def _put_ragged(self, chunks: NDArray[np.int64], columns: Columns) -> None:
         """Append the variable-size outputs of chunks to this rank's part file."""
         last_rows = np.cumsum(self.layout.lengths(chunks))[:-1] - 1
         places = np.empty((len(chunks), len(self.layout.ragged), 3), np.int64)
         for index, (name, (_, dtype)) in enumerate(self.layout.ragged.items()):
-            ends = np.cumsum(columns[name + LENGTHS])[last_rows]
-            for row, values in enumerate(np.split(columns[name].astype(dtype, copy=False), ends)):
+            if isinstance(column := columns[name], SpilledArray):
+                places[0, index] = self._append(column.read_blocks())
+                continue
+            ends = np.asarray(columns[name + LENGTHS]).cumsum()[last_rows]
+            for row, values in enumerate(np.split(column.astype(dtype, copy=False), ends)):
                 data = self._encode(name, int(chunks[row]), values.tobytes())
-                rank, offset, _ = places[row, index] = self._parts.append(data)
-                self._unsynced.note_write(data, offset, rank)
+                places[row, index] = self._append([data])
         self._write(places, self._offsets[PLACES] + int(chunks[0]) * places[0].nbytes)
 
     def _encode(self, name: str, chunk: int, data: bytes) -> bytes:
@@ -551,14 +540,34 @@ class PredictionFile:
         start, sample = 0, 1
         for chunk in chunks:
             lengths = self._get(file, name + LENGTHS, chunk)[is_kept.get(chunk, ...)]
-            data = self._decode(name, chunk, self._parts.read(*file[PLACES][chunk, index].tolist()))
             rows = int(lengths.sum())
-            if len(data) != rows * math.prod(shape) * np.dtype(dtype).itemsize:
-                raise self._parts.damaged()
-            out[name][start : start + rows] = np.frombuffer(data, dtype).reshape(rows, *shape)
+            self._copy_part(out, name, chunk, file[PLACES][chunk, index].tolist(), start, rows)
             out[name + OFFSETS][sample : sample + len(lengths)] = start + np.cumsum(lengths)
             start, sample = start + rows, sample + len(lengths)
             hdf5.check_written(out)
+
+    def _copy_part(
+        self, out: Any, name: str, chunk: int, place: Place, start: int, rows: int
+    ) -> None:
+        """Copy a chunk's `rows` of a variable-size output, from the row `start` of `out` on."""
+        shape, dtype = self.layout.ragged[name]
+        row_bytes = math.prod(shape) * np.dtype(dtype).itemsize
+        rank, offset, size = place
+        step = max(size, 1)  # an encrypted chunk is authenticated as a whole
+        if row_bytes and not self.layout.seal_for:
+            step = max(1, BLOCK_BYTES // row_bytes) * row_bytes
+        left = rows * row_bytes
+        for low in range(0, size, step):
+            data = self._parts.read(rank, offset + low, min(step, size - low))
+            if data := self._decode(name, chunk, data):
+                left -= len(data)
+                if left < 0 or len(data) % row_bytes:
+                    raise self._parts.damaged()
+                values = np.frombuffer(data, dtype).reshape(-1, *shape)
+                out[name][start : start + len(values)] = values
+                start += len(values)
+        if left:
+            raise self._parts.damaged()
 
 
 def remove_partial(partial: Path) -> None:

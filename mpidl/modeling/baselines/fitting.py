@@ -52,7 +52,7 @@ def has_baselines(task: Task) -> bool:
 
 def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     """Fit the baselines of a task. Not collective, and independent of the number of ranks."""
-    is_linear = _suits_linear_model(task, training.manifest)
+    is_linear = not task.spec.tiles and _suits_linear_model(task, training.manifest)
     is_pointwise = not is_linear and has_common_grid(task)
     names = task.spec.field_names
     if not (is_linear or is_pointwise) and task.spec.target.fields:

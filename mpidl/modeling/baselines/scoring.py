@@ -21,7 +21,7 @@ from mpidl.modeling.baselines.persistence import Forecast, find_persistence
 from mpidl.modeling.baselines.ridge import LinearModel
 from mpidl.modeling.evaluate import CheckedSamples, read_pieces
 from mpidl.nn import LossResult
-from mpidl.task import Evaluation, Scored, Task
+from mpidl.task import Evaluation, Scored, Task, regrid
 from mpidl.task.classification import Classification, ClassTask, Multilabel
 from mpidl.task.metrics import ConfusionMatrix, Sums
 from mpidl.task.regression import Regression
@@ -91,6 +91,7 @@ class BaselineScorer:
 
     def __init__(self, task: Task, fitted: FittedBaselines) -> None:
         self._task = task
+        self._fitted = fitted
         self._predictors: dict[str, Forecast] = {}
         self.problem: Exception | None = None
         with self.noting_failure():
@@ -112,8 +113,12 @@ class BaselineScorer:
         if self.problem or not self._predictors:
             return
         with self.noting_failure():
+            predictors = self._predictors
+            if task.spec.tiles:  # the samples may differ in size
+                task = regrid(task, {name: array.shape[1:] for name, array in arrays.items()})
+                predictors = _list_predictors(task, self._fitted)
             targets = task._metric_targets(arrays)
-            for sums, predict in zip(self._sums, self._predictors.values(), strict=True):
+            for sums, predict in zip(self._sums, predictors.values(), strict=True):
                 task.add(sums, _pair(task, predict(arrays), targets, arrays))
 
     def add_all(
@@ -124,7 +129,7 @@ class BaselineScorer:
         logits = spec.target.classes or 1
         size = sum(math.prod(field.shape) for field in spec.features)
         size += logits * sum(math.prod(field.shape) for field in spec.target.fields)
-        batch = max(1, BATCH_VALUES // size)
+        batch = 1 if spec.tiles else max(1, BATCH_VALUES // size)
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         with self.noting_failure():
             for arrays in read_pieces(samples, pieces if self._predictors else []):

@@ -60,6 +60,8 @@ class SampleKeeper:
 
     def __init__(self, task: Task, samples: int) -> None:
         self.task = task
+        if task.spec.tiles:  # only the first sample is known to have the task's size
+            samples = 1
         self.views = list(_plan_views(task, samples))
         self.problem = ""
         self._rows: dict[tuple[int, int], KeptRows] = {}

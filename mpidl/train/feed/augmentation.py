@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,15 +12,21 @@ from mpidl import augment as augmentations  # loads its submodules on first use
 from mpidl.augment import AugmentConfig
 from mpidl.backend import Array, Workspace, accumulator
 from mpidl.backend.contract.augment import Drawn
+from mpidl.backend.plain.basic import philox_words
 from mpidl.config import ModelConfig
 from mpidl.data import Batch
 from mpidl.data.frames import FrameChoice
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.data.volumes import VaryingPatches, VolumeReader
 from mpidl.errors import ConfigError
 from mpidl.modeling.build import add_patch_shape
 from mpidl.modeling.inputs import Inputs
 from mpidl.train.feed.teacher import Teacher
 from mpidl.train.step.engine import MicroBatch
+
+CORNER_STREAM = 0x50415443  # id of the random stream for patches of samples that differ in size
 
 
 def augment(
@@ -118,6 +125,23 @@ def _check_channels(chosen: Mapping[str, Any], inputs: Inputs) -> None:
             )
 
 
+def _draw_corners(
+    reader: VolumeReader,
+    axes: Mapping[str, tuple[int, ...]],
+    size: tuple[int, ...],
+    samples: Indices,
+    place: tuple[int, int],
+    seed: int,
+) -> Indices:
+    """Return a random corner (n, spatial axes) of a patch within each sample's own size."""
+    spaces = [reader.measure_space(sample, axes) for sample in samples.tolist()]
+    choices = np.array(spaces, np.int64).reshape(-1, len(size)) - size + 1
+    numbers = samples.astype(np.uint64)
+    epoch, step = place
+    words = philox_words(numbers, numbers >> np.uint64(32), epoch, CORNER_STREAM + step, seed)
+    return np.asarray(words[:, : len(size)].astype(np.int64) * choices >> 32)
+
+
 class AugmentedInputs:
     """Produce augmented inputs and targets, in buffers that every step reuses.
 
@@ -141,17 +165,28 @@ class AugmentedInputs:
         mixing = pipeline.mixing
         self._table = None if mixing is None else inputs.ops.to_device(mixing.quantiles)
 
-    def choose_patches(self) -> FrameChoice | None:
+    def choose_patches(self, reader: Reader | Mixture) -> FrameChoice | None:
         """Return the patches for a loader that reads only these; None if it must read all."""
+        if self.of_patches is None and isinstance(reader, VolumeReader):
+            raise ConfigError(
+                "samples of different sizes need a patch along all their spatial axes, and cannot "
+                "be mixed, or moved except by flip and rotate",
+                setting="augment",
+                remedy="remove the other geometric augmentations, or index the data with --pad 0",
+                agreed=True,
+            )
         if self.of_patches is None:
             return None
         spec, size = self._inputs.spec, self._pipeline.samples.window
         fields = [*spec.features, *(spec.target.fields if self._pipeline.moves_targets else ())]
+        axes = {field.name: field.order[: len(size)] for field in fields}
+        if isinstance(reader, VolumeReader):
+            return VaryingPatches(axes, size, partial(_draw_corners, reader, axes, size))
 
         def starts(samples: Indices, place: tuple[int, int], seed: int) -> Indices:
             return np.asarray(self._pipeline.locate_patches(samples, self._seed, place[0]))
 
-        return FrameChoice({field.name: field.order[: len(size)] for field in fields}, size, starts)
+        return FrameChoice(axes, size, starts)
 
     def stage(self, batch: Batch, low: int, high: int) -> MicroBatch:
         """Return the inputs and targets of samples [low, high) of this rank's batch."""

@@ -47,7 +47,7 @@ class Feed:
 
     def __post_init__(self) -> None:
         if self.augmented is not None:
-            self.loader.frames = self.augmented.choose_patches()
+            self.loader.frames = self.augmented.choose_patches(self.loader.reader)
         if self.inputs.task.draws:
             from mpidl.task.rollout import Rollout
 

@@ -107,6 +107,23 @@ class DataSets:
         check_opened(reader, signed, context)
         return reader
 
+    def accept_volumes(self) -> None:
+        """Let a built-in task train on patches of stored samples that differ in size."""
+        from mpidl.data.volumes import VolumeReader
+
+        if type(self.train) is Reader and not self.train.uses_mpi and SOURCE not in self._custom:
+            self.train = self._view_volumes(self.train)
+        if isinstance(self.train, VolumeReader):
+            self.train.describe_training(self.context)
+
+    def _view_volumes(self, reader: Reader) -> Reader:
+        from mpidl.data.volumes import VolumeReader, list_varying
+
+        if not list_varying(reader.fields):
+            return reader
+        with self.context.fail_together(f"reading {reader.folder}"):
+            return VolumeReader(reader)
+
     def open_loader(self, sampler: LaneSampler, ranks: Context, micro_batches: int) -> Loader:
         """Return the loader of the training data, after its fields have been selected."""
         reader = self._custom.get(SOURCE, self.train)
@@ -150,6 +167,8 @@ class DataSets:
         )
         self.held_out[split] = reader
         check_opened(reader, signed, context)
+        if spec is not None and spec.tiles:
+            reader = self._view_volumes(reader)
         return reader
 
     @property

@@ -108,7 +108,18 @@ class SliceReader:
 
         self._visit_blocks(numbers, visit)
 
-    def saves_reading(self, number: int, lengths: Mapping[int, int]) -> bool:
+    def measure(self, number: int) -> tuple[int, ...]:
+        """Return the shape of one sample of a ragged field, without reading it."""
+        shape = list(self.field.shape)
+        block = int(self.blocks.locate(np.array([number])).blocks[0])
+        with self.use_file(self.blocks.file(block)) as file, self._open(file, block) as array:
+            for axis in self.field.axes:
+                shape[axis] = array.shape[self.stored.stored_axis(axis)]
+        return tuple(shape)
+
+    def saves_reading(
+        self, number: int, lengths: Mapping[int, int], *, is_repeated: bool = False
+    ) -> bool:
         """Return whether the chunks make boxes with these lengths cheaper than whole samples."""
         stored = self.stored
         if stored.pad is not None or stored.coding:
@@ -120,7 +131,7 @@ class SliceReader:
                 return max(along) < len(array.shape)
             rows = 1 if stored.sample_axis is None else array.chunks[stored.sample_axis]
             touched = (min(1, (n + array.chunks[a] - 1) / array.shape[a]) for a, n in along.items())
-            return rows == 1 or rows * math.prod(touched) < 1
+            return (rows == 1 and not is_repeated) or rows * math.prod(touched) < 1
 
     def _visit_blocks(self, numbers: Indices, visit: _Visit) -> None:
         places = self.blocks.locate(numbers)

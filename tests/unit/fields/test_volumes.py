@@ -1,0 +1,145 @@
+"""Volumes of different sizes train on patches, and are predicted one tile at a time."""
+
+import json
+import tracemalloc
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+pytest.importorskip("xarray")
+pytest.importorskip("torch")
+
+import torch
+
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.volumes import VolumeReader
+from mpidl.inference.results.spilled import SpilledArray
+from mpidl.report.stored import COMPARISON
+from tests.support.data.gridded import (  # noqa: F401
+    command,
+    draw_array,
+    in_temporary_folder,
+    save,
+    shuffled,
+    train,
+)
+
+SIZES = [(9, 14, 11), (5, 20, 12), (16, 7, 10), (6, 6, 30)]
+TILED = "augment.patch.size = [4, 5, 6]; data.tile = [7, 7, 8]; data.tile_margin = 2"
+
+
+def write_scans(sizes, *, classes=False, store="index", name="data", chunk=4):
+    Path(f"{name}-files").mkdir()
+    rng = np.random.default_rng(0)
+    scans = []
+    for number, size in enumerate(sizes):
+        raw = rng.normal(3, 2, size).astype("f4")
+        label = (raw > 3).astype("u1") if classes else 5 - raw
+        with h5py.File(f"{name}-files/{number}.h5", "w") as file:
+            file.create_dataset("raw", data=raw, chunks=(chunk,) * 3)
+            file["label"] = label
+        scans.append((raw, label))
+    command(f"{store} {name}-files --sample-per file --feature raw --label label --out {name}")
+    return scans
+
+
+def predict_with_pytorch(scans, outputs):
+    """Apply the run's weights to whole volumes, with NumPy's statistics."""
+    command("export run --out weights.pt")
+    names = {}
+    exec(Path("net.py").read_text(), names)
+    module = names["Local"](outputs=outputs)
+    module.load_state_dict(torch.load("weights.pt"))
+    inputs, labels = (np.concatenate([scan[n].ravel() for scan in scans]) for n in (0, 1))
+    for raw, _ in scans:
+        x = torch.from_numpy((raw - inputs.mean()) / inputs.std())
+        y = module(x[None, None])[0].detach().numpy()
+        yield y.argmax(0) if outputs > 1 else y[0] * labels.std() + labels.mean()
+
+
+@pytest.mark.parametrize(("classes", "store"), [(False, "index"), (True, "index"), (True, "shard")])
+def test_volumes_of_different_sizes_give_the_results_of_pytorch(classes, store, monkeypatch):
+    monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", 5000)
+    monkeypatch.setattr("mpidl.inference.results.store.BLOCK_BYTES", 700)
+    scans = write_scans(SIZES, classes=classes, store=store)
+    options = "--overwrite --set train.baselines=true"
+    validated = train("net.py:Local", f"{TILED}; model.outputs = {1 + classes}", options=options)
+    assert COMPARISON.read(Path("run")).baselines
+    expected = list(predict_with_pytorch(scans, 1 + classes))
+    errors = np.concatenate([(y - s[1]).ravel() for y, s in zip(expected, scans, strict=True)])
+    name, metric, score = "value", "rmse", np.sqrt(np.mean(errors**2))
+    if classes:
+        name, metric, score = "label", "pixel_accuracy", np.mean(errors == 0)
+    assert validated[metric] == pytest.approx(score, rel=1e-4)
+    for data in ("data", "data-files", "data --metrics"):
+        command(f"predict run {data} --out out.h5 --overwrite")
+        with h5py.File("out.h5") as file:
+            parts = np.split(file[name][:], file[f"{name}_offsets"][1:-1])
+            for part, size, whole in zip(parts, file[f"{name}_sizes"], expected, strict=True):
+                np.testing.assert_allclose(part.reshape(size), whole, atol=1e-4)
+    command("evaluate run data-files --out scores.json")
+    assert json.loads(Path("scores.json").read_text())[metric] == pytest.approx(score, rel=1e-4)
+
+
+def test_patches_reach_all_of_each_volume_and_resume(monkeypatch):
+    write_scans(SIZES)
+    boxes, read = [], VolumeReader.read_box
+    monkeypatch.setattr(VolumeReader, "read_box", lambda *a: boxes.append(a[1:3]) or read(*a))
+    whole = train("net.py:Local", TILED, options="--set train.epochs=6")
+    assert max(box.corner[2] for sample, box in boxes if sample == 3) > 10
+    train("net.py:Local", TILED, options="--overwrite --set train.epochs=6 --set train.max_steps=5")
+    resumed = train("net.py:Local", TILED, options="--resume --set train.epochs=6")
+    assert resumed["loss"] == whole["loss"]
+
+
+@pytest.mark.parametrize("more", ["", "data.tile = [7, 7, 8]", "augment.patch.size = [4, 4, 4]"])
+def test_volumes_of_different_sizes_name_their_settings(more, capfd):
+    write_scans(SIZES)
+    train("net.py:Local", more, status=1)
+    assert "data.tile" in capfd.readouterr().err
+
+
+def test_memory_does_not_grow_with_the_volume(monkeypatch):
+    for name in ("spilled.BLOCK_BYTES", "journal._BLOCK"):
+        monkeypatch.setattr(f"mpidl.inference.results.{name}", 1 << 16)
+    write_scans([(8, 9, 10)] * 2)
+    train("net.py:Local")
+    peaks = []
+    for depth in (32, 33, 320):
+        write_scans([(depth, 64, 64)], name=f"d{depth}", chunk=16)
+        tracemalloc.start()
+        command(f"predict run d{depth} --tile 32,32,32:0 --out d{depth}.h5")
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+    assert peaks[2] - peaks[1] < 320 * 64 * 64  # a quarter of the volume's bytes
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_tiles_write_the_arrays_of_whole_samples_in_any_axis_order(seed, monkeypatch):
+    monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", 8)
+    monkeypatch.setattr("mpidl.data.frames.MIN_BYTES", 0)
+    rng = np.random.default_rng(seed)
+    array = draw_array(rng)
+    has_classes = seed % 2 and "level" not in array.dims and array.ndim > 2
+    save("a.nc", u=array, v=shuffled((array > 0).astype("i1") if has_classes else array, rng))
+    command("index a.nc --feature u --label v --out data")
+    train("net.py:Sign" if has_classes else "net.py:Identity")
+    tile = ",".join("3" for name in array.dims if name not in ("time", "level"))
+    command("predict run data --out whole.h5")
+    command(f"predict run data --tile {tile}:1 --out tiled.h5")
+    with h5py.File("whole.h5") as whole, h5py.File("tiled.h5") as tiled:
+        for name in (name for name in whole if not name.startswith("done")):
+            np.testing.assert_array_equal(tiled[name], whole[name], err_msg=name)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_spilled_array_equals_one_in_memory(seed, tmp_path):
+    rng = np.random.default_rng(seed)
+    expected = rng.normal(size=rng.integers(1, 6, rng.integers(1, 5)))
+    array = SpilledArray(expected.shape, expected.dtype, tmp_path)
+    array[(slice(None),) * expected.ndim] = expected
+    for _ in range(5):
+        index = tuple(slice(*sorted(rng.choice(n + 1, 2, replace=False))) for n in expected.shape)
+        array[index] = expected[index] = rng.normal(size=expected[index].shape)
+    assert b"".join(array.read_blocks(-3)) == expected.tobytes()
