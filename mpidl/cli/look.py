@@ -87,6 +87,12 @@ def examine(args: LookCommand) -> dict[str, Any]:
     outline = FileOutline.of(first) if has_arrays else FileOutline()
     with route_notes(notes.append):
         parts = open_parts(args.data, outline, few=few, **args.reading.for_source())
+    grids = [array.path for array in outline.arrays if array.is_grid]
+    if grids and not (args.reading.label or args.reading.features):
+        notes.append(
+            f"{grids[0]!r} counts as a label by its name, but looks like the coordinate of a grid; "
+            "name the fields with --feature and --label"
+        )
     if args.write is not None:
         _write_plan(parts, args.write)
     reports = []

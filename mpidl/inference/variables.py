@@ -18,6 +18,7 @@ from mpidl.inference.outputs import Output, Passed
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Segmentation
 from mpidl.task.regression import Regression
+from mpidl.task.rollout import Rollout
 from mpidl.task.variables import find_past
 
 MAX_STEPS = 10_000
@@ -31,6 +32,8 @@ def is_on_grid(label: FieldSpec) -> bool:
 def has_variables(task: Task) -> bool:
     """Return whether the output "variables" adds anything to a task's predictions."""
     labels = task.spec.target.fields
+    if isinstance(task, Rollout):
+        return any(variable.field.missing for variable in task.locate_variables())
     if isinstance(task, Segmentation):
         return any(field.missing for field in task.spec.features)
     has_several = len(labels) > 1 and any(label.shape for label in labels)
@@ -40,21 +43,24 @@ def has_variables(task: Task) -> bool:
 class Variables(Output):
     """Each target as value_NAME, with its stored axes, and NaN where its inputs have no data.
 
-    For a segmentation it is the mask `valid` of the points with data.
+    For a segmentation it is the mask `valid` of the points with data, and for a rollout one such
+    mask valid_NAME for each variable.
     """
 
     needs_masks = True
 
     def check(self) -> None:
         super().check()
-        if not isinstance(self.predictor.task, Regression | Segmentation):
-            raise self.error("needs a regression or a segmentation")
+        if not isinstance(self.predictor.task, Regression | Segmentation | Rollout):
+            raise self.error("needs a regression, a segmentation or a rollout")
 
     def columns(self, passed: Passed) -> Columns:
         task = self.predictor.task
         if isinstance(task, Regression):
             values = _predict_variables(task, passed)
             return {f"value_{name}": array for name, array in values.items()}
+        if isinstance(task, Rollout):
+            return _mask_rollout(task, passed.arrays)
         assert isinstance(task, Segmentation)
         is_valid = np.ones((*passed.outputs.shape[:-1], 1), np.bool_)
         if (is_empty := _find_empty_points(task, passed.arrays)) is not None:
@@ -110,6 +116,17 @@ class Forecast(Output):
             passed = passed.with_arrays(_advance(task, passed.arrays, steps[-1]))
             steps.append(_predict_variables(task, passed))
         return {f"value_{name}": np.stack([step[name] for step in steps], 1) for name in steps[0]}
+
+
+def _mask_rollout(task: Rollout, arrays: Arrays) -> Columns:
+    """Return where each variable has a value in any input frame, in the shape of its forecast."""
+    masks = {}
+    for name in (variable.field.name for variable in task.locate_variables()):
+        is_missing = arrays.get(mask_name(name), np.broadcast_to(False, arrays[name].shape))
+        inputs = np.moveaxis(is_missing, 1 + task.time_axes[name], 1)[:, : task.options.history]
+        is_valid = ~inputs.all(axis=1, keepdims=True)
+        masks[f"valid_{name}"] = np.repeat(is_valid.astype(np.uint8), task.ahead, axis=1)
+    return masks
 
 
 def _is_static(task: Task, field: FieldSpec) -> bool:

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from mpidl.data.formats.sample_list import SampleList, is_sample_list
 from mpidl.data.prepare.in_place import place_samples
 from mpidl.data.prepare.planning import SampleChoice, plan_samples
@@ -20,7 +22,14 @@ from mpidl.data.sources.hdf5_attributes import DAMAGED
 from mpidl.data.sources.hdf5_discovery import MAX_OBJECTS
 from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.source import LABEL_NAMES, Roles
-from mpidl.data.storage.hdf5 import h5py, is_hard_link, is_record, kind_of, open_file
+from mpidl.data.storage.hdf5 import (
+    h5py,
+    is_hard_link,
+    is_record,
+    kind_of,
+    open_file,
+    trusted_dataset,
+)
 from mpidl.errors import MpidlError
 from mpidl.files import reading
 from mpidl.log import route_messages
@@ -31,6 +40,7 @@ COMPARED = 16  # of the repeated groups
 MAX_DEPTH = 16
 MAX_TRIED = 2000  # a command for more groups is suggested without trying it
 MAX_FEATURES = 6
+MAX_GRID_POINTS = 1 << 22
 
 
 @dataclass(frozen=True)
@@ -39,6 +49,7 @@ class OutlinedArray:
 
     Attributes:
         shapes: The shapes of a few of them.
+        is_grid: Whether it is named y like a label, but holds the coordinates of a grid.
     """
 
     path: str
@@ -46,6 +57,7 @@ class OutlinedArray:
     shapes: list[tuple[int, ...]]
     dtype: str
     members: tuple[str, ...]
+    is_grid: bool = False
 
     @property
     def needs_name(self) -> bool:
@@ -93,7 +105,8 @@ class FileOutline:
                 members = first.dtype.names or ()
                 dtype = "compound" if members else first.dtype.name
                 shapes = [item.shape or () for item in items]
-                self.arrays.append(OutlinedArray(pattern, count, shapes, dtype, members))
+                is_grid = _is_grid_y(first)
+                self.arrays.append(OutlinedArray(pattern, count, shapes, dtype, members, is_grid))
             return
         is_large = (
             len(self.arrays) + len(self._visited) > MAX_OBJECTS or pattern.count("/") > MAX_DEPTH
@@ -106,6 +119,27 @@ class FileOutline:
             children += [item[step] for item in items[1:] if is_hard_link(item, step)]
             self.repeats.update(f"{first.name}/{name}".strip("/") for name in names[1:])
             self._add(children, f"{pattern}/{step}".lstrip("/"), count * len(names))
+
+
+def _is_grid_y(dataset: Any) -> bool:
+    """Return whether arrays x and y of a group both change monotonically along one axis only."""
+    name, group = dataset.name.rpartition("/")[2], dataset.parent
+    partner = {"y": "x", "Y": "X"}.get(name)
+    if partner is None or not is_hard_link(group, partner):
+        return False
+    for key in (name, partner):
+        try:
+            array = trusted_dataset(group, key, Path(dataset.file.filename))
+            if array.dtype.kind != "f" or array.ndim > 3 or not 2 < array.size <= MAX_GRID_POINTS:
+                return False
+            values = array[()]
+        except (MpidlError, *DAMAGED):  # the listing reports it
+            return False
+        steps = [np.diff(values, axis=axis) for axis in range(values.ndim)]
+        changing = [step for step in steps if step.any()]
+        if len(changing) != 1 or not ((changing[0] > 0).all() or (changing[0] < 0).all()):
+            return False
+    return True
 
 
 def _spread(names: Sequence[str]) -> Sequence[str]:
@@ -189,9 +223,8 @@ def _name_arrays(
     peers = [array for array in beside if [shape[:1] for shape in array.shapes] == lengths]
     wide = [array.path for array in peers if len(array.shapes[0]) > 1 or array is main]
     members = [f"{a.path}/{name}" for a in peers if len(a.shapes[0]) == 1 for name in a.members]
-    guessed = [
-        a.path for a in peers if a.path.rpartition("/")[2].lower() in LABEL_NAMES and a is not main
-    ]
+    others = (array.path for array in peers if array is not main and not array.is_grid)
+    guessed = [path for path in others if path.rpartition("/")[2].lower() in LABEL_NAMES]
     guessed += [path for path in members if "label" in path.lower()]
     options = {"--label": guessed[:1]} if guessed and not labels else {}
     taken = {*labels, *options.get("--label", ())}

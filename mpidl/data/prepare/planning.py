@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -122,9 +123,8 @@ class _Planner:
             "pads": choice.pad is not None,
             "plan": choice.plan,
         }
-        self._specified = {key: value for key, value in options.items() if value} | dict(
-            choice.reading
-        )
+        self._specified = {key: value for key, value in options.items() if value}
+        self._specified.update(choice.reading)
         given = dict(self._specified)
         if self._earlier is not None:
             given = options_like(self._earlier, given)
@@ -167,10 +167,22 @@ class _Planner:
                 source = pad_ragged(source, pad, {name: f.shape for name, f in fields.items()})
             if earlier is not None:
                 source = fit_to(source, earlier, self.where)
-            specified = (
-                self._specified | {"label": ()} if self._choice.label_files else self._specified
-            )
+                source = replace(source, notes=(*source.notes, *self._note_added(source, earlier)))
+            specified = dict(self._specified)
+            if self._choice.label_files:
+                specified["label"] = ()
             return with_file_plan(source, specified, given["plan"].files, pad, self._windows)
+
+    def _note_added(self, source: Source, earlier: Manifest) -> list[str]:
+        """Name the features that the dataset of --like has not selected. Programs may read them."""
+        files = earlier.plan.files if earlier.plan else None
+        if files is None or not files.features or self._choice.features:
+            return []
+        features = (name for name, field in source.fields.items() if field.role == "feature")
+        if not (added := [name for name in features if name not in files.shapes]):
+            return []
+        options = shlex.join(word for name in files.features for word in ("--feature", name))
+        return [f"the dataset of --like lacks {', '.join(added)}; {options} leaves them out"]
 
     def _open_pairs(self, given: dict[str, Any]) -> Source:
         """Open the features and the labels from their own files. Collective."""

@@ -76,9 +76,9 @@ class RawSamples:
         self.source = source
         self._where = where
         self._latest = LatestSample(source.read)
-        self.varies = bool(spec.tiles and list_varying(source.fields))
+        self.varies = any((sizes != sizes[:1]).any() for sizes in source.sizes.values())
         first = source.fields
-        if self.varies:
+        if spec.tiles:
             first = with_shapes(first, _measure_raw(source, 0))
         self._fields = first
         self.units = {name: field.units for name, field in first.items() if field.units}
@@ -231,7 +231,7 @@ class RawSamples:
         return self.source.samples
 
     def read(self, low: int, high: int) -> Arrays:
-        if self.varies:
+        if self._spec.tiles and high - low == 1:
             return self._convert(read_dense(self.source.read, low), low)
         return self._convert(self.source.read(low, high), low)
 

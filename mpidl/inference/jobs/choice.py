@@ -151,7 +151,7 @@ class WorkChooser:
             work: ArrayWork
             if _can_resize_tiles(predictor) and isinstance(samples, RawSamples | StoredSamples):
                 work = VolumeWork(predictor, samples, *details)
-            elif getattr(samples, "varies", False):
+            elif predictor.spec.tiles and getattr(samples, "varies", False):
                 what = "a quantized or split model cannot take samples of different sizes"
                 raise ConfigError(what, file=choice.name, remedy="use the run's own checkpoint")
             else:

@@ -16,7 +16,7 @@ from mpidl.data.storage import hdf5
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import check_folder, partial_path, publish, publish_new, writing
 from mpidl.inference.inputs.ids import KEY, SAMPLE, Columns
-from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout, split_ragged
+from mpidl.inference.results.layout import LENGTHS, OFFSETS, SIZES, PredictionLayout, split_ragged
 from mpidl.storage import SealFor, choose_protection, write_stream
 
 HDF5, NPZ, TABLE, METRICS = ".h5", ".npz", ".csv", ".json"
@@ -243,7 +243,7 @@ def _arrange(columns: Columns, named: Columns, ids: str, keys: Sequence[str]) ->
 def count_labels(source: Path, classes: int) -> list[int] | None:
     """Count the predictions of each class in an HDF5 file; None unless one label per sample."""
     with hdf5.open_file(source) as file:
-        if "label" not in file or file["label"].ndim != 1:
+        if "label" not in file or file["label"].ndim != 1 or "label" + SIZES in file:
             return None
         labels, counts = file["label"], np.zeros(classes, np.int64)
         for low in range(0, len(labels), ROWS):

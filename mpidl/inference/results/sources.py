@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -115,7 +116,8 @@ class SourceColumns:
         if self.steps and output.startswith("value_"):
             return ["step", *replace(self, steps=0)._name_axes(output, shape[1:])]
         fields = self.origins.dimensions
-        ordered = sorted(fields, key=lambda name: output != f"value_{name.removesuffix('_past')}")
+        masked = re.sub("^valid_", "value_", output)
+        ordered = sorted(fields, key=lambda name: masked != f"value_{name.removesuffix('_past')}")
         for name in ordered if output.partition("_")[0] not in ("embedding", "top") else ():
             axes = list(fields[name])
             if self.time_axes is not None:

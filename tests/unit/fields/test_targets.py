@@ -10,6 +10,7 @@ torch = pytest.importorskip("torch")
 
 import mpidl  # noqa: E402
 from mpidl.backend.numpy_ops import NumpyOps  # noqa: E402
+from mpidl.data.storage.hdf5 import h5py  # noqa: E402
 from mpidl.nn import LOSSES  # noqa: E402
 from tests.support.data.gridded import (  # noqa: E402
     command,
@@ -145,6 +146,31 @@ def test_variables_keep_their_names_units_and_masks():
     np.testing.assert_allclose(out.value_t, array[:-1], rtol=1e-5)
     np.testing.assert_allclose(out.value_h, flat[:-1], rtol=1e-5)
     assert out.value_t.level.values.tolist() == [500, 850] and out.value.notnull().all()
+
+
+def test_a_rollout_keeps_its_mask():
+    array = index(masks=True)
+    save("b.nc", t=array)
+    command("index b.nc --feature t --frames 3 --missing mean --out runs")
+    train(more='task.name = "rollout"', data="runs")
+    command("predict run runs --out out.nc")
+    out = load("out.nc")
+    assert out.valid_t.dims == out.value.dims and not out.valid_t.all()
+    np.testing.assert_allclose(out.value.where(out.valid_t)[0, 1], array[0], rtol=1e-5)
+
+
+def test_unselected_arrays_and_grid_coordinates_are_noted(capfd):
+    with h5py.File("a.h5", "w") as file:
+        for name in ("u", "v", "unused"):
+            file[name] = np.random.default_rng(0).random((8, 8, 8))
+        file["x"] = file["y"] = np.linspace(0, 1, 8)
+    command("index a.h5 --feature u --label v --out first")
+    command("index a.h5 --like first --out second")
+    assert "unused" in capfd.readouterr().err
+    command("index a.h5 --like first --feature u --out third")
+    assert "unused" not in "".join(capfd.readouterr())
+    command("look a.h5")
+    assert "coordinate" in capfd.readouterr().err
 
 
 def test_a_series_is_forecast_for_several_steps(capfd):

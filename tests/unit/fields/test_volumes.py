@@ -11,7 +11,9 @@ pytest.importorskip("xarray")
 pytest.importorskip("torch")
 
 import torch
+from safetensors.torch import load_file
 
+from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.volumes import VolumeReader
 from mpidl.inference.results.spilled import SpilledArray
@@ -46,11 +48,11 @@ def write_scans(sizes, *, classes=False, store="index", name="data", chunk=4):
 
 def predict_with_pytorch(scans, outputs):
     """Apply the run's weights to whole volumes, with NumPy's statistics."""
-    command("export run --out weights.pt")
+    command("export run weights.safetensors --names module")
     names = {}
     exec(Path("net.py").read_text(), names)
     module = names["Local"](outputs=outputs)
-    module.load_state_dict(torch.load("weights.pt"))
+    module.load_state_dict(load_file("weights.safetensors"))
     inputs, labels = (np.concatenate([scan[n].ravel() for scan in scans]) for n in (0, 1))
     for raw, _ in scans:
         x = torch.from_numpy((raw - inputs.mean()) / inputs.std())
@@ -78,6 +80,8 @@ def test_volumes_of_different_sizes_give_the_results_of_pytorch(classes, store, 
             parts = np.split(file[name][:], file[f"{name}_offsets"][1:-1])
             for part, size, whole in zip(parts, file[f"{name}_sizes"], expected, strict=True):
                 np.testing.assert_allclose(part.reshape(size), whole, atol=1e-4)
+    command("predict run data-files/1.h5 --out one.npz")
+    np.testing.assert_allclose(np.load("one.npz")[name][0], expected[1], atol=1e-4)
     command("evaluate run data-files --out scores.json")
     assert json.loads(Path("scores.json").read_text())[metric] == pytest.approx(score, rel=1e-4)
 
@@ -98,6 +102,21 @@ def test_volumes_of_different_sizes_name_their_settings(more, capfd):
     write_scans(SIZES)
     train("net.py:Local", more, status=1)
     assert "data.tile" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("store", ["index", "shard"])
+def test_channels_are_selected_from_samples_of_different_sizes(store):
+    maps = [np.random.default_rng(n).random((3, n, 9 - n), "f4") for n in (4, 5, 7)]
+    for number, values in enumerate(maps):
+        with h5py.File(f"{number}.h5", "w") as file:
+            file["u"] = values
+    line = f"{store} 0.h5 1.h5 2.h5 --sample-per file --feature u --axes u=channel,y,x --out data"
+    command(f"{line} --isel y=0:2", 1)
+    command(f"{line} --isel channel=2,0")
+    with Reader("data") as reader:
+        for sample, values in zip(reader.read([(0, 3)])["u"], maps, strict=True):
+            along = reader.fields["u"].axis_names.index("channel")
+            np.testing.assert_array_equal(np.moveaxis(sample, along, 0), values[[2, 0]])
 
 
 def test_memory_does_not_grow_with_the_volume(monkeypatch):

@@ -8,11 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from msgspec import structs
-from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, GridCoordinate
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.plan import OPEN, AxisPick, ReadingPlan, has_selection
+from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray
 from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates, read_names
@@ -82,8 +82,8 @@ def _pick_axis(
     source: Source, name: str, axis: int, pick: AxisPick, where: str
 ) -> tuple[Source, AxisPick]:
     field = source.fields[name]
-    if field.ragged:
-        what = f"{pick.written} cannot select from {name!r}, whose samples differ in shape"
+    if axis in field.axes:
+        what = f"{pick.written} cannot select along an axis of {name!r} whose length varies"
         raise DataError(what, file=where, option=pick.option, remedy="select in a Python dataset")
     length = field.shape[axis]
     coordinate = _read_coordinate(source, name, axis)
@@ -91,10 +91,17 @@ def _pick_axis(
     if is_selected and length != pick.length:  # new files hold only what training has selected
         return source, pick
     positions, is_single = find_positions(pick, _as_dimension(length, coordinate), where)
+    if is_single and field.ragged:
+        what = f"{pick.written} cannot drop an axis of {name!r}, whose samples differ in shape"
+        raise DataError(what, file=where, option=pick.option, remedy="add a comma to keep the axis")
 
-    def take(other: str, array: NDArray[Any], start: int) -> NDArray[Any]:
-        index = positions[0] if is_single else positions
-        return array.take(index, axis + 1) if other == name else array
+    def take(other: str, array: Any, start: int) -> Any:
+        if other != name:
+            return array
+        if isinstance(array, Ragged):  # its values lack the variable axes
+            along = 1 + axis - sum(variable < axis for variable in array.axes)
+            return Ragged(array.values.take(positions, along), array.sizes, array.axes)
+        return array.take(positions[0] if is_single else positions, axis + 1)
 
     known = _describe_picked(source, name, axis, positions, is_single=is_single)
     source = replace(source.with_arrays(take), metadata={**source.metadata, name: known})
