@@ -80,9 +80,9 @@ def test_volumes_of_different_sizes_give_the_results_of_pytorch(classes, store, 
             parts = np.split(file[name][:], file[f"{name}_offsets"][1:-1])
             for part, size, whole in zip(parts, file[f"{name}_sizes"], expected, strict=True):
                 np.testing.assert_allclose(part.reshape(size), whole, atol=1e-4)
-    command("predict run data-files/1.h5 --out one.npz")
+    command("predict run data-files/1.h5 --sample-per file --channels-last --out one.npz")
     np.testing.assert_allclose(np.load("one.npz")[name][0], expected[1], atol=1e-4)
-    command("evaluate run data-files --out scores.json")
+    command("evaluate run --data data-files --out scores.json")
     assert json.loads(Path("scores.json").read_text())[metric] == pytest.approx(score, rel=1e-4)
 
 
