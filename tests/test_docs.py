@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+import mpidl
 from mpidl.cli.main import make_parser
 from mpidl.cluster.profile import read_profile
 from mpidl.config import build_config
@@ -114,6 +115,15 @@ def test_examples_have_a_language(page: Path) -> None:
 @pytest.mark.parametrize("page", [page for page in manual.PAGES if page != "README.md"])
 def test_guides_are_short(page: str) -> None:
     assert len((ROOT / page).read_text().splitlines()) <= MAX_LINES
+
+
+def test_the_readme_is_short_and_shows_the_core_of_the_package() -> None:
+    readme = (ROOT / "README.md").read_text()
+    row = re.compile(r"^ +(\S+/\S*)  +(.+)$", re.MULTILINE)
+    tree = row.findall(readme)
+    assert tree and tree == row.findall(mpidl.__doc__)
+    assert all((ROOT / "mpidl" / path).exists() for path, _ in tree)
+    assert len(readme.splitlines()) <= 150
 
 
 def test_the_manual_is_short() -> None:

@@ -20,6 +20,7 @@ from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.log import logger
 
 TENSOR_CORES = "tensor cores"  # in `JobOrigin.environment`: the precision that uses them, if any
 _SUFFIXES = (".py", ".c", ".h", ".cu", ".cuh", ".toml", ".json", ".proto", ".binpb")
@@ -60,6 +61,12 @@ def revision() -> str:
     except (OSError, UnicodeDecodeError):
         return ""
     return head if re.fullmatch("[0-9a-f]{40,64}", head) else ""
+
+
+def _find_kernel_level(device: str) -> str:
+    """Return the level of the CPU kernels in a result of `Ops.describe`; "" for a GPU."""
+    match = re.search(r"(?<=C kernels, level )[^,]+|pure NumPy", device)
+    return match[0] if match else ""
 
 
 Text = Annotated[str, Meta(max_length=4096)]
@@ -104,6 +111,16 @@ class JobOrigin(msgspec.Struct, frozen=True):
             {reader.place: reader.digest for reader in readers},
             environment,
         )
+
+    def note_other_kernels(self, ops: Ops) -> None:
+        """Log a note if the job that resumes this one has other CPU kernels."""
+        before = _find_kernel_level(self.environment.get("device", ""))
+        now = _find_kernel_level(ops.describe())
+        if before and now and before != now:
+            logger.info(
+                f"the kernel level was {before} and is now {now}: the rounding differs, so the run "
+                "does not continue bit for bit (see MPIDL_CPU_LEVEL)"
+            )
 
     def differences(self, now: JobOrigin) -> list[str]:
         """List how the job `now` differs from this job. Datasets are compared by checksum."""

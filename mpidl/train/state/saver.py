@@ -351,6 +351,8 @@ class Saver:
         self.restorer.config = self.config
         at, state = self.restorer.fill(snapshots, file)
         self._origins = snapshots[0].meta.origins
+        if self._origins and file is not None:
+            self._origins[-1].note_other_kernels(self.model.ops)
         self._record_new_code(snapshots[0].meta)
         self._constants.start(again=True)
         self.files.frozen.resume(snapshots[0].meta)

@@ -35,7 +35,7 @@ def test_module(terminal, data, net, loss, config, commands):
     rows = Reader(folder / "data/houses/test", context=init()).read([(0, 400)])
     predicted = pd.read_csv(folder / "prices.csv")["value"]
     session = pytest.importorskip("onnxruntime").InferenceSession(folder / "houses.onnx")
-    exported = session.run(["value"], {name: rows[name] for name in ("picture", "facts")})[0]
+    exported = session.run(["value"], {name: rows[name] for name in ("image", "features")})[0]
     np.testing.assert_allclose(exported.reshape(-1), predicted, rtol=1e-4, atol=1e-4)
     assert np.mean((predicted - rows["price"]) ** 2) < 0.5 * np.var(rows["price"])
 
@@ -147,7 +147,7 @@ class Other(Net):
     [
         ("net.py", ("", "# changed"), ("--resume",), "net.py:Net.*changed"),
         ("net.py", (), ("--resume",), "no file 'net.py'"),
-        ("net.py", ("e).flat", "es).flat"), ("--overwrite",), "NameError: name 'pictures'"),
+        ("net.py", ("e).flat", "es).flat"), ("--overwrite",), "NameError: name 'images'"),
         ("net.py", ("+ 16, 1", "+ 16, 3"), ("--overwrite",), r"outputs.*\(3,\)"),
         ("net.py", ("", OTHER), ("--overwrite", "--set", "model.name=net.py:Other"), "on rank 1"),
         ("net.py", ("channels:", "width:"), ("--overwrite",), "argument 'channels'"),
