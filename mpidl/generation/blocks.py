@@ -75,7 +75,23 @@ class BlockPool:
         Args:
             before: The preceding block, or ROOT for the first.
         """
-        key = (ROOT if before == ROOT else self._contents[before]), tuple(tokens)
+        self.register(number, (ROOT if before == ROOT else self._contents[before], tuple(tokens)))
+
+    def content(self, number: int) -> int:
+        """Return the id of a registered block's tokens and of all tokens before them."""
+        return self._contents[number]
+
+    def look_up(self, key: Key) -> int | None:
+        """Return the block that is registered under a key, or None."""
+        return self._known.get(key)
+
+    def acquire(self, number: int) -> None:
+        """Add a reference to a registered block."""
+        self._users[number] += 1
+        self._unused.pop(number, None)
+
+    def register(self, number: int, key: Key) -> None:
+        """Register a full block under a key, unless another block has that key."""
         known = self._known.get(key)
         if known is not None:
             self._contents[number] = self._contents[known]
@@ -95,8 +111,7 @@ class BlockPool:
             number = self._known.get((before, tuple(tokens[start : start + self.block])))
             if number is None:
                 break
-            self._users[number] += 1
-            self._unused.pop(number, None)
+            self.acquire(number)
             blocks.append(number)
             before = self._contents[number]
         return blocks

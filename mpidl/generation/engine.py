@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -32,6 +33,7 @@ from mpidl.generation.decoder import (
 )
 from mpidl.generation.passes import DecodingPasses, DevicePasses, HostPasses, WantedToken
 from mpidl.generation.sampling import Sampling
+from mpidl.generation.windows import WindowPool, WindowTable
 from mpidl.nn import Embedding, Model
 from mpidl.parallel.layers.sharded import DividedVocabulary
 
@@ -85,6 +87,7 @@ class _Sequence:
         computed: Tokens whose keys and values are in the cache.
         started: Like `computed`, but including the passes in flight.
         blocks: The cache blocks of this sequence. Releasing them replaces the list.
+        window: Its blocks for the sliding-window layers.
     """
 
     number: int
@@ -93,6 +96,7 @@ class _Sequence:
     computed: int = 0
     started: int = 0
     blocks: list[int] = field(default_factory=list)
+    window: WindowTable = field(default_factory=WindowTable)
 
     @property
     def written(self) -> list[int]:
@@ -183,6 +187,10 @@ class BatchingEngine:
         self.length = length
         self.vocabulary = vocabulary
         self.pool = BlockPool(passes.fixed_blocks, BLOCK)
+        self.windows: WindowPool | None = None
+        if passes.window:
+            reserve = partial(passes.reserve, is_window=True)
+            self.windows = WindowPool(self.pool, passes.window, reserve)
         self.passes = 0
         self.preempted = 0
         self._passes = passes
@@ -325,14 +333,22 @@ class BatchingEngine:
             can_grow = self.pool.count < self._max_blocks
             if self._running and self.pool.free < needed and not can_grow:
                 return
-            blocks = self.pool.find(sequence.tokens[: self._known(sequence)])
-            if self._awaits_prefix(sequence, len(blocks) * BLOCK):
-                self._give_back(blocks)
+            self._acquire_prefix(sequence)
+            self._running.append(sequence)
+            if self._awaits_prefix(sequence):
+                self._release(sequence)
                 return
             self._waiting.popleft()
-            sequence.blocks = blocks
-            sequence.computed = sequence.started = len(blocks) * BLOCK
-            self._running.append(sequence)
+
+    def _acquire_prefix(self, sequence: _Sequence) -> None:
+        """Give a sequence the blocks of its longest prefix that is cached for all layers."""
+        blocks = self.pool.find(sequence.tokens[: self._known(sequence)])
+        if self.windows is not None:
+            sequence.window = self.windows.find(blocks)
+            self._give_back(blocks[len(sequence.window.blocks) :])
+            del blocks[len(sequence.window.blocks) :]
+        sequence.blocks = blocks
+        sequence.computed = sequence.started = len(blocks) * BLOCK
 
     def _has_rows(self) -> bool:
         """Return whether a further sequence would get a decoding row, or fill a prefill pass."""
@@ -341,13 +357,14 @@ class BatchingEngine:
         pending = sum(sequence.left("prompts") for sequence in self._running)
         return 0 < pending < self._passes.prompt_rows and len(self._running) < 2 * self.capacity
 
-    def _awaits_prefix(self, sequence: _Sequence, cached: int) -> bool:
+    def _awaits_prefix(self, sequence: _Sequence) -> bool:
         """Return whether a running sequence is about to compute the next block of this prompt."""
-        end = cached + BLOCK
+        end = sequence.computed + BLOCK
         return end < len(sequence.request.prompt) and any(
             other.computed < end <= len(other.request.prompt)
             and other.tokens[:end] == sequence.tokens[:end]
             for other in self._running
+            if other is not sequence
         )
 
     def _known(self, sequence: _Sequence) -> int:
@@ -355,6 +372,8 @@ class BatchingEngine:
 
         If prefill runs in separate passes, only the prompt may be shared.
         """
+        if len(sequence.request.prompt) > self._passes.dynamic_start:
+            return 0
         return len(sequence.request.prompt if self._passes.prompt_rows else sequence.tokens)
 
     def _plan(self) -> tuple[list[_Entry], _Kind]:
@@ -399,11 +418,7 @@ class BatchingEngine:
             False if there are not enough blocks, so that the sequence must wait.
         """
         while len(sequence.blocks) * BLOCK < tokens:
-            number = self.pool.take()
-            if number is not None:
-                sequence.blocks.append(number)
-                continue
-            if self._grow():
+            if self._add_block(sequence):
                 continue
             if len(self._running) == 1:
                 what = f"out of memory for the KV cache of a sequence of {tokens:,} tokens"
@@ -418,8 +433,20 @@ class BatchingEngine:
             self.preempted += 1
         return True
 
-    def _grow(self) -> bool:
-        """Enlarge the cache by a quarter, or by less if memory is short; return whether it grew."""
+    def _add_block(self, sequence: _Sequence) -> bool:
+        """Append a block for all layers to a sequence; return False if the cache is full."""
+        if not self.pool.free:
+            self._grow()
+        if (number := self.pool.take()) is None:
+            return False
+        if self.windows is not None and not self.windows.extend(sequence.window):
+            self.pool.give_back(number)
+            return False
+        sequence.blocks.append(number)
+        return True
+
+    def _grow(self) -> None:
+        """Enlarge the cache by a quarter, or by less if memory is short."""
         count = self.pool.count
         extra = max(count // 4, FIRST_BLOCKS)
         if len(self._running) > 1 or count < self._max_blocks:
@@ -427,10 +454,9 @@ class BatchingEngine:
         while extra > 0:
             if self._passes.reserve(count + extra):
                 self.pool.grow(count + extra)
-                return True
+                return
             self._max_blocks = count
             extra //= 4
-        return False
 
     def _release(self, sequence: _Sequence) -> None:
         """Remove a sequence from the running ones, and free its cache blocks.
@@ -439,6 +465,8 @@ class BatchingEngine:
         """
         self._running.remove(sequence)
         self._give_back(sequence.blocks)
+        if self.windows is not None:
+            self.windows.release(sequence.window)
         sequence.blocks = []
         sequence.computed = sequence.started = 0
 
@@ -455,6 +483,10 @@ class BatchingEngine:
             previous = sequence.blocks[index - 1] if index else ROOT
             tokens = sequence.tokens[index * BLOCK : (index + 1) * BLOCK]
             self.pool.learn(sequence.blocks[index], previous, tokens)
+            if self.windows is not None:
+                self.windows.learn(sequence.window.blocks[index], sequence.blocks[index])
+        if self.windows is not None:
+            self.windows.slide(sequence.window, sequence.computed)
 
     def _ask(self, entries: Sequence[_Entry]) -> list[WantedToken]:
         """Return a sampling request for each sequence that needs a new token after this pass."""
@@ -474,6 +506,10 @@ class BatchingEngine:
             columns = max(len(entry.blocks) for entry in entries)
         trash = self._passes.fixed_blocks * BLOCK
         host = empty_rows(columns, trash, self._count_rows(kind), self._passes.rows)
+        if self.windows is not None:
+            host["window_table"] = np.zeros_like(host["table"])
+        if any(len(entry.sequence.tokens) > self._passes.dynamic_start for entry in entries):
+            host["lengths"] = np.zeros_like(host["tokens"])
         row = 0
         for owner, (sequence, count, _, _) in enumerate(entries):
             blocks = np.array(sequence.blocks, np.int64)
@@ -485,6 +521,10 @@ class BatchingEngine:
             host["slots"][here] = blocks[at // BLOCK] * BLOCK + at % BLOCK
             host["owner"][here] = owner
             host["visible"][here] = at + 1
+            if "window_table" in host:
+                host["window_table"][owner, : len(blocks)] = sequence.window.blocks
+            if "lengths" in host:
+                host["lengths"][here] = np.maximum(at + 1, len(sequence.request.prompt))
             row += count
         return host
 

@@ -1,7 +1,8 @@
 """Attention over a paged KV cache, for the attention interface of transformers.
 
 The model sees one sequence whose tokens are the rows of a pass. Its own mask function, applied to
-the true positions, decides which keys a query sees, so sliding windows need no code here.
+the true positions, decides which keys a query sees, so masks need no code here. Layers
+with a sliding window have a second cache, which holds only the keys within that window.
 
 On CPUs, a token's result must not depend on the other rows. Queries are therefore cut into tiles
 whose shape depends only on their position, and each expert gets its tokens in tiles of a fixed
@@ -82,36 +83,45 @@ class _Tiles(NamedTuple):
     key_owners: Any
 
 
-def _list_keys(table: Indices, owner: int, seen: int, count: int) -> tuple[Indices, ...]:
-    """Return the slots, positions and owners of a sequence's `seen` keys, padded to `count`."""
-    positions = np.arange(count)
-    stored = np.minimum(positions, seen - 1)
+def _list_keys(table: Indices, owner: int, cached: range, keys: range) -> tuple[Indices, ...]:
+    """Return the slots, positions and owners of `keys`. Those that are not `cached` are padding."""
+    positions = np.arange(keys.start, keys.stop)
+    stored = np.minimum(positions, cached.stop - 1)
+    if cached.start:
+        stored = np.maximum(stored, cached.start)
     slots = table[owner, stored // BLOCK] * BLOCK + stored % BLOCK
-    return slots, positions, np.where(positions < seen, owner, -1)
+    return slots, positions, np.where(positions == stored, owner, -1)
 
 
 def _cut_tiles(
-    rows: Mapping[str, Indices], *, is_prefill: bool, is_exact: bool
+    rows: Mapping[str, Indices], table: Indices, window: int, *, is_prefill: bool, is_exact: bool
 ) -> tuple[list[_Tiles], Indices]:
     """Return the attention calls of a pass, and the index of each row among their queries."""
+
+    def first_key(position: int) -> int:
+        return max(position - window + 1, 0)
+
     spans = find_spans(rows)
     places = np.zeros(len(rows["tokens"]), np.int64)
     if is_prefill and not is_exact:
-        keys = [_list_keys(rows["table"], span.owner, span.seen, span.seen) for span in spans]
+        ranges = {owner: range(first_key(seen - length), seen) for owner, _, length, seen in spans}
+        keys = [_list_keys(table, owner, cached, cached) for owner, cached in ranges.items()]
         queries = np.flatnonzero(rows["visible"])
         places[queries] = queries
         joined = (np.concatenate(column)[None] for column in zip(*keys, strict=True))
         return [_Tiles(queries[None], *joined)], places
     size = BLOCK if is_prefill else 1
-    longest = max(span.seen for span in spans)
+    longest = min(max(span.seen for span in spans), window)
     by_length: dict[int, list[tuple[Any, ...]]] = defaultdict(list)
     for owner, first, length, seen in spans:
         begin = seen - length
         for start in range(begin - begin % size, seen, size):
             positions = np.arange(start, start + size)
             is_real = (begin <= positions) & (positions < seen)
-            count = -(-(start + size if is_exact else longest) // KEY_STEP) * KEY_STEP
-            keys_seen = _list_keys(rows["table"], owner, min(start + size, seen), count)
+            low = first_key(start)
+            count = -(-(start + size - low if is_exact else longest) // KEY_STEP) * KEY_STEP
+            cached = range(first_key(begin), min(start + size, seen))
+            keys_seen = _list_keys(table, owner, cached, range(low, low + count))
             queries = positions.clip(begin, seen - 1) - begin + first
             by_length[count].append((is_real, queries, *keys_seen))
     calls = []
@@ -129,6 +139,7 @@ class _MaskRule:
     """Takes the place of an attention mask: the model's function of the two positions."""
 
     function: Callable[..., Tensor]
+    window: int  # the maximum number of keys that a query sees
     biases: dict[tuple[int, int], Tensor] = field(default_factory=dict)
 
 
@@ -140,22 +151,40 @@ def describe_mismatch(error: Exception) -> str:
     return f"a paged pass fails with {type(error).__name__}: {cause}"
 
 
+@dataclass
+class _CacheLayout:
+    """The indices with which the layers of one cache write and read it in a pass.
+
+    Attributes:
+        slots: The slot of each row that is not padding.
+        places: The index of each row among the queries of the tiles.
+        calls: The number of attention calls so far.
+    """
+
+    slots: Tensor
+    tiles: list[_Tiles]
+    places: Tensor
+    calls: int = 0
+
+
 class PagedPass:
     """The state of one forward pass.
 
     Args:
+        caches: The KV caches by the window of their layers, which is `sys.maxsize` for all keys.
         send: Copies a tensor to the model's device.
         is_exact: Make each row's result independent of the other rows, bit for bit.
 
     Attributes:
         calls: The number of attention calls so far.
         expert_calls: The number of expert layers that have been cut into tiles.
+        has_window: Whether the mask of any call had a window.
     """
 
     def __init__(
         self,
         rows: Mapping[str, Indices],
-        cache: PagedCache,
+        caches: Mapping[int, PagedCache],
         send: Callable[[Tensor], Tensor],
         *,
         is_prefill: bool,
@@ -164,18 +193,39 @@ class PagedPass:
         def upload(array: Indices) -> Tensor:
             return send(torch.tensor(array))
 
-        tiles, places = _cut_tiles(rows, is_prefill=is_prefill, is_exact=is_exact)
         self.is_exact = is_exact
         self.calls = 0
         self.expert_calls = 0
+        self.has_window = False
         self.count = int(np.count_nonzero(rows["visible"]))  # the other rows are padding
         self.tokens = upload(rows["tokens"])
         self.positions = upload(rows["positions"])
-        self._cache = cache
         self._owners = upload(rows["owner"])
-        self._slots = upload(rows["slots"][: self.count])
-        self._places = upload(places)
-        self._tiles = [_Tiles(*map(upload, arrays)) for arrays in tiles]
+        self._rows = rows
+        self._caches = caches
+        self._upload = upload
+        self._is_prefill = is_prefill
+        self._layouts: dict[int, _CacheLayout] = {}
+        for window in caches:
+            if caches[window].tensors:  # a copy between the layers would wait for a GPU
+                self._add_layout(window)
+
+    def _add_layout(self, window: int) -> _CacheLayout:
+        rows = self._rows
+        table = rows["table"]
+        slots = rows["slots"]
+        if window < sys.maxsize:
+            table = rows["window_table"]
+            slots = table[rows["owner"], rows["positions"] // BLOCK] * BLOCK + slots % BLOCK
+        tiles, places = _cut_tiles(
+            rows, table, window, is_prefill=self._is_prefill, is_exact=self.is_exact
+        )
+        self._layouts[window] = _CacheLayout(
+            self._upload(slots[: self.count]),
+            [_Tiles(*map(self._upload, arrays)) for arrays in tiles],
+            self._upload(places),
+        )
+        return self._layouts[window]
 
     @contextmanager
     def active(self, config: Any) -> Iterator[None]:
@@ -197,13 +247,19 @@ class PagedPass:
         kernel: Callable[..., Tensor],
     ) -> Tensor:
         """Store the new keys and values, and return the outputs (1, rows, heads, width)."""
-        keys = self._cache.store(2 * self.calls, self._slots, key)
-        values = self._cache.store(2 * self.calls + 1, self._slots, value)
+        self.has_window |= rule.window < sys.maxsize
+        window = min(self._caches)
+        if rule.window > window:
+            window = sys.maxsize
+        layout = self._layouts.get(window) or self._add_layout(window)
+        keys = self._caches[window].store(2 * layout.calls, layout.slots, key)
+        values = self._caches[window].store(2 * layout.calls + 1, layout.slots, value)
+        layout.calls += 1
         self.calls += 1
         groups = query.shape[1] // key.shape[1]
         queries = query[0].transpose(0, 1)
         outputs = []
-        for index, tiles in enumerate(self._tiles):
+        for index, tiles in enumerate(layout.tiles):
             # The heads that share their keys become further queries, so that no key is repeated.
             grouped = _gather(queries, tiles.rows).unflatten(1, (-1, groups)).flatten(2, 3)
             if (index, groups) not in rule.biases:
@@ -213,7 +269,7 @@ class PagedPass:
             mixed = kernel(*operands, rule.biases[index, groups])
             mixed = mixed.unflatten(2, (groups, -1)).permute(0, 3, 1, 2, 4)
             outputs.append(mixed.reshape(tiles.rows.numel(), query.shape[1], -1))
-        return torch.cat(outputs).index_select(0, self._places)[None]
+        return torch.cat(outputs).index_select(0, layout.places)[None]
 
     def _build_bias(self, rule: _MaskRule, tiles: _Tiles, dtype: torch.dtype) -> Tensor:
         """Return the additive mask (tiles, queries, keys)."""
@@ -288,7 +344,7 @@ def _make_mask(original: str, **options: Any) -> Any:
         return AttentionMaskInterface()[original](**options)
     if options.get("use_vmap"):
         raise UnsupportedFeatureError("it has a custom attention mask")
-    return _MaskRule(options["mask_function"])
+    return _MaskRule(options["mask_function"], options.get("local_size") or sys.maxsize)
 
 
 def _mix_experts(original: str, module: Module, *tensors: Tensor, **named: Tensor) -> Any:

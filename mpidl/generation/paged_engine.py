@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import sys
 import weakref
 from collections.abc import Callable, Sequence
 from functools import cache, partial
@@ -25,16 +26,19 @@ from mpidl.generation.passes import LONG, DecodingPasses, Host, WantedToken
 from mpidl.generation.sampling import Sampling
 from mpidl.generation.transformers_engine import TransformersEngine
 from mpidl.log import logger
-from mpidl.parallel.pretrained.stages import USE_SHARD
+from mpidl.parallel.pretrained.stages import USE_SHARD, find_decoder
 from mpidl.pretrained.model import (
     find_logit_error,
     find_other_layers,
     has_dynamic_positions,
     unwrap_adapter,
 )
+from mpidl.pretrained.positions import find_dynamic_start, find_scaled_length, find_window
 
 CPU_PROMPT_ROWS = 64  # more rows make a CPU's matmuls no faster
 PROBED_TOKENS = 6  # of each of two sequences; the last two are decoded
+# Settings with which a layer needs more than the hidden states and the standard mask
+_SIDE_INPUTS = ("num_kv_shared_layers", "hidden_size_per_layer_input", "keep_window_size")
 _CACHES = itertools.count()
 
 
@@ -53,6 +57,9 @@ class PagedPasses(DecodingPasses):
             CPU_PROMPT_ROWS if model.device.kind == "cpu" else LONG, 2 * self.rows
         )
         self.depth = model.depth
+        self.dynamic_start = find_dynamic_start(model.model)
+        if (window := find_window(model.model)) < find_scaled_length(model.model):
+            self.window = window
         self._model = model
         self._cache = next(_CACHES)
         self._processes = bool(_find_processors(model))
@@ -66,10 +73,11 @@ class PagedPasses(DecodingPasses):
         if self._shrinks:
             self.rows = min(self.rows, requests)
 
-    def reserve(self, blocks: int) -> bool:
+    def reserve(self, blocks: int, *, is_window: bool = False) -> bool:
+        window = self.window if is_window else sys.maxsize
         freed = [self._model.freed.pop() for _ in range(len(self._model.freed))]
         try:
-            self._model.submit(StageTask("reserve", {}, self._cache, blocks, freed))()
+            self._model.submit(StageTask("reserve", {}, self._cache, blocks, freed, window))()
         except BackendError:
             return False
         return True
@@ -83,7 +91,7 @@ class PagedPasses(DecodingPasses):
         count = len(rows["tokens"]) if self._pads else np.count_nonzero(rows["visible"])
         task = StageTask(
             "sample",
-            {name: array[: None if name == "table" else count] for name, array in rows.items()},
+            {name: array[: None if array.ndim > 1 else count] for name, array in rows.items()},
             self._cache,
             is_prefill=len(rows["tokens"]) > self.rows,
             sequences=self.rows if self._pads else 0,
@@ -244,6 +252,16 @@ def _find_missing_feature(model: Any) -> str:
     return next((reason for reason, applies in reasons.items() if applies), "")
 
 
+def advise_split(model: torch.nn.Module) -> str:
+    """Return the remedy for a model that tensor parallelism cannot split."""
+    config = find_decoder(model)[1].config
+    has_plan = getattr(config, "base_model_pp_plan", None) and model.is_backend_compatible()
+    has_side_inputs = any(getattr(config, name, None) for name in _SIDE_INPUTS)
+    if has_plan and not has_side_inputs and not _find_missing_feature(model):
+        return "use --parallel pipeline=N"
+    return USE_SHARD
+
+
 def _draw_probe(model: PagedModel) -> Indices:
     """Return two short sequences of ordinary tokens; special ones tend to be first or last."""
     vocabulary = _count_tokens(model)
@@ -251,11 +269,11 @@ def _draw_probe(model: PagedModel) -> Indices:
     return random.integers(vocabulary // 8, vocabulary // 2 + 1, (2, PROBED_TOKENS))
 
 
-def compute_plain_logits(model: PagedModel) -> NDArray[np.float32]:
+def compute_plain_logits(model: PagedModel, *, verifies: bool = False) -> NDArray[np.float32]:
     """Return the logits of the model's own forward pass for two short sequences."""
     tokens = _draw_probe(model)
     inputs = {"input_ids": tokens, "attention_mask": np.ones_like(tokens)}
-    return model.submit(StageTask("logits", inputs))()["logits"]
+    return model.submit(StageTask("logits", inputs, verifies=verifies))()["logits"]
 
 
 def _compare_logits(model: PagedModel) -> str:

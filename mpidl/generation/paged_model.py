@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any, Literal
 
@@ -26,8 +27,16 @@ from mpidl.generation.passes import WantedToken
 from mpidl.generation.torch_sampling import ModelSampler
 from mpidl.generation.transformers_engine import explain_failure
 from mpidl.nn.torch.device import TorchDevice
+from mpidl.parallel.pretrained.shards import TensorShards
 from mpidl.parallel.pretrained.stages import DecoderStage
+from mpidl.parallel.pretrained.verification import BlockComparison
 from mpidl.pretrained.model import has_experts, score_tokens, unwrap_adapter
+from mpidl.pretrained.positions import (
+    find_scaled_length,
+    find_window,
+    scaling_by_length,
+    separate_long_rows,
+)
 
 TaskResult = dict[str, NDArray[Any]]
 
@@ -41,10 +50,12 @@ class StageTask(msgspec.Struct, frozen=True):
         arrays: The fields of `TokenRows`; for a plain pass, the inputs of the model.
         cache: The id of the KV cache.
         blocks: Its new size.
+        window: The window of the layers whose cache is to grow.
         freed: The ids of the caches that are no longer used.
         sequences: The number of rows to which the logits are padded.
         processes: Whether the generation configuration has logits processors.
         poisons: Replace the embedding of the first row with NaN.
+        verifies: Check that the split of the model does not change this pass.
     """
 
     what: Literal["reserve", "sample", "probe", "logits", "score"]
@@ -52,11 +63,13 @@ class StageTask(msgspec.Struct, frozen=True):
     cache: int = 0
     blocks: int = 0
     freed: list[int] = []
+    window: int = sys.maxsize
     is_prefill: bool = False
     sequences: int = 0
     asked: list[WantedToken] = []
     processes: bool = False
     poisons: bool = False
+    verifies: bool = False
 
 
 class PagedModel:
@@ -64,6 +77,7 @@ class PagedModel:
 
     Args:
         stage: The pipeline stage that this rank holds, if the model is split.
+        shards: Its slices of the matrices, if they are split.
 
     Attributes:
         depth: The number of tasks that may be in flight.
@@ -74,14 +88,21 @@ class PagedModel:
     depth = 1
     is_split = False
 
-    def __init__(self, model: Any, device: TorchDevice, stage: DecoderStage | None = None) -> None:
+    def __init__(
+        self,
+        model: Any,
+        device: TorchDevice,
+        stage: DecoderStage | None = None,
+        shards: TensorShards | None = None,
+    ) -> None:
         self.model = model
         self.device = device
         self.sampler = ModelSampler(model, device.send)
         self.freed: list[int] = []
         self._inner = unwrap_adapter(model)
         self._stage = stage
-        self._caches: dict[int, PagedCache] = defaultdict(PagedCache)
+        self._shards = shards
+        self._caches: dict[int, dict[int, PagedCache]] = defaultdict(dict)  # by id and window
         self._arguments = inspect.signature(self._inner.forward).parameters
         self._selects_rows = "logits_to_keep" in self._arguments
 
@@ -92,7 +113,11 @@ class PagedModel:
     def start_scoring(self, inputs: Mapping[str, Tensor]) -> Callable[[], TaskResult]:
         """Start to compute the negative log-likelihoods of a batch from `Processor.collate`."""
         names = inputs.keys() & {"labels", *self._arguments}
-        return self.submit(StageTask("score", {name: inputs[name].cpu().numpy() for name in names}))
+        waits = [
+            self.submit(StageTask("score", {name: part[name].cpu().numpy() for name in names}))
+            for part in separate_long_rows(self._inner, inputs)
+        ]
+        return partial(_join_results, waits)
 
     def run(self, task: StageTask, hidden: NDArray[Any] | None = None) -> TaskResult:
         """Run this rank's part of a task. A stage before the last returns only "hidden".
@@ -108,8 +133,11 @@ class PagedModel:
                 if task.what == "reserve":
                     for cache in task.freed:
                         self._caches.pop(cache, None)
-                    self._caches[task.cache].reserve(task.blocks)
+                    caches = self._caches[task.cache]
+                    caches.setdefault(task.window, PagedCache()).reserve(task.blocks)
                     return {}
+                if task.verifies:
+                    return self._verify_split(partial(self._run_plain, task, hidden))
                 if task.what in ("logits", "score"):
                     return self._run_plain(task, hidden)
                 return self._run_paged(task, hidden)
@@ -123,6 +151,12 @@ class PagedModel:
             action = "score the texts" if task.what == "score" else "generate"
             raise explain_failure(error, action) from error
 
+    def _verify_split(self, forward: Callable[[], TaskResult]) -> TaskResult:
+        with nullcontext() if self._stage is None else self._stage.checking_arguments():
+            if self._shards is None:
+                return forward()
+            return BlockComparison(self.model, self._shards).run(forward)
+
     def _forward(self, hidden: NDArray[Any] | None, rows: int, **inputs: Any) -> Any:
         """Return the logits; on a stage before the last, the `rows` first hidden states."""
         forward = partial(self.model, **inputs, use_cache=False, return_dict=True)
@@ -133,7 +167,8 @@ class PagedModel:
     def _run_plain(self, task: StageTask, hidden: NDArray[Any] | None) -> TaskResult:
         inputs = {name: self._send(array) for name, array in task.arrays.items()}
         labels = inputs.pop("labels", None)
-        logits = self._forward(hidden, inputs["input_ids"].shape[1], **inputs)
+        with scaling_by_length(self._inner):
+            logits = self._forward(hidden, inputs["input_ids"].shape[1], **inputs)
         if isinstance(logits, np.ndarray):
             return {"hidden": logits}
         outputs = {"logits": logits.float()} if labels is None else score_tokens(logits, labels)
@@ -160,6 +195,9 @@ class PagedModel:
             inputs["logits_to_keep"] = selected
         with ExitStack() as stack:
             stack.enter_context(current.active(self._inner.config.get_text_config()))
+            if "lengths" in task.arrays:
+                lengths = self._send(task.arrays["lengths"])
+                stack.enter_context(scaling_by_length(self._inner, lengths))
             if task.poisons:
                 embedding = self._inner.get_input_embeddings()
                 stack.enter_context(embedding.register_forward_hook(_poison_first_row))
@@ -181,11 +219,21 @@ class PagedModel:
             raise UnsupportedFeatureError(
                 "its layers do not use the attention interface of transformers"
             )
+        config = self._inner.config.get_text_config()
+        is_uniform = hasattr(type(config), "sliding_window") and not hasattr(config, "layer_types")
+        slides = 0 < find_window(self._inner) < find_scaled_length(self._inner)
+        if is_uniform and slides and not current.has_window:  # as in Moshi
+            raise UnsupportedFeatureError("its sliding window is not part of its attention mask")
         if current.is_exact and not current.expert_calls and has_experts(self._inner):
             raise UnsupportedFeatureError("it does not use the experts interface of transformers")
 
     def _send(self, array: NDArray[Any]) -> Tensor:
         return self.device.send(torch.tensor(array))
+
+
+def _join_results(waits: list[Callable[[], TaskResult]]) -> TaskResult:
+    results = [wait() for wait in waits]
+    return {name: np.concatenate([result[name] for result in results]) for name in results[0]}
 
 
 def _poison_first_row(module: torch.nn.Module, inputs: object, output: Tensor) -> Tensor:

@@ -8,6 +8,7 @@ batching, the choice between them depends only on a token's position in its own 
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -64,6 +65,10 @@ class DecodingPasses(ABC):
         depth: The number of passes that may be in flight.
         fixed_blocks: The size of the KV cache; 0 if it grows with `reserve`.
         reserved_positions: 1 if the last token of a completion must fit into the context too.
+        window: The number of keys that sliding-window layers need; 0 if all layers keep all keys.
+            The rows of a pass then include "window_table", the block table of these layers.
+        dynamic_start: The length beyond which the keys of a prompt depend on its length. The rows
+            of a pass with a longer sequence include "lengths"; see `scaling_by_length`.
     """
 
     rows = ROWS
@@ -71,6 +76,8 @@ class DecodingPasses(ABC):
     depth = 1
     fixed_blocks = 0
     reserved_positions = 0
+    window = 0
+    dynamic_start = sys.maxsize
 
     @abstractmethod
     def start(self, rows: Host, asked: Sequence[WantedToken]) -> Callable[[], list[int]]:
@@ -84,8 +91,12 @@ class DecodingPasses(ABC):
     def expect(self, requests: int) -> None:
         """Prepare for a job that has only this number of requests, on all ranks together."""
 
-    def reserve(self, blocks: int) -> bool:
-        """Enlarge the KV cache to `blocks` blocks; return False if there is no memory for that."""
+    def reserve(self, blocks: int, *, is_window: bool = False) -> bool:
+        """Enlarge the KV cache to `blocks` blocks; return False if there is no memory for that.
+
+        Args:
+            is_window: Enlarge the cache of the sliding-window layers instead.
+        """
         return False
 
 

@@ -8,38 +8,42 @@ tokens that the caller samples.
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import queue
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from mpidl.compat import differences
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
+from mpidl.generation.layer_state import LayerState
 from mpidl.generation.legacy_sampling import TorchSampler
+from mpidl.generation.padding import PaddingRules
 from mpidl.generation.sampling import Sampling
 from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source
 from mpidl.nn import Model
 from mpidl.nn.torch.device import TorchDevice
 from mpidl.nn.torch.tracking.failures import describe_failure
-from mpidl.pretrained.model import unwrap_adapter
+from mpidl.pretrained.model import find_logit_error
+from mpidl.pretrained.positions import find_scaled_length
 from mpidl.pretrained.processor import (
     NAME_TOKENIZER,
     Processor,
-    find_context_length,
     find_tokenizer,
 )
 
 BATCH = 16  # sequences that are generated at the same time, by default
+PROBED_PADDING = 3  # tokens
 # The engine samples the tokens and decides when to stop, so these settings of the model are unset.
 _OVERRIDES: dict[str, Any] = {
     "do_sample": False,
@@ -48,6 +52,8 @@ _OVERRIDES: dict[str, Any] = {
     "use_cache": True,
     "cache_implementation": None,  # a static cache may be shared by the calls of one model
     **dict.fromkeys(("temperature", "top_k", "top_p", "max_length", "max_time", "stop_strings")),
+    # Speculative decoding would call the logits processors for tokens that it then discards.
+    **dict.fromkeys(("prompt_lookup_num_tokens", "assistant_early_exit", "use_mtp")),
 }
 
 
@@ -77,7 +83,7 @@ def find_processor(holder: Any, model: Any, own: Processor | None, given: Path |
     from transformers import PreTrainedTokenizerBase
 
     if own is not None:  # the length limit of training does not apply
-        return own.with_settings(max_length=find_context_length(model))
+        return own.with_settings(max_length=find_scaled_length(model))
     module = find_module_source(holder).module if isinstance(holder, Model) else holder
     tokenizer = getattr(module, "tokenizer", None)
     if given is not None or not isinstance(tokenizer, PreTrainedTokenizerBase):
@@ -91,7 +97,8 @@ def find_processor(holder: Any, model: Any, own: Processor | None, given: Path |
         if given is None:
             logger.notice(f"using the tokenizer of the pretrained model {source}")
     is_seq2seq = model.config.is_encoder_decoder
-    return Processor.for_tokenizer(model, "seq2seq" if is_seq2seq else "causal", tokenizer)
+    processor = Processor.for_tokenizer(model, "seq2seq" if is_seq2seq else "causal", tokenizer)
+    return processor.with_settings(max_length=find_scaled_length(model))
 
 
 @dataclass(eq=False)
@@ -102,13 +109,19 @@ class _Row:
     request: Request
     limit: int
     sampler: Sampling | TorchSampler
+    group: int | str = 0  # see `PaddingRules.find_group`
     tokens: list[int] = field(default_factory=list)
     is_done: bool = False
 
     @property
     def key(self) -> tuple[Any, ...]:
-        """The arguments of `generate` that the rows of a batch must share."""
-        return self.limit, self.request.stop, self.request.sampling.repetition_penalty != 1
+        """The arguments of `generate`, and the group, that the rows of a batch must share."""
+        return (
+            self.limit,
+            self.request.stop,
+            self.request.sampling.repetition_penalty != 1,
+            self.group,
+        )
 
 
 class _StoppedError(Exception):
@@ -120,6 +133,7 @@ class _GenerateCall:
 
     def __init__(self, rows: list[_Row], generate: Callable[[Any], Any]) -> None:
         self.rows = rows
+        self.passes = 0
         self._tokens: queue.SimpleQueue[list[int] | None] = queue.SimpleQueue()
         self._logits: queue.SimpleQueue[NDArray[Any] | BaseException] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, args=(generate,), daemon=True)
@@ -143,6 +157,7 @@ class _GenerateCall:
 
     def advance(self) -> NDArray[Any]:
         """Run the next forward pass on the last token of each row, and return the logits."""
+        self.passes += 1
         if self._thread.ident is None:
             self._thread.start()
         else:
@@ -175,8 +190,9 @@ def _close_calls(calls: list[_GenerateCall]) -> None:
 class TransformersEngine:
     """Generates completions with a transformers model or a `PeftModel`; see `Engine`.
 
-    Requests that wait at the same time are batched. This changes the logits by rounding errors,
-    which in 16 bits often change a token, so a 16-bit model is batched only on request.
+    Requests that wait at the same time are batched if that changes their logits only by rounding.
+    In 16 bits that often changes a token, so a 16-bit model is batched only on request. Batches
+    take turns, unless the model keeps state in its layers.
 
     Args:
         length: The context length in tokens.
@@ -193,11 +209,11 @@ class TransformersEngine:
     ) -> None:
         self._model, self._device, self.length, self._on_error = model, device, length, on_error
         self._is_seq2seq = bool(model.config.is_encoder_decoder)
-        # PEFT's prompt learning ignores positions, and modifies the model during each `generate`.
+        # PEFT's prompt learning modifies the model during each `generate`.
         learns_prompt = hasattr(model, "prompt_encoder")
-        # Without position_ids, a decoder would count the padding before a prompt as positions.
-        arguments = inspect.signature(unwrap_adapter(model).forward).parameters
-        self._pads = self._is_seq2seq or ("position_ids" in arguments and not learns_prompt)
+        self._padding = PaddingRules(model)
+        self._probed: dict[int, bool] = {}  # the results of `_keeps_rows_apart`
+        self._state = LayerState(model)
         self.batch_size = batch_size or (BATCH if model.dtype.itemsize > 2 else 1)
         self.capacity = 1 if learns_prompt else batch_size or BATCH  # no batch starts beyond it
         self._numbers = itertools.count()
@@ -227,7 +243,8 @@ class TransformersEngine:
             else sampling
         )
         limit = min(request.max_tokens, room)
-        self._waiting.append(_Row(next(self._numbers), request, limit, sampler))
+        group = self._padding.find_group(len(request.prompt), limit)
+        self._waiting.append(_Row(next(self._numbers), request, limit, sampler, group))
         return self._waiting[-1].number
 
     def cancel(self, number: int) -> None:
@@ -252,6 +269,8 @@ class TransformersEngine:
         except Exception as error:
             self._fail(call.rows, explain_failure(error))
         else:
+            if call.passes == 2:
+                self._state.inspect()
             for row, scores in zip(call.rows, logits, strict=True):
                 if not row.is_done and (reason := self._extend(row, scores, written)):
                     row.is_done = True
@@ -297,19 +316,55 @@ class TransformersEngine:
         """Start batches of waiting requests, oldest first, while there is room."""
         self._close_finished()
         while self._waiting and sum(len(call.rows) for call in self._calls) < self.capacity:
-            first = self._waiting[0]
-            rows = [row for row in self._waiting if self._share_batch(row, first)]
-            rows = rows[: self.batch_size]
+            if self._calls and not self._state.is_absent:
+                return
+            rows = self._choose_batch(self._waiting[0])
             self._waiting = [row for row in self._waiting if row not in rows]
             self._calls.append(_GenerateCall(rows, self._bind_generate(rows)))
 
-    def _share_batch(self, row: _Row, other: _Row) -> bool:
-        is_equal = len(row.request.prompt) == len(other.request.prompt)
-        return row.key == other.key and (self._pads or is_equal)
+    def _choose_batch(self, first: _Row) -> list[_Row]:
+        rows = [row for row in self._waiting if row.key == first.key]
+        equal = [row for row in rows if len(row.request.prompt) == len(first.request.prompt)]
+        del rows[self.batch_size :], equal[self.batch_size :]
+        if rows != equal and self._keeps_rows_apart(PROBED_PADDING):
+            return rows
+        if len(equal) > 1 and self._keeps_rows_apart(0):
+            return equal
+        return [first]
+
+    def _keeps_rows_apart(self, padding: int) -> bool:
+        """Return whether a padded prompt has the same logits in a batch as alone."""
+        if not self._padding.needs_probe or self._probed.get(PROBED_PADDING):
+            return True
+        if padding not in self._probed:
+            self._probed[padding] = self._compare_with_batch(padding)
+        return self._probed[padding]
+
+    def _compare_with_batch(self, padding: int) -> bool:
+        start = self.vocabulary // 4  # special tokens tend to be first or last
+        prompt = [start, start + 1]
+        other = [*range(start + 2, start + 4 + padding)]
+        try:
+            expected = self._probe([prompt])[:, 0]
+            actual = self._probe([other, prompt, other])[:, 1]
+        except Exception:  # the requests report their own errors
+            return False
+        is_exact = self._model.dtype.itemsize >= 4 and self._device.kind == "cpu"
+        if padding and self._state.is_present and not is_exact:
+            return False  # rounding could hide a leak into the state
+        return not find_logit_error(actual, expected, is_exact=is_exact)
+
+    def _probe(self, prompts: list[list[int]]) -> NDArray[np.float32]:
+        """Return the logits (2, prompts, vocabulary) of a prefill pass and a decoding pass."""
+        # An encoder-decoder model may have a smaller vocabulary for its output.
+        token = min(self.vocabulary // 4, 5)
+        rows = [_Row(0, Request(prompt), 3, Sampling(), tokens=[token]) for prompt in prompts]
+        with closing(_GenerateCall(rows, self._bind_generate(rows))) as call:
+            return np.stack([call.advance(), call.advance()])
 
     def _bind_generate(self, rows: list[_Row]) -> Callable[[Any], Any]:
         """Return a function that calls `generate` for these rows with a logits processor."""
-        model, device, (limit, stop, has_penalty) = self._model, self._device, rows[0].key
+        model, device, (limit, stop, has_penalty, _) = self._model, self._device, rows[0].key
         prompts = [list(row.request.prompt) for row in rows]
         ids, mask = torch.zeros((2, len(rows), max(map(len, prompts))), dtype=torch.int64)
         for index, prompt in enumerate(prompts):
@@ -317,11 +372,12 @@ class TransformersEngine:
             ids[index] = prompt[0]  # as padding; a new token would get a repetition penalty
             ids[index, place], mask[index, place] = torch.tensor(prompt), 1
         options = generate_options(limit, stop, has_penalty=has_penalty)
+        state = self._state  # the thread must not keep the engine alive
 
         def generate(processor: Any) -> None:
             from transformers import LogitsProcessorList
 
-            with device.working():
+            with device.working(), state.isolated():
                 inputs = {"input_ids": device.send(ids), "attention_mask": device.send(mask)}
                 processors = LogitsProcessorList([processor])
                 model.generate(**inputs, **options, logits_processor=processors)

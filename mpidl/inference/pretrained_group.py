@@ -25,7 +25,7 @@ from mpidl.backend import Ops
 from mpidl.comm import objects
 from mpidl.config import ModelConfig
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.generation.paged_engine import compute_plain_logits
+from mpidl.generation.paged_engine import advise_split, compute_plain_logits
 from mpidl.generation.paged_model import PagedModel, StageTask, TaskResult
 from mpidl.inference.loaded import Replicated, open_loaded_model
 from mpidl.inference.predict import Predictor
@@ -68,7 +68,7 @@ class _Split(Replicated):
         self.stage = (
             DecoderStage(division.at.pipeline, mesh.pipeline) if mesh.pipeline > 1 else None
         )
-        self._shards = TensorShards(division.tensor) if mesh.tensor > 1 else None
+        self.shards = TensorShards(division.tensor, advise_split) if mesh.tensor > 1 else None
 
     def check_rebuilding(self, action: str) -> None:
         what = f"tensor=N and pipeline=N cannot {action}"
@@ -81,10 +81,17 @@ class _Split(Replicated):
         if options.pooling or options.modality or find_folder_kind(source.folder) != "causal":
             what = "tensor=N and pipeline=N support only Hugging Face models that generate text"
             raise ConfigError(f"{what} without an encoder", option="--parallel", remedy=USE_SHARD)
-        with loading_part(self.stage, self._shards):
-            module = super().open_module(source, options, config, ops)
-        if self._shards is not None:
-            self._shards.connect(module)
+        try:
+            with loading_part(self.stage, self.shards):
+                module = super().open_module(source, options, config, ops)
+        except ConfigError as error:
+            owner = getattr(error.__cause__, "obj", None)  # of a missing attribute
+            if self.stage is None or not isinstance(owner, torch.nn.Module):
+                raise
+            what = f"the model needs the layers of other stages while it loads: {error.__cause__}"
+            raise ConfigError(what, option="--parallel", remedy=USE_SHARD) from error
+        if self.shards is not None:
+            self.shards.connect(module)
         return module
 
 
@@ -110,7 +117,7 @@ class PretrainedPart(PagedModel):
             raise ConfigError(what, option="--parallel", remedy="omit the other axes", agreed=True)
         placement = _Split(division)
         loaded = open_loaded_model(path, context, backend, options, placement)
-        super().__init__(loaded.network.model, loaded.device, placement.stage)
+        super().__init__(loaded.network.model, loaded.device, placement.stage, placement.shards)
         loaded.split = self
         loaded.network.predict_inputs = self._score
         self.predictor = Predictor(loaded)
@@ -128,17 +135,20 @@ class PretrainedPart(PagedModel):
 
     # --- the leader ---
     def check(self) -> None:
-        """Check that a forward pass needs nothing from other stages but their hidden states."""
+        """Check that the stages and the shards compute what the whole model does."""
         try:
-            is_nan = np.isnan(compute_plain_logits(self)).any()
+            is_nan = np.isnan(compute_plain_logits(self, verifies=True)).any()
             problem = "its logits are NaN" if is_nan else ""
         except MpidlError as error:
             if type(error) is not MpidlError:
                 raise
-            problem = str(error.what)
+            problem = str(error.what).partition("\n")[0].removeprefix("the model cannot generate: ")
         if problem:
             what = f"the model does not work when it is split: {problem}"
-            raise ConfigError(what, option="--parallel", remedy=USE_SHARD)
+            remedy = USE_SHARD
+            if self._shards is not None and self._stage is None:
+                remedy = self._shards.remedy
+            raise ConfigError(what, option="--parallel", remedy=remedy)
 
     def submit(self, task: StageTask) -> Callable[[], TaskResult]:
         handoff = _Handoff(task)

@@ -28,6 +28,12 @@ from mpidl.pretrained.folder import (
 )
 from mpidl.pretrained.hub import read_json_config
 from mpidl.pretrained.packing import packing, supports_packing
+from mpidl.pretrained.positions import (
+    find_rotary_switch,
+    find_scaled_length,
+    scaling_by_length,
+    separate_long_rows,
+)
 from mpidl.pretrained.processor import IGNORED, IMAGE_FILES, ModelKind, Processor
 from mpidl.pretrained.sentence import MODULES, EmbeddingRecipe, read_recipe
 
@@ -158,8 +164,21 @@ def _architecture(config: Mapping[str, Any]) -> str:
     return str(names[0]) if names and isinstance(names, list) else ""
 
 
+def _is_only_multimodal(config: Mapping[str, Any]) -> bool:
+    """Return whether transformers lists a decoder, such as Mistral 3, only as a model of images."""
+    auto = load_extra("transformers.models.auto.modeling_auto", "a Hugging Face model")
+    model_type = str(config.get("model_type"))
+    return (
+        model_type in auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
+        and model_type not in auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+        and "AutoModelForCausalLM" not in str(config.get("auto_map"))
+    )
+
+
 def find_auto_class(folder: ModelFolder, kind: ModelKind) -> str:
     """Return the name of the class of transformers that loads a model for a task."""
+    if kind == "causal" and _is_only_multimodal(folder.config):
+        return "AutoModelForImageTextToText"
     has_images = any((folder.path / name).is_file() for name in IMAGE_FILES)
     is_half = _architecture(folder.config).endswith("EncoderModel")  # such as T5's
     has_decoder = is_half or folder.config.get("is_encoder_decoder")
@@ -200,7 +219,7 @@ def find_other_layers(model: Any) -> list[str]:
 
 def has_dynamic_positions(model: Any) -> bool:
     """Return whether a model's rotary embedding depends on the longest sequence of a pass."""
-    return "longrope" in str(getattr(model.config.get_text_config(), "rope_parameters", ""))
+    return find_rotary_switch(model) < sys.maxsize
 
 
 def has_experts(model: Any) -> bool:
@@ -277,8 +296,8 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
             what = "an encoder-decoder model has no predictions other than generated text"
             raise ConfigError(what, remedy="use 'mpidl generate', or embed with --pooling")
         if kind == "causal":
-            labels = inputs.pop("labels")
-            return score_tokens(self.run_model(inputs, use_cache=False).logits, labels)
+            scores = [self._score(part) for part in separate_long_rows(self.model, inputs)]
+            return {name: torch.cat([part[name] for part in scores]) for name in scores[0]}
         if self.packs_texts and not inputs["attention_mask"].all():
             with packing(self.model, inputs) as packed:
                 outputs = self.run_model(packed)
@@ -287,6 +306,11 @@ class PretrainedModule(torch.nn.Module):  # type: ignore[misc]
         if self.head is not None:
             return {"embedding": self.head(outputs, inputs.get("attention_mask"))}
         return _classify(outputs.logits.float(), self.class_names, self.model.config.problem_type)
+
+    def _score(self, inputs: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        labels = inputs.pop("labels")
+        with scaling_by_length(self.model):
+            return score_tokens(self.run_model(inputs, use_cache=False).logits, labels)
 
 
 def score_tokens(logits: Any, labels: Any) -> dict[str, Any]:
@@ -361,6 +385,8 @@ def load_pretrained(
         processor = Processor.for_tokenizer(model, kind, tokenizer, **settings)
     else:
         processor = Processor.for_model(model, kind, folder, **settings)
+    if kind == "causal" and is_text and not truncate:  # truncated texts keep their scores
+        processor = processor.with_settings(max_length=find_scaled_length(model))
     head = EmbeddingHead(recipe, allow_pickle=folder.allow_pickle) if recipe else None
     return PretrainedModule(model, processor, head)
 

@@ -1,5 +1,7 @@
 """Tiny random decoders of many architectures, and their completions by transformers."""
 
+import copy
+
 import pytest
 
 from tests.support.tiny_models import WORDS, make_tokenizer
@@ -21,6 +23,14 @@ _GROUPED = {"num_key_value_heads": 2, "head_dim": 8}
 _WINDOW = _GROUPED | {"sliding_window": 7}
 _ALTERNATING = _WINDOW | {"layer_types": ["sliding_attention", "full_attention"]}
 _EXPERTS = {"moe_intermediate_size": 16, "num_experts": 4, "num_experts_per_tok": 2}
+_VISION = {
+    "hidden_size": 16,
+    "intermediate_size": 16,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "image_size": 32,
+    "patch_size": 2,
+}
 _LONG_ROPE = {
     "rope_type": "longrope",
     "rope_theta": 1e4,
@@ -50,13 +60,22 @@ FALLBACK = {
 }
 
 
-def save_decoder(folder, name, dtype="float32", **changes):
-    """Save a model whose biases are not zero, with a tokenizer; return the loaded model."""
+def save_decoder(folder, name, dtype="float32", *, within="", **changes):
+    """Save a model whose biases are not zero, with a tokenizer; return the loaded model.
+
+    Args:
+        within: The type of a multimodal model that contains the decoder.
+    """
     torch, transformers = map(pytest.importorskip, ("torch", "transformers"))
     kind, options = (PAGED | FALLBACK).get(name, (name, {}))
-    config = transformers.AutoConfig.for_model(kind, **_SIZES | options | changes)
+    options = copy.deepcopy(_SIZES | options | changes)
+    auto = transformers.AutoModelForCausalLM
+    if within:
+        auto = transformers.AutoModelForImageTextToText
+        options = {"text_config": options | {"model_type": kind}, "vision_config": dict(_VISION)}
+    config = transformers.AutoConfig.for_model(within or kind, **options)
     torch.manual_seed(0)
-    model = transformers.AutoModelForCausalLM.from_config(config)
+    model = auto.from_config(config)
     for key, parameter in model.named_parameters():
         if key.endswith("bias"):
             parameter.data.normal_(0, 0.1)

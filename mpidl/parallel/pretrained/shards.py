@@ -8,6 +8,8 @@ order, so that a text does not depend on its batch.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,8 +23,7 @@ from mpidl.collectives import Group, all_gather, all_reduce
 from mpidl.collectives.schedule import block_range
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.memory import release_mapped_pages
-
-USE_PIPELINE = "use --parallel pipeline=N"
+from mpidl.parallel.pretrained.stages import find_decoder
 
 
 class _Style(NamedTuple):
@@ -59,10 +60,28 @@ _STYLES = {
 }
 
 
-class TensorShards:
-    """This rank's slices of the matrices of a model, and the collectives between them."""
+@contextmanager
+def replaced_data(parameter: Parameter, data: Tensor) -> Iterator[None]:
+    """Give a parameter other values, of any shape and dtype, in a `with` block."""
+    original = parameter.data
+    parameter.data = data
+    try:
+        yield
+    finally:
+        parameter.data = original
 
-    def __init__(self, group: Group) -> None:
+
+class TensorShards:
+    """This rank's slices of the matrices of a model, and the collectives between them.
+
+    Args:
+        advise: Returns the remedy for a model that cannot be sharded.
+    """
+
+    def __init__(self, group: Group, advise: Callable[[Module], str]) -> None:
+        self.remedy = ""
+        self._advise = advise
+        self._is_whole = False  # whether the collectives are suspended
         self._group = group
         self._modules: dict[Module, _Style] = {}
         self._parameters: dict[tuple[Module, str], _Style] = {}
@@ -74,6 +93,7 @@ class TensorShards:
         Raises:
             ConfigError: The model has no usable plan, or the ranks do not divide its heads.
         """
+        self.remedy = self._advise(model)
         rules = self._read_plan(model)
         for name, module in model.named_modules():
             pattern = re.sub(r"\.\d+(?=\.|$)", ".*", name)
@@ -96,7 +116,8 @@ class TensorShards:
     def _read_plan(self, model: Any) -> dict[str, _Style]:
         size = self._group.size
         config = model.config.get_text_config()
-        plan = getattr(model.base_model.config, "base_model_tp_plan", None) or {}
+        prefix, decoder = find_decoder(model)
+        plan = getattr(decoder.config, "base_model_tp_plan", None) or {}
         unknown = {style for style in plan.values() if not style.startswith("embedding_")}
         unknown -= _STYLES.keys()
         what = ""
@@ -107,7 +128,7 @@ class TensorShards:
         elif getattr(model.config, "quantization_config", None):
             what = "tensor parallelism cannot shard quantized weights"
         if what:
-            raise ConfigError(what, option="--parallel", remedy=USE_PIPELINE)
+            raise ConfigError(what, option="--parallel", remedy=self.remedy)
         heads = config.num_attention_heads
         key_heads = getattr(config, "num_key_value_heads", None) or heads
         if heads % size or key_heads % size:
@@ -118,11 +139,8 @@ class TensorShards:
                 f"tensor={size} must divide the {heads} attention heads and the {key_heads} "
                 "key-value heads of the model",
                 option="--parallel",
-                remedy=f"set tensor to one of {sizes}, or {USE_PIPELINE}"
-                if sizes
-                else USE_PIPELINE,
+                remedy=f"set tensor to one of {sizes}, or {self.remedy}" if sizes else self.remedy,
             )
-        prefix = model.base_model_prefix
         return {f"{prefix}.{name}": _STYLES[s] for name, s in plan.items() if s in _STYLES}
 
     def take_slice(self, module: Module, name: str, parameter: Parameter) -> Parameter | None:
@@ -156,7 +174,7 @@ class TensorShards:
             outer = wrappers.get(module, module)
             if module in copies or (outer is not module and not self._slice_adapter(outer, style)):
                 what = "tensor parallelism supports only plain LoRA adapters on linear layers"
-                remedy = f"merge the adapter into its base, or {USE_PIPELINE}"
+                remedy = f"merge the adapter into its base, or {self.remedy}"
                 raise ConfigError(what, option="--parallel", remedy=remedy)
             if style is _VOCABULARY:
                 module.padding_idx = None  # it may be outside the slice, and only affects gradients
@@ -174,8 +192,56 @@ class TensorShards:
         if not is_plain or getattr(layer, "lora_variant", None) or any(layer.lora_bias.values()):
             return False
         for factor in (layer.lora_B if style.axis == -2 else layer.lora_A).values():
+            self._parameters[factor, "weight"] = style
+            self._shapes[factor, "weight"] = factor.weight.shape
             factor.weight = Parameter(self._slice(factor.weight.detach(), style), False)
         return True
+
+    def find_blocks(self, model: Module) -> dict[str, Module]:
+        """Return the outermost modules within the layers that have sharded children, by name.
+
+        Elsewhere, a sharded module is exact by construction: it sums or gathers its own output.
+        """
+        sharded = {module for module, _ in self._parameters}
+        sharded |= {module for module, style in self._modules.items() if style.output}
+        blocks: dict[str, Module] = {}
+        outer = "."
+        for name, module in model.named_modules():
+            if name.startswith(outer) or not re.search(r"\.\d+(\.|$)", name):
+                continue
+            if any(getattr(child, "base_layer", child) in sharded for child in module.children()):
+                blocks[name] = module
+                outer = f"{name}."
+        return blocks
+
+    @contextmanager
+    def gathered(self, block: Module) -> Iterator[None]:
+        """Give a module its whole weights and no collectives in a `with` block. Collective."""
+        with ExitStack() as stack:
+            for module in block.modules():
+                for name, parameter in module.named_parameters(recurse=False):
+                    if style := self._parameters.get((module, name)):
+                        whole = self._join(parameter.data, style, self._shapes[module, name])
+                        stack.enter_context(replaced_data(parameter, whole))
+            self._is_whole = True
+            stack.callback(setattr, self, "_is_whole", False)
+            yield
+
+    def _join(self, tensor: Tensor, style: _Style, shape: torch.Size) -> Tensor:
+        """Return the tensor of which each rank has a `_slice`."""
+        assert style.axis is not None
+        if tensor.ndim == 1 and style.axis == -1:
+            return self._exchange(tensor)[0]
+        whole = tensor.new_empty(shape)
+        if tensor.ndim > 2:  # one expert at a time needs less memory
+            for index, matrix in enumerate(tensor):
+                whole[index] = self._join(matrix, style, shape[1:])
+            return whole
+        axis = style.axis if tensor.ndim > 1 else 0
+        parts = tensor.chunk(style.packed, axis)
+        for target, part in zip(whole.chunk(style.packed, axis), parts, strict=True):
+            torch.cat(self._gather(part, target.shape[axis], axis), axis, out=target)
+        return whole
 
     def _look_up(self, embedding: Module, forward: Any, tokens: Tensor) -> Tensor:
         """Return the embeddings of this rank's tokens, and zeros for the others."""
@@ -185,6 +251,8 @@ class TensorShards:
         return rows.masked_fill(is_elsewhere[..., None], 0)
 
     def _split_input(self, module: Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        if self._is_whole:
+            return inputs
         return (self._narrow(inputs[0], -1), *inputs[1:])
 
     def _exchange(self, tensor: Tensor) -> Tensor:
@@ -198,6 +266,8 @@ class TensorShards:
         return stacked
 
     def _sum_output(self, module: Module, inputs: object, output: Tensor) -> Tensor:
+        if self._is_whole:
+            return output
         if output.is_cpu:
             return sum(self._exchange(output).float().unbind()).to(output.dtype)
         output = output.contiguous()
@@ -205,8 +275,16 @@ class TensorShards:
         return output
 
     def _gather_output(self, width: int, module: Module, inputs: object, output: Tensor) -> Tensor:
+        if self._is_whole:
+            return output
+        return torch.cat(self._gather(output, width, -1), -1)
+
+    def _gather(self, tensor: Tensor, width: int, axis: int) -> list[Tensor]:
+        """Return the slices of all ranks, whose sizes along an axis add up to `width`."""
         size = self._group.size
         widths = [int(np.diff(block_range(rank, size, width))[0]) for rank in range(size)]
-        padded = torch.nn.functional.pad(output, (0, max(widths) - output.shape[-1]))
-        parts = zip(self._exchange(padded), widths, strict=True)
-        return torch.cat([part[..., :count] for part, count in parts], -1)
+        if missing := max(widths) - tensor.shape[axis]:
+            later_axes = tensor.ndim - 1 - axis % tensor.ndim
+            tensor = torch.nn.functional.pad(tensor, [0, 0] * later_axes + [0, missing])
+        parts = zip(self._exchange(tensor), widths, strict=True)
+        return [part.narrow(axis, 0, count) for part, count in parts]

@@ -2,12 +2,14 @@
 
 Every stage calls the model's own `forward`. The layers before the stage do nothing, the last of
 them returns the hidden states that were received, and the call ends after the stage's last layer.
-An embedding that a stage lacks returns NaN, so a model that needs it fails its check at load time.
+An embedding that a stage lacks returns NaN, and so do the layers before the stage. A model that
+needs any of their outputs, or passes other values between its layers, fails its check at load time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, MutableMapping, Sized
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -17,10 +19,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import Module, ModuleList
+from transformers import GenerationMixin, PreTrainedModel
 
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MpidlError
 
-USE_SHARD = "use --parallel shard=N, which works for any PyTorch module"
+USE_SHARD = "use --parallel shard=N, which works for any PyTorch module, but not in 'mpidl serve'"
 
 
 def split_layers(layers: int, stages: int) -> list[range]:
@@ -31,13 +34,24 @@ def split_layers(layers: int, stages: int) -> list[range]:
     return [range(end - count, end) for count, end in zip(counts, ends, strict=True)]
 
 
+def find_decoder(model: Module) -> tuple[str, Module]:
+    """Return the name and the submodel that hold a language model's layers and parallel plans."""
+    kind = type(model.config.get_text_config())
+    for name, module in model.named_modules():
+        is_base = isinstance(module, PreTrainedModel) and not isinstance(module, GenerationMixin)
+        if is_base and type(module.config) is kind:
+            return name, module
+    return model.base_model_prefix, model.base_model
+
+
 def _find_layers(model: Any) -> ModuleList:
     """Return the list that the model's pipeline plan names, or else its only list of blocks."""
     count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
-    planned = getattr(model.base_model.config, "base_model_pp_plan", None) or {}
+    decoder = find_decoder(model)[1]
+    planned = getattr(decoder.config, "base_model_pp_plan", None) or {}
     lists = {
         name: module
-        for name, module in model.base_model.named_modules()
+        for name, module in decoder.named_modules()
         if isinstance(module, ModuleList) and len(module) == count
     }
     outermost = [name for name in lists if not any(map(str.isdigit, name.split(".")))]
@@ -80,6 +94,7 @@ class DecoderStage:
         self.index = index
         self.count = count
         self.layers = range(0)
+        self._watched: list[Module] = []
         self._received: NDArray[Any] | None = None
 
     def cut(self, model: Any) -> None:
@@ -100,14 +115,39 @@ class DecoderStage:
                 layer.forward = partial(self._skip_layer, index == self.layers.start - 1)
         is_last = self.index == self.count - 1
         embedding = model.get_input_embeddings()
-        if is_last and getattr(model.config, "tie_word_embeddings", False):
+        is_tied = getattr(model.config, "tie_word_embeddings", False)
+        if is_last and is_tied:
             embedding.forward = partial(_fill_with_nan, embedding)  # only the head uses its weight
         elif self.index:
             model.set_input_embeddings(_AbsentEmbedding(embedding))
-        if not is_last:
+        if is_last:
+            return
+        # The first stage keeps a tied head: the file may store the weight only under that name.
+        if self.index or not is_tied:
             model.config.tie_word_embeddings = False
             model.set_output_embeddings(torch.nn.Identity())
-            layers[self.layers[-1]].register_forward_hook(_end_stage)
+        layers[self.layers[-1]].register_forward_hook(_end_stage)
+        # Gemma 4 stores keys for later layers even if none of them shares any.
+        if getattr(model.config.get_text_config(), "num_kv_shared_layers", None) != 0:
+            self._watched = [layers[index] for index in self.layers]
+
+    @contextmanager
+    def checking_arguments(self) -> Iterator[None]:
+        """Raise MpidlError if the layers add to a list or mapping that later stages would lack."""
+        containers: dict[int, tuple[object, Sized, int]] = {}
+
+        def note(layer: Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+            for name, value in [*enumerate(args), *kwargs.items()]:
+                if isinstance(value, list | MutableMapping):
+                    containers.setdefault(id(value), (name, value, len(value)))
+
+        with ExitStack() as stack:
+            for layer in self._watched:
+                stack.enter_context(layer.register_forward_pre_hook(note, with_kwargs=True))
+            yield
+        for name, value, length in containers.values():
+            if len(value) != length:
+                raise MpidlError(f"its layers pass values to later layers in the argument {name}")
 
     def _skip_layer(self, is_previous: bool, hidden_states: Tensor, *_: Any, **__: Any) -> Tensor:
         if not is_previous:

@@ -13,6 +13,7 @@ from mpidl.generation import Request, Sampling  # noqa: E402
 from mpidl.inference.model_group import ModelGroup, read_sizes  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
 from mpidl.inference.source import ModelOptions  # noqa: E402
+from tests.support.generation.drawn_decoders import FAMILIES, GEMMA_3N, SEED, draw_case  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 from tests.support.tiny_decoders import (  # noqa: E402
     add_lora,
@@ -176,3 +177,52 @@ def test_a_split_that_cannot_work_is_rejected(context, shared_path, name, sizes,
         if group:
             with raises(ConfigError, option="--parallel", match=problem):
                 group.open(shared_path / "base")
+
+
+SPLITS = ("tensor=2", "pipeline=2")
+WORKING = dict.fromkeys(["yarn", "linear", "dynamic", "gemma3", "mistral3", "mixtral"], SPLITS)
+WORKING |= {"gemma3n": ("tensor=2",), "cohere": ("pipeline=2",)}
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_drawn_split_equals_transformers_or_is_rejected(context, shared_path, family):
+    working = WORKING.get(family, ())
+    case = []
+    context.on_root(lambda: case.extend(draw_case(shared_path, family, SEED + 1)), "saving")
+    for sizes in SPLITS:
+        with leading(context, sizes) as group:
+            if group and sizes in working:
+                assert generate(group.open(shared_path, options=OPTIONS), case[0]) == case[1]
+            elif group:
+                with pytest.raises(ConfigError) as caught:
+                    group.open(shared_path).generator()
+                assert caught.value.option == "--parallel" and "\n" not in caught.value.what
+                assert ("pipeline=N" in caught.value.remedy) == ("pipeline=2" in working)
+
+
+@pytest.mark.ranks(2)
+def test_rounding_does_not_hide_a_wrong_split(context, shared_path):
+    sparse = {"activation_sparsity_pattern": [0.0, 0.0, 0.0, 0.95], "intermediate_size": 16384}
+    folder = save(context, shared_path, "gemma3n_text", "bfloat16", **GEMMA_3N, **sparse)
+    with leading(context, "tensor=2") as group:
+        if group:
+            with raises(ConfigError, option="--parallel", match="layers.3.mlp differs"):
+                group.open(folder)
+
+
+@pytest.mark.ranks(2)
+def test_a_tied_weight_may_be_stored_as_the_head(context, shared_path):
+    from safetensors.torch import load_file, save_file
+
+    def rename():
+        path = folder / "model.safetensors"
+        tensors = {name: tensor.clone() for name, tensor in load_file(path).items()}
+        tensors["lm_head.weight"] = tensors.pop("model.embed_tokens.weight")
+        save_file(tensors, path)
+
+    folder = save(context, shared_path, "qwen2")
+    context.on_root(rename, "saving the model")
+    with leading(context, "pipeline=2") as group:
+        if group:
+            assert generate(group.open(folder)) == generate(Predictor(folder, context.alone()))

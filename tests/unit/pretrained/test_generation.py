@@ -1,5 +1,6 @@
 """Generation with transformers models, against their `generate` on one prompt at a time."""
 
+import copy
 import gc
 import threading
 from dataclasses import replace
@@ -33,7 +34,10 @@ def test_greedy_text_equals_transformers(tmp_path, context, architecture, dtype)
     model, tokenizer = save_tiny(tmp_path, architecture, dtype=dtype)
     model.generation_config.repetition_penalty = 1.3  # which the engine must apply too
     model.generation_config.save_pretrained(tmp_path)
-    generator, is_seq2seq = Predictor(tmp_path, context).generator(), "T5" in architecture
+    # In 16 bits, only the same kernels give the same text; the next test covers the paged engine.
+    loading = ModelOptions(engine="auto" if dtype == "float32" else "transformers")
+    generator = Predictor(tmp_path, context, options=loading).generator()
+    is_seq2seq = "T5" in architecture
     requests = [generator.request(prompt, 6, GREEDY, chat=False) for prompt in PROMPTS]
     for prompt, completion in zip(PROMPTS, generator.complete(requests), strict=True):
         ids = tokenizer(prompt)["input_ids"]
@@ -45,6 +49,26 @@ def test_greedy_text_equals_transformers(tmp_path, context, architecture, dtype)
         assert completion.text.strip() == tokenizer.decode(new, skip_special_tokens=is_seq2seq)
         assert (completion.tokens, completion.reason) == (len(new), reason)
         assert completion.prompt_tokens == len(ids)
+
+
+def test_paged_logits_in_16_bits_are_as_accurate_as_transformers(tmp_path, context, monkeypatch):
+    """Padded keys change the order of sums, which can swap two tokens that are one ulp apart."""
+    model, _ = save_tiny(tmp_path, "LlamaForCausalLM", dtype="bfloat16")
+    exact = copy.deepcopy(model).float()
+    generator = Predictor(tmp_path, context).generator()
+    errors = []
+
+    def compare(sampling, logits, number, previous):
+        ids = torch.tensor([previous])
+        rounded = torch.stack([torch.tensor(logits), model(ids).logits[0, -1].float()])
+        errors.append((rounded - exact(ids).logits[0, -1]).norm(dim=1))
+        return int(logits.argmax())
+
+    monkeypatch.setattr(Sampling, "choose", compare)
+    sampling = Sampling(0, repetition_penalty=2)  # so that `choose` gets the previous tokens
+    generator.complete([generator.request(prompt, 6, sampling, chat=False) for prompt in PROMPTS])
+    paged, plain = torch.stack(errors).T
+    assert paged.mean() < 1.2 * plain.mean() and paged.max() < 2 * plain.max()
 
 
 @pytest.fixture(params=["auto", "transformers"])
