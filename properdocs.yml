@@ -59,6 +59,7 @@ nav:
   - Running jobs:
       - Clusters: how-to/clusters.md
       - HPC centers: how-to/hpc-centers.md
+      - Containers: how-to/containers.md
       - Multi-GPU training: how-to/multi-gpu.md
       - Checkpoints and fault tolerance: how-to/resuming.md
   - Security:

@@ -38,6 +38,11 @@ def job_id() -> str:
     return value[:100] if value.isprintable() else ""
 
 
+def current_image() -> str:
+    """Return the path of the Apptainer or Singularity image that this process runs in, or ""."""
+    return os.environ.get("APPTAINER_CONTAINER") or os.environ.get("SINGULARITY_CONTAINER", "")
+
+
 def restart_count() -> int:
     """Return how often SLURM has requeued this job; other schedulers do not report it."""
     value = os.environ.get("SLURM_RESTART_COUNT", "")[:9]

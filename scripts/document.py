@@ -49,7 +49,6 @@ from mpidl.cli.main import COMMANDS, load_command
 from mpidl.cluster.profile import ClusterConfig
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import Partition
-from mpidl.cluster.script import sample_script, sample_server_script
 from mpidl.compat.differences import DIFFERENCES
 from mpidl.compat.rows import Call
 from mpidl.compat.tables import CALLS, NAMES, names_of
@@ -64,6 +63,7 @@ from mpidl.registry import Choice, Selection
 from mpidl.serving.settings import ModelSettings, SecuritySettings, ServerSettings
 from mpidl.task.metrics import MEANINGS, is_larger_better
 from mpidl.train.observers.events import RunTotals, StepRecord
+from scripts.slurm.samples import sample_script, sample_server_script
 from tests.interface import declared
 
 ROOT = Path(__file__).parent.parent

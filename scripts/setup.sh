@@ -415,10 +415,26 @@ mpi_environment() {  # mpi_environment NAME: another MPI in .venv/mpi/NAME, all 
     printf '%s' "$want" >"$folder/.complete"
 }
 
+install_apptainer() {  # link .venv/apptainer to conda-forge's build, since Debian 12 has none
+    local folder=${CACHE%/wheels}/apptainer
+    ! hash apptainer 2>/dev/null || return 0
+    if [ ! -e "$folder/.complete" ]; then
+        say "installing Apptainer into $folder"
+        rm -rf "$folder"
+        if ! micromamba create -q -y -p "$folder" --override-channels -c conda-forge apptainer; then
+            say "cannot install it with micromamba: the tests that need it will be skipped"
+            return
+        fi
+        touch "$folder/.complete"
+    fi
+    ln -sfn "$folder" "$VENV/apptainer"
+}
+
 more=()
 case ${1:-} in # optional parts, on request
 cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
+apptainer) install_apptainer; exit 0 ;;
 torch) required_packages "$TORCH"; exit 0 ;;
 digits) required_packages scikit-learn; exit 0 ;;
 embeddings) optional_packages sentence-transformers==6.3.0; exit 0 ;;

@@ -374,3 +374,15 @@ def check_alone(command: str) -> None:
             where=command,
             remedy="start it without mpirun or srun",
         )
+
+
+MAX_LINE = 1000  # characters of a value in cluster.toml
+
+
+def _read_container(text: str) -> str:
+    if not text.isprintable() or len(text) > MAX_LINE:
+        raise argparse.ArgumentTypeError(f"expected one line of at most {MAX_LINE} characters")
+    return text
+
+
+ContainerCommand = Annotated[str | None, Flag(read=_read_container, metavar="COMMAND")]

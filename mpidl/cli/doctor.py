@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from mpidl.cli.arguments import ContainerCommand
 from mpidl.cli.command import NOTHING, Command, JsonObject
 from mpidl.comm import launcher
 from mpidl.comm.context import init
@@ -31,6 +32,7 @@ class DoctorCommand(Command, frozen=True):
         data: With --cluster: folder for datasets and runs (default: the current folder).
         output: With --cluster: file to write (default: MPIDL_CLUSTER, or
             ~/.config/mpidl/cluster.toml).
+        container: With --cluster: test this cluster.container, and store it in that file.
     """
 
     ACCESS = NOTHING
@@ -43,6 +45,7 @@ class DoctorCommand(Command, frozen=True):
     wait: float = 600
     data: Path = Path()
     output: Path | None = None
+    container: ContainerCommand = None
 
     def run(self) -> JsonObject:
         """Run the checks. On login nodes, only a child process initializes MPI."""
@@ -91,7 +94,7 @@ def _examine_cluster(args: DoctorCommand) -> tuple[list[Finding], Path]:
     from mpidl.cluster.profile import detect_profile, profile_path, save_profile
 
     path = args.output or profile_path()
-    profile = detect_profile(path)
+    profile = detect_profile(path).with_container(args.container)
     header = (
         f"Written by 'mpidl doctor --cluster' on {time.strftime('%Y-%m-%d')}; 'mpidl submit' reads "
         "it. Change [cluster] as you like: it stays when the file is written again.",

@@ -23,7 +23,7 @@ import mpidl
 from mpidl.cli.command import Command, describe_command
 from mpidl.cli.duties import perform
 from mpidl.comm import launcher
-from mpidl.comm.context import hold_environment
+from mpidl.comm.context import hold_environment, start_checks
 from mpidl.environment import SAVED
 from mpidl.errors import MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import highlight_error, logger, print_traceback
@@ -321,6 +321,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         name, command = parse(argv)
         hold_environment()
         launcher.set_parallel(name in PARALLEL_COMMANDS)
+        _join_supervisor(name)
         result = perform(name, command)
     except MpidlError as error:
         return _fail(_with_command(error, sys.argv[1:] if argv is None else argv))
@@ -347,6 +348,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     if status:
         _wait_for_root()
     return status
+
+
+def _join_supervisor(name: str) -> None:
+    """In a rank of a submitted job, obey the supervisor's warning and check the job's size."""
+    if not SAVED.value or name == "launch":  # a script's rank does both in a new interpreter
+        return
+    from mpidl.launch.supervisor.notes import JobNotes
+    from mpidl.launch.supervisor.request import SupervisedRank
+
+    if rank := SupervisedRank.find(JobNotes.of_this_job(), name):
+        rank.watch_warning()
+        start_checks.append(rank.check_job)
 
 
 def _with_command(error: MpidlError, argv: Sequence[str]) -> MpidlError:

@@ -11,13 +11,13 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from msgspec import structs
 
-from mpidl.cli.arguments import Faults, Overrides, check_alone, whole
+from mpidl.cli.arguments import ContainerCommand, Faults, Overrides, check_alone, whole
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.launch import (
     ExistingCheckpoints,
@@ -28,12 +28,13 @@ from mpidl.cli.launch import (
 )
 from mpidl.cluster.records import BATCH_COMMANDS, SERVE
 from mpidl.errors import ConfigError
-from mpidl.files import check_folder, reading, refuse_existing
 from mpidl.log import logger, route_notes
 
 if TYPE_CHECKING:
+    from mpidl.cluster.environment import JobEnvironment
     from mpidl.cluster.profile import ClusterProfile
-    from mpidl.cluster.sizing import JobOptions, JobWorkload
+    from mpidl.cluster.script import JobKind
+    from mpidl.cluster.sizing import JobOptions
     from mpidl.cluster.submit import PlannedJob
 
 
@@ -68,6 +69,8 @@ class SubmitCommand(Command, frozen=True):
         chain: Submit a chain of N dependent jobs, for sites that do not allow requeuing.
         after: Start after this job has ended.
         cluster: The cluster.toml to use instead of MPIDL_CLUSTER.
+        container: Run the ranks in a container image, as in "apptainer exec --nv pytorch.sif"
+            (default: cluster.container).
         dry_run: Run all checks and print the batch script without submitting it.
         read_data: Open the datasets on this node, so that all of the job's start-up checks can run.
         run_dir: The run directory of a script, for top, why and report (default: a new one in
@@ -93,6 +96,7 @@ class SubmitCommand(Command, frozen=True):
     after: Annotated[str, Flag(metavar="JOB")] = ""
     simulate: Faults = None
     cluster: Annotated[Path | None, Flag(metavar="FILE")] = None
+    container: ContainerCommand = None
     dry_run: bool = False
     read_data: bool = True
     run_dir: Annotated[str, Flag(metavar="DIR")] = ""
@@ -104,28 +108,17 @@ class SubmitCommand(Command, frozen=True):
     def run(self) -> JsonObject:
         """Check and submit the job. Needs no MPI."""
         from mpidl.cluster import jobs
-        from mpidl.cluster.program import is_program, plan_batch, plan_program
-        from mpidl.cluster.submit import plan_job, submit
+        from mpidl.cluster.submit import submit
 
         check_alone("mpidl submit")
         options = _job_options(self)
         notes: dict[str, None] = {}  # tasks of a sweep have the same ones
         with route_notes(notes.setdefault):
-            is_batch = options.config in BATCH_COMMANDS
-            if self.module or (not is_batch and is_program(options.config)):
-                self.existing.require_patterns(self.restart.checkpoints)
-                plan = plan_program(options, _load_profile(self), _launch_options(self))
-                _check_existing(self, options)
-            elif given := _launch_options(self):
-                what, remedy = "this option is for Python scripts only", "remove it"
-                raise ConfigError(what, option=given[0].partition("=")[0], remedy=remedy)
-            elif is_batch:
-                check = _check_server if options.config == SERVE else _check_batch
-                plan = plan_batch(options, _load_profile(self), check(options))
-            else:
-                plan = plan_job(options, _load_profile(self))
+            plan, environment = _plan_submission(self, options)
         for text in notes:
             print(text if text.startswith("plan: ") else f"note: {text}", file=sys.stderr)
+        if environment.python:
+            print(f"python: {environment.python}", file=sys.stderr)
         print(f"{describe(plan)}; {_describe_limit(self, plan)}", file=sys.stderr)
         output = next(iter(plan.submission.outputs), "")  # a Python script chooses its own
         result = {"script": plan.submission.script, "output": output}
@@ -180,13 +173,56 @@ def _read_pet_layout() -> list[str]:
     return [f"{option}={value}" for option, value in values.items() if value.isdecimal()]
 
 
-def _load_profile(args: SubmitCommand) -> ClusterProfile:
-    """Return the cluster's profile, with this command's scheduler options after the site's."""
-    from mpidl.cluster.profile import load_profile
+def _plan_submission(args: SubmitCommand, options: JobOptions) -> tuple[PlannedJob, JobEnvironment]:
+    """Check the job's environment, then its work in that environment, and then its launcher."""
+    from mpidl.cli.submit_checks import DraftOrder, draft_job
+    from mpidl.cluster.environment import check_job_environment
+    from mpidl.cluster.schedulers import find_scheduler
+    from mpidl.cluster.script import rank_program
+    from mpidl.cluster.submit import write_job
 
-    profile = load_profile(args.cluster)
-    options = (*profile.cluster.options, *args.scheduler_option)
-    return structs.replace(profile, cluster=structs.replace(profile.cluster, options=options))
+    kind = _find_kind(args, options.config)
+    profile = _load_profile(args)
+    scheduler = find_scheduler(profile.cluster.scheduler)
+    environment = check_job_environment(scheduler, profile.cluster, rank_program(kind))
+    for text in environment.warnings:  # at once, since they may explain an error below
+        logger.warning(text)
+    draft = draft_job(DraftOrder(kind, options, profile, _launch_options(args)), environment)
+    plan = write_job(options, profile.cluster, environment, draft)
+    if kind == "program":
+        _check_existing(args, options)
+    return plan, environment
+
+
+def _find_kind(args: SubmitCommand, config: str) -> JobKind:
+    """Return the kind of job, or raise ConfigError if the options belong to another kind."""
+    from mpidl.cluster.program import is_program
+
+    if args.module or (config not in BATCH_COMMANDS and is_program(config)):
+        args.existing.require_patterns(args.restart.checkpoints)
+        return "program"
+    if options := _launch_options(args):
+        what = "this option is for Python scripts only"
+        raise ConfigError(what, option=options[0].partition("=")[0], remedy="remove it")
+    if config == SERVE:
+        return "serve"
+    if config in BATCH_COMMANDS:
+        return "batch"
+    return "train"
+
+
+def _load_profile(args: SubmitCommand) -> ClusterProfile:
+    """Return the cluster's profile, with this command's container and scheduler options."""
+    from mpidl.cluster.profile import load_profile
+    from mpidl.cluster.schedulers import find_scheduler
+
+    profile = load_profile(args.cluster).with_container(args.container)
+    cluster = structs.replace(
+        profile.cluster,
+        scheduler=find_scheduler(profile.cluster.scheduler).NAME,  # an image cannot detect it
+        options=(*profile.cluster.options, *args.scheduler_option),
+    )
+    return structs.replace(profile, cluster=cluster)
 
 
 def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
@@ -211,74 +247,6 @@ def _check_existing(args: SubmitCommand, options: JobOptions) -> None:
         )
         if checkpoints := find_earlier_run(launch, resolve_rules(launch)).checkpoints:
             logger.info(f"the job continues the run that has written {checkpoints[-1].path}")
-
-
-def _parse_tasks(options: JobOptions) -> Iterator[Any]:
-    """Yield the command of each task of a job that runs one of the `BATCH_COMMANDS`."""
-    from mpidl.cli import main
-    from mpidl.cluster.program import words_of
-
-    for task, settings in enumerate(options.sweep or [{}]):
-        words = [options.config, *options.arguments, *words_of(settings)]
-        given = [word.replace("%a", str(task)) if options.sweep else word for word in words]
-        yield main.parse(given)[1]
-
-
-def _check_server(options: JobOptions) -> JobWorkload:
-    """Check the settings of each server of a job, and download its models if needed."""
-    from mpidl.cluster.sizing import JobWorkload
-    from mpidl.inference.source import locate_model
-    from mpidl.serving.models.repository import find_versions, resolve_options
-    from mpidl.serving.run import is_loopback
-
-    endpoints, kinds = set(), set()
-    for command in _parse_tasks(options):
-        if (place := command.endpoint or command.models) in endpoints:
-            what = "each server of an array must have its own endpoint file"
-            raise ConfigError(what, option="--endpoint", remedy="add --endpoint endpoint-%a.json")
-        endpoints.add(place)
-        settings = command.to_options().load()
-        # An earlier job may still have to train the models.
-        for model in () if options.after else settings.models.values():
-            for path in find_versions(model, settings.folder).values():
-                kinds.add(locate_model(path, resolve_options(model, settings.folder)).kind)
-        if is_loopback(command.host) and command.channel is None:
-            logger.info(
-                "only clients on the server's first node can reach it; for other nodes, add "
-                "--identity and --host 0.0.0.0 (docs/how-to/serving.md), or --channel"
-            )
-    is_module = True if kinds - {"checkpoint"} else None
-    return JobWorkload(command.backend, is_module=is_module, has_front_end=True)
-
-
-def _check_batch(options: JobOptions) -> JobWorkload:
-    """Check the command line of each task of a batch job, and download its model if needed."""
-    from mpidl.cluster.sizing import JobWorkload
-    from mpidl.data.custom.names import is_custom_dataset
-    from mpidl.inference.source import locate_model
-
-    outputs = set()
-    for command in _parse_tasks(options):
-        if command.out is None or command.out in outputs:
-            what = "a job requires an output file of its own, from which it can resume"
-            raise ConfigError(what, option="--out", remedy="add --out FILE; in an array, use %a")
-        if command.restart or getattr(command, "watch", None):
-            what = "--restart and --watch cannot be used in a job that is requeued"
-            raise ConfigError(what, remedy="omit them; to start over, delete the .partial file")
-        outputs.add(command.out)
-        for option, file in {"--out": command.out, "--errors": command.errors}.items():
-            if file is not None:
-                check_folder(file)
-                refuse_existing(file, overwrite=command.overwrite, option=option)
-        data = getattr(command, "data", None) or getattr(command, "prompts", None) or ()
-        for path in data if isinstance(data, tuple) else [Path(data)]:
-            with reading(path):
-                if not (options.after or is_custom_dataset(str(path))):
-                    path.stat()
-        # An earlier job may still have to train the model.
-        source = None if options.after else locate_model(command.checkpoint, command.model)
-    is_module = True if source and source.kind != "checkpoint" else None
-    return JobWorkload(command.backend, is_module=is_module)
 
 
 def _launch_options(args: SubmitCommand) -> list[str]:

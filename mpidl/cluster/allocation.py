@@ -22,6 +22,7 @@ from typing import IO
 import msgspec
 from msgspec.structs import replace
 
+import mpidl
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.work import SavedWork
 from mpidl.compat import differences
@@ -30,6 +31,7 @@ from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
 from mpidl.files.decoding import decode_json
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.supervisor.request import RankRequest
 from mpidl.launch.supervisor.rule import AttemptHistory, AttemptResult, decide_restart
 from mpidl.log import logger
 from mpidl.observe.verification import store_finding
@@ -40,6 +42,7 @@ PROBE_SECONDS = 60.0  # in which a process must start on each node
 CANCEL_SECONDS = 30.0  # that the ranks of a canceled job get to save, at most
 SUSPENDED_SECONDS = 20.0  # a longer gap between two polls means that the job was suspended
 EARLY_SECONDS = 65.0  # by which SLURM's warning may come too early
+START_SECONDS = 60.0  # in which ranks in a container show that they read the notes
 NOT_REQUEUED = (
     "the time limit is near, and the job will not be requeued: the script has saved no file that "
     "it looked for at its start. If it can resume, submit it with --checkpoints PATTERN, and with "
@@ -64,6 +67,11 @@ class AllocationOptions(msgspec.Struct, frozen=True):
         run: The run directory, if the job is a script.
         option: The script's options of `mpidl launch`.
         service: Whether the job is a server, which runs until it is canceled.
+        rank_command: The mpidl command of the ranks. Batch scripts up to 0.7.0 pass neither this
+            option nor the following ones; their ranks are not checked, and are always signaled.
+        ranks: The requested number of ranks.
+        nodes: The requested number of nodes.
+        wrapper: "container", "launcher" for the user's own launcher, or "".
     """
 
     scheduler: str
@@ -77,6 +85,10 @@ class AllocationOptions(msgspec.Struct, frozen=True):
     run: str = ""
     option: list[str] = []
     service: bool = False
+    rank_command: str = ""
+    ranks: int = 1
+    nodes: int = 1
+    wrapper: str = ""
 
 
 class SupervisorState(msgspec.Struct, frozen=True):
@@ -110,11 +122,17 @@ def normalize_status(status: int, launcher: str) -> int:
         return 128 + status
     # Intel MPI returns 255 for any lost rank. srun returns the highest status, which is that of the
     # other ranks, which it ends with SIGTERM.
-    return 137 if (launcher, status) in (("intel", 255), ("srun", 143)) else status
+    if (launcher, status) in (("intel", 255), ("srun", 143)):
+        return 128 + signal.SIGKILL
+    return status
 
 
 class AllocationClock:
     """Follows what ends an allocation: its time limit, a preemption or a cancellation.
+
+    At first there is no deadline. The scheduler's warning, this clock or a preemption then gives
+    notice: it sets the deadline, and writes the note "limit" for the ranks. A later notice can only
+    bring the deadline forward. A cancellation sets a deadline without the note, and is final.
 
     Attributes:
         now: Seconds for which the job has run here, without those in which it was suspended.
@@ -136,6 +154,12 @@ class AllocationClock:
         self._notes = JobNotes(options.notes)
         self._ticked = time.monotonic()
         self._queried = 0.0
+        self._end = options.seconds  # the value of `now` at the time limit
+
+    def read_end_time(self) -> None:
+        """Take the time limit from the scheduler, whose warning may never arrive."""
+        if self._options.rank_command:
+            self.query()
 
     @property
     def has_notice(self) -> bool:
@@ -146,8 +170,12 @@ class AllocationClock:
         """Advance the time, and act on the signals and notes that have arrived."""
         options = self._options
         self._advance()
-        if not self.has_notice and self.now >= options.seconds - options.notice:
-            self._give_notice(options.seconds - self.now)
+        if self._is_notice_due():
+            self.read_end_time()  # the limit may have been extended
+            if self._is_notice_due():
+                self._give_notice(self._end - self.now)
+        if options.rank_command and not self._signals and not self.has_notice:
+            self._read_warning()
         while self._signals:
             if self._signals.popleft() == signal.SIGUSR1:
                 self._give_notice(options.notice)
@@ -159,6 +187,16 @@ class AllocationClock:
             self._notes.remove("sigterm")
             self.query()
 
+    def _read_warning(self) -> None:
+        if self._notes.read("warning") is not None:
+            self._signals.append(signal.SIGUSR1)
+
+    def _is_notice_due(self) -> bool:
+        notice = self._options.notice
+        if self._options.rank_command:  # an option of the scheduler may have shortened the job
+            notice = min(notice, self._end / 2)
+        return not self.has_notice and self.now >= self._end - notice
+
     def _advance(self) -> None:
         before = self._ticked
         self._ticked = time.monotonic()
@@ -168,9 +206,14 @@ class AllocationClock:
         """Ask the batch system whether it is ending the job, and why."""
         if self.is_canceled:
             return
-        state = self._scheduler.inspect_allocation(self.reserve / 3 if self.has_notice else 10)
+        timeout = 10.0
+        if self.has_notice:  # a slow answer must not use up the time for the requeue
+            timeout = self.reserve / 3
+        state = self._scheduler.inspect_allocation(timeout)
         self._advance()
         self._queried = self.now
+        if state.remaining and self._options.rank_command:
+            self._end = self.now + state.remaining
         # SIGTERM within the grace time of a preemption is from the user.
         is_over = is_terminated or state.has_ended
         self.slack = 0.0
@@ -222,6 +265,7 @@ class SubmittedJob:
             logger.notice("this job has ended before: nothing is left to do")
             return 0, ""
         notes.remove("limit", "status")
+        self._clock.read_end_time()
         state = read_supervisor_state(notes)
         if state is None:
             state = SupervisorState()
@@ -255,7 +299,9 @@ class SubmittedJob:
         self._notes.write("attempts", msgspec.json.encode(state).decode())
 
     def _end(self, result: AttemptResult, reason: str) -> int:
-        status = 1 if result.status == STOPPED else result.status  # LSF requeues after 75
+        status = result.status
+        if status == STOPPED:  # LSF would requeue the job
+            status = 1
         if reason:
             self._work.undo_fallback()
             # The error of a rank stays the last error of the log, which `mpidl jobs` shows.
@@ -265,6 +311,7 @@ class SubmittedJob:
                 logger.error(f"{result.cause}; the job is not started again: {reason}")
         self._notes.remove("attempts", "end", "ending", "limit", "progress", "resumes", "sigterm")
         self._notes.remove("final", "hardware", "must-load")
+        self._notes.remove("request", "leader", "split", "warning")
         if not self._options.run:
             self._notes.remove("saved")
         if not status:
@@ -278,7 +325,8 @@ class SubmittedJob:
 
     def run_attempt(self, history: AttemptHistory) -> AttemptResult:
         """Start the ranks, and wait until they have ended or the deadline has come."""
-        self._notes.remove("end", "ending", "sigterm", "final", "hardware")
+        self._notes.remove("end", "ending", "sigterm", "final", "hardware", "leader", "split")
+        self._write_request()
         self._before = self._work.read_progress()
         files = self._work.identify_files()
         self._printed = 0
@@ -288,6 +336,9 @@ class SubmittedJob:
             process = subprocess.Popen(self._options.command, stdout=stdout)
             status = self._wait(process, output, history)
             self._print(output)
+        if split := self._notes.read("split"):
+            logger.error(split)
+            return AttemptResult("exception", 1, split.partition("\n")[0], is_final=True)
         self._work.catch_up()
         result = self._classify(status)
         if self._work.resumes_itself:
@@ -301,6 +352,19 @@ class SubmittedJob:
             if result.cause.startswith("SystemExit") and not result.is_final:
                 differences.EXCEPTION_RESTARTS.warn(result.cause)
         return result
+
+    def _write_request(self) -> None:
+        options = self._options
+        if options.rank_command:
+            request = RankRequest(
+                options.rank_command,
+                options.ranks,
+                options.nodes,
+                attempt=os.urandom(16).hex(),
+                version=mpidl.__version__,
+                is_wrapped=bool(options.wrapper),
+            )
+            self._notes.write("request", msgspec.json.encode(request).decode())
 
     def _guard_restart(self, result: AttemptResult) -> AttemptResult:
         """Require a load in the next attempt, unless that attempt would follow for any script."""
@@ -321,12 +385,16 @@ class SubmittedJob:
     ) -> int:
         """Return the launcher's exit status, or `STOPPED` after ending it at the deadline."""
         clock = self._clock
+        started = clock.now
         is_warned = False
         is_explained = False
         while not _has_exited(process, POLL_SECONDS):
             self._print(output)
             clock.tick()
-            if clock.has_notice and not is_warned:
+            if self._options.rank_command and self._notes.read("split"):
+                _terminate(process, clock.reserve)
+                return 1
+            if clock.has_notice and not is_warned and not self._is_entering_image(started):
                 is_warned = True
                 self._warn_ranks(process)
             if clock.now < clock.deadline:
@@ -345,12 +413,25 @@ class SubmittedJob:
                 store_finding(Path(self._options.run), NOT_REQUEUED, is_warning=True)
         return normalize_status(shell_status(process.returncode), self._options.launcher)
 
+    def _is_entering_image(self, started: float) -> bool:
+        """Return whether to hold back the signal, which may unmount an image, for a while."""
+        clock = self._clock
+        if self._options.wrapper != "container" or clock.is_canceled:
+            return False
+        return clock.now < min(started + START_SECONDS, clock.deadline - self._options.notice / 2)
+
     def _warn_ranks(self, process: subprocess.Popen[bytes]) -> None:
+        """Signal the ranks, unless they read the note "limit", which would warn them twice."""
         # After SIGUSR1, Lightning would requeue the job. A server finishes its pending requests.
         if self._clock.is_canceled and not self._options.service:
             if self._options.launcher != "srun":  # srun would kill the ranks while they save
                 process.terminate()
             return
+        if self._notes.read("leader") is not None:
+            if self._clock.is_canceled:
+                self._notes.write("limit", f"{CANCEL_SECONDS:.0f}")
+            if self._notes.read("limit") is not None:  # a full disk may have prevented it
+                return
         functions = Path(__file__).with_name("launcher.sh")
         code = f'source "$0"; job={process.pid}; {self._options.signal}'
         with suppress(subprocess.TimeoutExpired):
@@ -375,28 +456,34 @@ class SubmittedJob:
         # Without srun, a launcher that never reaches the other nodes looks like a lost node.
         may_be_node = status != STOPPED and (is_lost or self._options.scheduler == "slurm")
         has_lost_node = may_be_node and self._has_lost_node()
-        if clock.is_canceled or status == _INTERRUPTED:
-            return AttemptResult("canceled", 128 + signal.SIGTERM if clock.is_canceled else status)
+        # The order matters: each of these causes can also produce the signs of the later ones.
+        if clock.is_canceled:
+            return AttemptResult("canceled", 128 + signal.SIGTERM)
+        if status == _INTERRUPTED:
+            return AttemptResult("canceled", status)
         if clock.is_preempted:
             return AttemptResult("evicted", status, "preemption")
         if has_lost_node:
             return AttemptResult("evicted", status, f"a node was lost (exit status {status})")
         if status == STOPPED:
-            cause = "time limit" if clock.has_notice else "the ranks have stopped"
+            if not clock.has_notice:
+                return AttemptResult("stopped", status, "the ranks have stopped")
             # A script whose checkpoints are unknown is trusted if it stops after the warning.
-            is_trusted = bool(reported) and clock.has_notice and not self._work.is_visible
-            return AttemptResult("stopped", status, cause, has_progressed=is_trusted)
+            is_trusted = bool(reported) and not self._work.is_visible
+            return AttemptResult("stopped", status, "time limit", has_progressed=is_trusted)
         if status == 128 + signal.SIGUSR1:
             return AttemptResult("stopped", status, "the time limit is too short for the start-up")
         if is_lost:
             return AttemptResult("killed", status, f"a rank was lost (exit status {status})")
-        node = self._notes.read("hardware")
+        node = self._notes.read("hardware") or ""
+        if node and not self._scheduler.exclude_node(node):
+            node = ""
         return AttemptResult(
             "exception",
             status,
             error or f"exit status {status}",
             is_final=self._notes.read("final") is not None,
-            bad_node=node if node and self._scheduler.exclude_node(node) else "",
+            bad_node=node,
         )
 
     def _complete(self, result: AttemptResult) -> AttemptResult:
@@ -456,10 +543,13 @@ def _parse_options(words: Sequence[str]) -> AllocationOptions:
     parser.add_argument("--notice", type=float, required=True)
     parser.add_argument("--seconds", type=float)
     parser.add_argument("--probes", nargs=2)
-    parser.add_argument("--run")
+    for name in ("run", "rank-command", "wrapper"):
+        parser.add_argument(f"--{name}")
+    for name in ("ranks", "nodes"):
+        parser.add_argument(f"--{name}", type=int)
     parser.add_argument("--option", action="append")
     parser.add_argument("--service", action="store_true")
-    end = words.index("--") if "--" in words else len(words)
+    end = [*words, "--"].index("--")
     return AllocationOptions(**vars(parser.parse_args(words[:end])), command=list(words[end + 1 :]))
 
 

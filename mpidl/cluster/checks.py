@@ -196,6 +196,13 @@ def _check_data(place: str) -> Manifest:
     return manifest
 
 
+def lacks_package(error: BaseException | None) -> bool:
+    """Return whether an error was caused by a failed import."""
+    while error is not None and not isinstance(error, ImportError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
 def check_output(config: Config) -> Path:
     """Check that the output folder is writable, and return it or its nearest existing parent."""
     output = Path(config.train.output).absolute()

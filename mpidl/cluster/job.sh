@@ -34,7 +34,7 @@ probe() (
 )
 
 options=(--scheduler="$scheduler" --launcher="$launcher" --notes="$notes")
-options+=(@OPTIONS@)
+options+=(--ranks="$ranks" --nodes="${nodes:-1}" @OPTIONS@)
 [ "$nodes" = 1 ] || options+=(--probes "$(probe "$nodes")" "$(probe 1)")
 @COMMAND@
 
@@ -42,10 +42,15 @@ options+=(@OPTIONS@)
 # node's cores among them. If the job needs a new allocation, the cause is written to descriptor 3.
 @PYTHON@
 file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file"
+rm -f "$notes.warning"
 trap '' USR1
 "$python" -P -m mpidl.cluster.allocation "${options[@]}" -- @LAUNCH@ "$@" &
 supervisor=$!
-for signal in USR1 TERM INT; do trap "kill -$signal $supervisor 2>/dev/null" $signal; done
+# A wrapper of Python may drop signals, so the warning is also left as a file.
+trap ': 2>/dev/null >"$notes.warning"; kill -USR1 $supervisor 2>/dev/null' USR1
+for signal in TERM INT; do
+    trap "signal_ranks $supervisor $signal || kill -$signal $supervisor 2>/dev/null" $signal
+done
 while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends `wait`
 wait $supervisor; status=$?
 trap - TERM INT

@@ -207,7 +207,7 @@ def _status(
         progress = read_progress(Path(folder))
         finished = progress.finished
     array = task if scheduler.ARRAYS else ""
-    log = Path(submission.folder) / scheduler.log(submission.name, job, array)
+    log = scheduler.find_log(Path(submission.folder), submission.name, job, array)
     alive = state.phase in ("running", "waiting") or state is SILENT
     stopped = not alive and not finished
     return Status(

@@ -60,6 +60,38 @@ prefer_srun() {
     fi
 }
 
+# flux_plugin: print "pmix" if the MPI library needs that plugin of Flux, as Open MPI 5 does, or
+# "missing" if Flux lacks it.
+flux_plugin() {
+    local folders folder IFS=:
+    [[ $(mpi_library) = "Open MPI v"[5-9]* ]] || return 0
+    folders=$(flux getattr conf.shell_pluginpath 2>/dev/null) && [[ $folders = /* ]] || return 0
+    for folder in $folders ${FLUX_SHELL_RC_PATH:-}; do
+        if compgen -G "$folder/*pmix*" >/dev/null; then echo pmix; return; fi
+    done
+    echo missing
+}
+
+# adapt_to_flux PROGRAM: pass that plugin to flux run. Without it, mpirun can still start mpidl on
+# one node. A script keeps flux run, since it may not use MPI.
+adapt_to_flux() {
+    [ -n "${FLUX_URI:-}" ] || return 0
+    case $(flux_plugin):$1:$nodes in
+    pmix:*) flux_pmi=pmix ;;
+    missing:mpidl:1) [ "$ranks" = 1 ] || choose_launcher flux mpirun ;;
+    esac
+}
+
+# carry_settings LAUNCHER: set the array $carry to a command that restores mpidl's variables, which
+# the user's own launcher may remove. Omit those that it sets, and one that may hold a secret.
+carry_settings() {
+    local name
+    carry=(/usr/bin/env)
+    for name in $(compgen -e MPIDL_); do
+        [[ $1 = *$name* || $name = *PASSPHRASE_COMMAND ]] || carry+=("$name=${!name}")
+    done
+}
+
 # forward_environment: let the ranks on all nodes inherit this shell's variables. Hydra, PALS and
 # Flux do that by default, and srun unless the job was submitted with --export=NONE. Open MPI needs
 # the options in the array $forward, because ssh starts its remote ranks with a login environment.
@@ -102,8 +134,10 @@ set_launch() {
             --kill-on-bad-exit=1 --ntasks="$ranks" ${each:+--ntasks-per-node="$each"})
         ;;
     flux)
+        # By default, Flux kills the last rank 30 s after the first has finished.
         launch=(flux run --nodes=$((ranks / each)) --tasks-per-node="$each" --exclusive
-            -o cpu-affinity=off -o gpu-affinity=off)
+            -o cpu-affinity=off -o gpu-affinity=off -o exit-timeout=none -o exit-on-error
+            ${flux_pmi:+-o pmi=$flux_pmi})
         ;;
     pals) launch=($program -n "$ranks" ${each:+--ppn "$each"} --cpu-bind none) ;;
     *)
@@ -118,19 +152,19 @@ set_launch() {
     esac
 }
 
-# signal_ranks PROCESS: ask all ranks to save and stop. The launcher forwards SIGUSR1 to them. If it
-# is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
-# blocks or handles SIGUSR1 instead.
+# signal_ranks PROCESS [SIGNAL]: send SIGUSR1, or SIGNAL, to a launcher or supervisor. If that is a
+# shell script (Intel MPI, a wrapper of Python), the signal would kill it or be lost, so signal the
+# first descendant that blocks or handles SIGUSR1 instead.
 signal_ranks() {
     local mask child found=1
     for mask in $(sed -n 's/^Sig\(Blk\|Cgt\):[[:space:]]*//p' "/proc/$1/status" 2>/dev/null); do
         if ((16#$mask >> ($(kill -l USR1) - 1) & 1)); then
-            kill -USR1 "$1"
+            kill -"${2:-USR1}" "$1"
             return 0 # in a trap, `return` alone gives the status of what the signal has interrupted
         fi
     done
     for child in $(cat "/proc/$1/task/"*/children 2>/dev/null); do
-        signal_ranks "$child" && found=0
+        signal_ranks "$child" "${2:-USR1}" && found=0
     done
     return $found
 }

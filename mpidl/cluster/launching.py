@@ -1,6 +1,6 @@
 """Checks on the login node that a job's launcher exists and can start its ranks.
 
-launcher.sh chooses the launcher inside each job. This module runs the same shell code after
+launcher.sh chooses the launcher inside each job. `inspect_job_shell` runs the same shell code after
 `cluster.setup`, so the check cannot disagree with the job.
 """
 
@@ -8,149 +8,106 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
 from collections.abc import Sequence
-from importlib.resources import files
-from pathlib import Path
 
+from mpidl.cluster.environment import PAGE, JobEnvironment, is_active_python
 from mpidl.cluster.profile import ClusterConfig
-from mpidl.cluster.schedulers import Scheduler
-from mpidl.cluster.schedulers.base import answer
+from mpidl.cluster.schedulers import JobRequest, Scheduler
+from mpidl.cluster.shell import (
+    JobShell,
+    RankProgram,
+    find_embedded_container,
+    find_launcher_program,
+    is_custom_launcher,
+    prefers_srun,
+)
 from mpidl.comm import vendor
 from mpidl.comm.launcher import parse_srun_types
-from mpidl.errors import ConfigError, PlatformError
+from mpidl.errors import ConfigError
 from mpidl.log import logger
 
 SETTING = "cluster.launcher"
-MARK = "\nmpidl-launcher-check\n"  # separates the answers, and the output of `cluster.setup`
 NAME_IT = (
     f'set {SETTING} in cluster.toml to "srun", or to the whole command that starts the ranks at '
     "this site"
-)
-# Batch shells of PBS and LSF do not read the profile that defines `module`.
-DEFINE_MODULE = (
-    "type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }"
 )
 # Launchers that some sites install only on the nodes that run batch scripts
 BATCH_ONLY = ("jsrun", "lrun", "blaunch", "aprun", "ibrun")
 
 
-def read_template(name: str) -> str:
-    """Return the text of a shell file of this package."""
-    return files("mpidl.cluster").joinpath(name).read_text()
-
-
-def prepare_setup(setup: Sequence[str]) -> list[str]:
-    """Return the user's setup commands, preceded by a definition of `module` if they use it."""
-    uses_modules = any(re.match(r"\s*(module|ml)\s", line) for line in setup)
-    return [DEFINE_MODULE, *setup] if uses_modules else list(setup)
-
-
-def is_custom_launcher(launcher: str) -> bool:
-    """Return whether `cluster.launcher` is a whole command, which places the ranks itself."""
-    return launcher.strip() not in ("", "srun")
-
-
-def _find_program(launcher: str) -> str:
-    """Return the first word of a command that is not a variable assignment."""
-    return next((word for word in launcher.split() if not re.match(r"\w+=", word)), "")
-
-
-def write_choice(scheduler: Scheduler, launcher: str) -> str:
-    """Return the shell line that selects a job's MPI launcher, given `cluster.launcher`."""
-    program = _find_program(launcher)
-    is_known = re.search(r"(^|/)srun$|mpirun|mpiexec", program)
-    return f"choose_launcher {scheduler.NAME}" + (f' "{program}"' if is_known else "")
-
-
-def prefers_srun(scheduler: Scheduler, launcher: str, *, survives: bool) -> bool:
-    """Return whether a job tests srun, and uses it in place of mpirun if it works."""
-    return scheduler.LAUNCHER == "srun" and not (launcher or survives)
-
-
-def write_launch(launcher: str) -> str:
-    """Return the shell command that starts a job's ranks, given `cluster.launcher`."""
-    if not is_custom_launcher(launcher):
-        return '"${launch[@]}"'
-    program = r'^(\s*(?:\w+=\S*\s+)*[^\s"\']*(?:mpirun|mpiexec)[\w.-]*)(?=\s|$)'
-    command = re.sub(program, r'\1 "${forward[@]}"', launcher)
-    return f"env {command}" if re.match(r"\s*\w+=", launcher) else command
-
-
 def check_job_launcher(
-    scheduler: Scheduler, cluster: ClusterConfig, *, survives: bool = False
+    scheduler: Scheduler,
+    cluster: ClusterConfig,
+    environment: JobEnvironment,
+    request: JobRequest,
+    program: RankProgram = "mpidl",
 ) -> str:
     """Check a job's launcher, and return the name of its program, or of both candidates.
-
-    Args:
-        survives: Whether the job must continue after a rank fails.
 
     Raises:
         ConfigError: The job would fail at start-up.
     """
+    shell = environment.shell
+    if shell is None:
+        return find_launcher_program(cluster.launcher)
+    if request.survives:
+        _check_survival(cluster, shell)
+    may_use_srun = prefers_srun(scheduler, cluster.launcher, survives=request.survives)
+    if cluster.container:
+        if environment.can_enter and program == "mpidl" and not shell.library:
+            logger.info(
+                "mpi4py in the image loads no MPI library on this node; the job fails unless "
+                f"compute nodes provide one ({PAGE})"
+            )
+        needs_plugin = program == "mpidl" and environment.can_enter
+        if may_use_srun and (shell.alternative or not needs_plugin):
+            return "srun"  # as prefer_srun_for_image decides
+    if not shell.path:
+        _check_absent(scheduler, shell.program, is_named=bool(cluster.launcher))
+        return shell.program
+    if shell.plugin == "missing" and not cluster.launcher:
+        return _check_flux_without_pmix(request, program)
+    _check_library(cluster, shell, program)
+    if shell.alternative and may_use_srun:
+        return f"srun or {shell.program}"
+    return shell.program
+
+
+def _check_library(cluster: ClusterConfig, shell: JobShell, program: RankProgram) -> None:
+    """Check that the launcher is known, and can connect ranks of the job's MPI library."""
+    if cluster.container:
+        is_certain = program == "mpidl"  # a script may never load the image's MPI
+    elif find_embedded_container(cluster.launcher):
+        is_certain = False
+    else:  # a wrapper script may give the ranks another library than this node has
+        is_certain = is_active_python(shell.python)
+    is_certain = is_certain and bool(shell.library)
     is_custom = is_custom_launcher(cluster.launcher)
-    try:
-        answers = _query(scheduler, cluster)
-    except PlatformError as error:
-        logger.info(f"the launcher of the job is not checked: {error.what}")
-        return _find_program(cluster.launcher)
-    program, path, kind, python, library, output, plugin, preferred = answers
-    version = vendor.read_launcher(output)
-    if survives:
-        _check_survival(cluster.launcher if is_custom else "--with-ft", program, version, output)
-    if not path:
-        _check_absent(scheduler, program, is_named=bool(cluster.launcher))
-        return program
-    # A wrapper script or a container may give the ranks another MPI library than this node has.
-    is_certain = Path(python).parent == Path(sys.executable).parent and bool(library)
-    if kind == "srun" and not is_custom:
-        _check_plugin(plugin, parse_srun_types(output), library, is_certain=is_certain)
-    elif kind == "unknown" and not is_custom:
-        first_line = output.partition("\n")[0] or "nothing"
-        what = f"unknown launcher {path}: its --version prints {first_line}"
+    if shell.kind == "srun" and not is_custom:
+        offered = parse_srun_types(shell.output)
+        _check_plugin(shell.plugin, offered, shell.library, is_certain=is_certain)
+    elif shell.kind == "unknown" and not is_custom:
+        first_line = shell.output.partition("\n")[0] or "nothing"
+        what = f"unknown launcher {shell.path}: its --version prints {first_line}"
         raise ConfigError(what, setting=SETTING, remedy=NAME_IT)
-    elif re.search("mpirun|mpiexec", program):
-        _check_version(program, version, library if is_certain else "")
-    if preferred and prefers_srun(scheduler, cluster.launcher, survives=survives):
-        return f"srun or {program}"
-    return program
+    elif re.search("mpirun|mpiexec", shell.program):
+        _check_version(shell, is_certain=is_certain)
 
 
-def _query(scheduler: Scheduler, cluster: ClusterConfig) -> list[str]:
-    """Run the job's setup commands in a shell here, and return facts about its MPI launcher.
-
-    Raises:
-        PlatformError: The shell does not finish.
-        ConfigError: `cluster.setup` ends the shell.
-    """
-    named = _find_program(cluster.launcher)
-    questions = (
-        'echo "$first"',
-        'command -v "$first"',
-        'echo "$launcher"',
-        "command -v python",
-        "mpi_library",
-        "case $launcher in srun) $program --mpi=list ;; flux) ;; *) $program --version ;; esac",
-        '[ "$launcher" != srun ] || echo "${SLURM_MPI_TYPE:-$(srun_plugin)}"',
-        '[ "$scheduler" = slurm ] && offers_srun && echo srun',
+def _check_flux_without_pmix(request: JobRequest, program: RankProgram) -> str:
+    """Return the launcher that `adapt_to_flux` chooses for Open MPI 5, if any can connect it."""
+    what = (
+        "flux run cannot connect the ranks of Open MPI 5, because Flux lacks the plugin flux-pmix"
     )
-    lines = [
-        *prepare_setup(cluster.setup),
-        read_template("launcher.sh"),
-        write_choice(scheduler, cluster.launcher),
-        f"first={named or '${program%% *}'}",
-        *(f"echo '{MARK}'; {{ {question}; }} 2>&1" for question in questions),
-    ]
-    done = answer(["bash", "-c", "\n".join(lines)])
-    answers = [text.strip() for text in done.stdout.split(MARK)[1:]]
-    if len(answers) != len(questions):
-        reason = done.stderr.strip() or f"exit status {done.returncode}"
-        raise ConfigError(
-            f"jobs would end before they start their ranks: {reason}",
-            setting="cluster.setup",
-            remedy=f"correct cluster.setup or {SETTING} in cluster.toml",
-        )
-    return answers
+    remedy = "load flux-pmix in cluster.setup, or use the site's MPI, MPICH or Open MPI 4"
+    if request.total == 1:
+        return "flux"
+    if program == "python":
+        logger.info(f"{what}; if the script uses MPI, {remedy}")
+        return "flux"
+    if request.all_nodes == 1:
+        return "mpirun"
+    raise ConfigError(what, setting="cluster.setup", remedy=f"{remedy}; one node works without")
 
 
 def _check_absent(scheduler: Scheduler, program: str, *, is_named: bool) -> None:
@@ -183,27 +140,37 @@ def _check_plugin(plugin: str, offered: Sequence[str], library: str, *, is_certa
     logger.info(f"{what}; if compute nodes load the same library, {remedy}")
 
 
-def _check_survival(
-    command: str, program: str, version: vendor.MpiVersion | None, output: str
-) -> None:
+def _check_survival(cluster: ClusterConfig, shell: JobShell) -> None:
     """Reject fault tolerance unless the launcher is the mpirun of Open MPI 5."""
-    if "--with-ft" in command and version is not None and version.survives:
+    version = vendor.read_launcher(shell.output)
+    if cluster.container.lstrip().startswith("-"):
+        actual = "srun"
+    elif is_custom_launcher(cluster.launcher) and "--with-ft" not in cluster.launcher:
+        actual = cluster.launcher
+    elif version is not None and version.survives:
         return
-    is_mpirun = re.search("mpirun|mpiexec", program)
-    shown = (version or output.partition("\n")[0] or program) if is_mpirun else program
+    elif re.search("mpirun|mpiexec", shell.program):
+        actual = str(version or shell.output.partition("\n")[0] or shell.program)
+    else:
+        actual = shell.program
     raise ConfigError(
         "fault tolerance requires 'mpirun --with-ft ulfm' of Open MPI 5, but jobs start with "
-        f"{shown if '--with-ft' in command else command}",
+        f"{actual}",
         setting="fault.mode",
         remedy=f"load Open MPI 5 in cluster.setup, and leave {SETTING} empty or give it "
         '--with-ft ulfm; or set fault.mode = "off": the job then restarts from its last checkpoint',
     )
 
 
-def _check_version(program: str, version: vendor.MpiVersion | None, library: str) -> None:
-    """Check that the mpirun version is usable, and matches mpi4py's MPI `library` if known."""
-    family = vendor.MpiVersion("Open MPI" if "Open MPI" in library else "MPICH", ())
-    if version is not None and library and not version.starts(family):
+def _check_version(shell: JobShell, *, is_certain: bool) -> None:
+    """Check that the mpirun version is usable, and matches mpi4py's library if that is certain."""
+    program = shell.program
+    library = shell.library
+    version = vendor.read_launcher(shell.output)
+    family = vendor.MpiVersion("MPICH", ())
+    if "Open MPI" in library:
+        family = vendor.MpiVersion("Open MPI", ())
+    if version is not None and is_certain and not version.starts(family):
         raise ConfigError(
             f"the job's {program} belongs to {version}, but mpi4py uses "
             f"{library.partition(',')[0]}: each rank would be a job of its own, with world size 1",

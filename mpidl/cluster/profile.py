@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -39,6 +40,8 @@ class ClusterConfig(Section, frozen=True):
             --cpu-bind=none". Empty detects the site's launcher: srun, mpirun or PALS mpiexec.
         ranks_per_node: Number of ranks per node. 0 uses one rank per GPU, or one per 4 cores on
             nodes without GPUs.
+        container: The command that enters the ranks' container image, such as "apptainer exec --nv
+            pytorch.sif". Leading options, such as "--container-image=pytorch.sqsh", go to srun.
     """
 
     scheduler: Annotated[str, OneOf(SCHEDULERS, "")] = ""
@@ -48,6 +51,7 @@ class ClusterConfig(Section, frozen=True):
     options: Lines = ()
     launcher: Line = ""
     ranks_per_node: NotNegative = 0
+    container: Line = ""
 
 
 class ClusterProfile(msgspec.Struct, frozen=True):
@@ -63,6 +67,13 @@ class ClusterProfile(msgspec.Struct, frozen=True):
         return next(
             (name for name, limits in self.partitions.items() if limits.default or alone), ""
         )
+
+    def with_container(self, container: str | None) -> ClusterProfile:
+        """Return the profile with the value of --container, unless that is None."""
+        if container is None:
+            return self
+        cluster = msgspec.structs.replace(self.cluster, container=container)
+        return ClusterProfile(cluster, self.partitions)
 
     def partition(self, name: str) -> tuple[str, Partition]:
         """Return the name and limits of a partition. An empty `name` selects the default.
@@ -145,8 +156,21 @@ def read_profile(tree: Mapping[str, Any], where: str) -> ClusterProfile:
 
 def current_setup() -> tuple[str, ...]:
     """Return shell lines that reproduce this process's modules and Python environment."""
-    modules = [name for name in os.environ.get("LOADEDMODULES", "").split(":") if name]
-    return (*(f"module load {name}" for name in modules), f'export PATH="{sys.prefix}/bin:$PATH"')
+    lines = []
+    for name in filter(None, os.environ.get("LOADEDMODULES", "").split(":")):
+        # A later login lacks the folders of `module use`. Appending keeps the site's order.
+        if folder := _find_module_folder(name):
+            lines.append(f"module use --append {shlex.quote(folder)}")
+        lines.append(f"module load {name}")
+    return (*dict.fromkeys(lines), f'export PATH="{sys.prefix}/bin:$PATH"')
+
+
+def _find_module_folder(name: str) -> str:
+    """Return the folder of MODULEPATH that has a module's file, or ""."""
+    for folder in filter(None, os.environ.get("MODULEPATH", "").split(":")):
+        if any(os.access(Path(folder, name + suffix), os.R_OK) for suffix in ("", ".lua")):
+            return folder
+    return ""
 
 
 def save_profile(profile: ClusterProfile, path: Path, header: Sequence[str]) -> None:
@@ -169,5 +193,8 @@ def _settings(section: Section, *, comments: bool = False) -> list[str]:
     texts, lines = documented(type(section)), []
     for key, value in section.to_tree().items():
         lines += write_comment(texts[key]) if comments else []
+        if key == "container" and not value:  # releases up to 0.7.0 may read the same file
+            lines.append('# container = ""')
+            continue
         lines.append(f"{key} = {write_value(value)}")
     return lines

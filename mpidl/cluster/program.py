@@ -7,18 +7,16 @@ import io
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 
-from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import SERVE
 from mpidl.cluster.schedulers import find_scheduler
 from mpidl.cluster.script import JobKind, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, Settings
-from mpidl.cluster.submit import REQUIRE_GPUS, PlannedJob, new_submission, plan_request, write_job
+from mpidl.cluster.submit import REQUIRE_GPUS, JobDraft, plan_request
 from mpidl.errors import ConfigError, os_remedy
 from mpidl.files import meant
 from mpidl.launch.identity import find_script_code
@@ -53,10 +51,10 @@ def is_program(path: str) -> bool:
     return first.startswith(b"#!")
 
 
-def plan_program(
+def draft_program(
     wish: JobOptions, profile: ClusterProfile, options: Sequence[str] = ()
-) -> PlannedJob:
-    """Check a Python script and generate its job script.
+) -> JobDraft:
+    """Check a Python script and size its job.
 
     Args:
         options: Options of `mpidl launch`, each as one word: "--name=value".
@@ -65,27 +63,27 @@ def plan_program(
         MpidlError: The job could not start, or would end at once.
     """
     _check_options(wish)
-    if "--module" in options:
-        _check_module(wish.config)
+    is_module = "--module" in options
+    if is_module:
+        _check_module(wish.config, checks_imports=wish.has_software)
     else:
-        check_program(wish.config)
+        check_program(wish.config, checks_imports=wish.has_software)
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, JobWorkload())
-    launcher = check_job_launcher(scheduler, profile.cluster)
     run_dir = dict(option.partition("=")[::2] for option in options).get("--run-dir", "")
     if wish.sweep:
         run_dir = run_dir.replace("%a", "0")
-    submission = new_submission(wish, scheduler, (), run_dir)
     arguments = set_arguments(
         [wish.config, *wish.arguments], [words_of(task) for task in wish.sweep]
     )
     arguments.insert(0, f"launch_options=({shlex.join(options)})")
-    job = write_job(scheduler, request, submission, arguments, profile.cluster, launcher, "program")
-    return replace(job, code=find_script_code(wish.config, is_module="--module" in options))
+    code = find_script_code(wish.config, is_module=is_module)
+    patterns = [word.partition("=")[2] for word in options if word.startswith("--checkpoints=")]
+    return JobDraft("program", request, arguments, (), run_dir, code, tuple(patterns))
 
 
-def plan_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> PlannedJob:
-    """Generate the job script of `mpidl predict`, `generate`, `evaluate` or `serve`.
+def draft_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> JobDraft:
+    """Size the job of `mpidl predict`, `generate`, `evaluate` or `serve`.
 
     Raises:
         MpidlError: The job could not start.
@@ -93,14 +91,15 @@ def plan_batch(wish: JobOptions, profile: ClusterProfile, work: JobWorkload) -> 
     _check_options(wish)
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, work)
-    launcher = check_job_launcher(scheduler, profile.cluster)
-    kind: JobKind = "serve" if wish.config == SERVE else "batch"
-    words = [*wish.arguments] if kind == "serve" else [wish.config, *wish.arguments]
+    kind: JobKind = "serve"
+    words = [*wish.arguments]
+    if wish.config != SERVE:
+        kind = "batch"
+        words.insert(0, wish.config)
     arguments = set_arguments(words, list(map(words_of, wish.sweep)))
     if request.gpus and work.can_use(request.gpu_vendor) and work.backend == "auto":
         arguments = [*REQUIRE_GPUS, *arguments]
-    submission = new_submission(wish, scheduler, ())
-    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher, kind)
+    return JobDraft(kind, request, arguments)
 
 
 def _check_options(wish: JobOptions) -> None:
@@ -125,23 +124,26 @@ def words_of(settings: Settings) -> list[str]:
     for name, value in settings.items():
         if value is False:
             continue
-        listed = value if isinstance(value, list) else [] if value is True else [value]
-        words += [f"--{name}", *map(str, listed)]
+        words.append(f"--{name}")
+        if isinstance(value, list):
+            words += map(str, value)
+        elif value is not True:
+            words.append(str(value))
     return words
 
 
-def _check_module(name: str) -> None:
+def _check_module(name: str, *, checks_imports: bool) -> None:
     if not all(part.isidentifier() for part in name.split(".")) or name.endswith(SCRIPT):
         remedy = "pass a dotted name such as package.train, or a script without -m"
         raise ConfigError(f"{name!r} is not the name of a module", option="-m", remedy=remedy)
-    if not find_script_code(name, is_module=True):
+    if checks_imports and not find_script_code(name, is_module=True):
         logger.info(
             f"this Python ({sys.executable}) has no module {name}: the job ends at once, unless "
             "cluster.setup provides it"
         )
 
 
-def check_program(path: str) -> None:
+def check_program(path: str, *, checks_imports: bool = True) -> None:
     """Check a script's syntax, and warn about imports that are not installed.
 
     Raises:
@@ -163,7 +165,8 @@ def check_program(path: str) -> None:
     folder = Path(path).absolute().parent
     names = dict.fromkeys(_imported(tree))
     local = [name for name in names if PathFinder.find_spec(name, [str(folder)])]
-    if missing := [name for name in names if not _is_installed(name) and name not in local]:
+    missing = [name for name in names if not _is_installed(name) and name not in local]
+    if missing and checks_imports:
         logger.info(
             f"{path} imports {', '.join(missing)}, which this Python ({sys.executable}) does not "
             "have: the job ends at once, unless cluster.setup gives it another one"

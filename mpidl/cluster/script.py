@@ -12,15 +12,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from mpidl.cluster.launching import (
+from mpidl.cluster.schedulers import JobRequest, Scheduler
+from mpidl.cluster.schedulers.base import INSTALL_OUTSIDE
+from mpidl.cluster.shell import (
+    RankProgram,
+    find_embedded_container,
+    is_custom_launcher,
     prefers_srun,
-    prepare_setup,
     read_template,
     write_choice,
+    write_container,
     write_launch,
+    write_setup,
 )
-from mpidl.cluster.schedulers import JobRequest, Scheduler
-from mpidl.cluster.schedulers.base import HOUR
 
 JobKind = Literal["train", "program", "batch", "serve"]
 CHAINED = 'echo "$cause; the next job of the chain continues"; exit 0'
@@ -34,10 +38,14 @@ fi
 COMMANDS = {
     "train": """\
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
+options+=(--rank-command=train)
 set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json""",
-    "batch": 'set -- mpidl "$@" --json',
+    "batch": """\
+options+=(--rank-command="$1")
+set -- mpidl "$@" --json""",
     "serve": """\
 # Any free ports, since other jobs may share the node; endpoint.json lists them.
+options+=(--rank-command=serve)
 options+=(--service)
 set -- mpidl serve --http-port 0 --grpc-port 0 "$@\"""",
     "program": """\
@@ -48,21 +56,21 @@ for option in "${launch_options[@]}"; do
     [[ $option != --run-dir=* ]] || run=${option#*=}
 done
 run+=${task:+/task-$task}
-options+=(--run="$run")
+options+=(--rank-command=launch --run="$run")
 set -- python -m mpidl launch "${launch_options[@]}" --run-dir="$run" --job-notes="$notes" -- "$@"
 [ "$launcher" != pals ] || export WORLD_SIZE=${launch[2]} # which HPE's launcher omits""",
 }
 # The ranks' Python may exist only in a container, and that of the login node may not run here.
 PYTHON = """\
-python={}
-"$python" -P -c 'import mpidl, msgspec' 2>/dev/null || python=python"""
-
-# Of the sample scripts
-SETUP = (
-    "# On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).",
-    'source "${MPIDL_VENV:-.venv}/bin/activate"',
-)
-SAMPLE_NOTES = "${MPIDL_JOBS:-$PWD/mpidl-runs/.jobs}/sbatch-$SLURM_JOB_ID"
+python={preferred}
+"$python" -P -c 'import mpidl, msgspec' 2>/dev/null || python=python
+if [ "$python" = python ] && ! python -P -c 'import mpidl, msgspec' 2>/dev/null; then
+    echo "mpidl: error: this node has no Python with mpidl, which must supervise the ranks" >&2
+    echo "  what to do: correct cluster.setup; or {remedy}" >&2
+    exit 1
+fi"""
+# A launcher that runs Python may interpret the words that follow it, instead of executing them.
+_RUNS_PYTHON = re.compile(r"(^|[\s/])python[\d.]*\s|\.py(\s|$)|\s-m\s*$")
 CLEAR_NOTES = """\
 # Job ids can repeat, so files that a first start finds here belong to another job.
 [ -n "${SLURM_RESTART_COUNT:-}" ] || rm -f "$notes".*
@@ -83,6 +91,10 @@ class Script:
         kind: "train", "program" for a Python script, "batch" for inference, or "serve".
         python: The preferred interpreter of the supervisor; empty for the one on PATH.
         notes: A shell word for the path prefix of the job's notes; empty for `path`.
+        reuses_notes: Whether an unrelated job may have had the same `notes`.
+        container: The setting `cluster.container`.
+        expected_python: The job ends if a line of `setup` fails and its Python is another one.
+        prologue: Shell lines that precede `setup`.
     """
 
     path: str
@@ -93,62 +105,117 @@ class Script:
     kind: JobKind = "train"
     python: str = ""
     notes: str = ""
+    reuses_notes: bool = False
+    container: str = ""
+    expected_python: str = ""
+    prologue: Sequence[str] = ()
+
+
+def rank_program(kind: JobKind) -> RankProgram:
+    """Return the first word of the command of a job's ranks."""
+    if kind == "program":
+        return "python"
+    return "mpidl"
 
 
 def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     """Return the text of a job script."""
-    again = scheduler.again(shlex.quote(script.path))
-    if not request.resubmits:  # after other causes, the chain waits for a job that keeps its ID
-        at_limit = f'if [[ $cause = *"time limit"* || $cause = *stopped ]]; then\n    {CHAINED}\nfi'
-        again = f"{at_limit}\n{again}" if scheduler.KEEPS_JOB_ID else CHAINED
-    elif Path(script.path).is_absolute():  # the sample script gets its request from sbatch
-        again += scheduler.replace_job(shlex.quote(script.path))
-    launcher, command = render_launcher(scheduler, request, script.launcher)
-    # Flux signals only ranks that it has started itself
-    uses_scheduler = not script.launcher or scheduler.COMMAND in script.launcher.split()
-    signal = scheduler.SIGNAL if uses_scheduler else Scheduler.SIGNAL
-    options = [f"--notice={request.notice}", f"--signal={shlex.quote(signal)}"]
-    if not scheduler.signals(request):
-        options.append(f"--seconds=$(({request.seconds} - SECONDS))")
-    text = read_template("job.sh")
     pieces = {
-        "@LAUNCHER@": launcher,
+        "@LAUNCHER@": render_launcher(scheduler, request, script, '"$notes"'),
         "@COMMAND@": COMMANDS[script.kind],
-        "@OPTIONS@": "\n    ".join(options),
-        "@PYTHON@": PYTHON.format(shlex.quote(script.python)) if script.python else "python=python",
-        "@LAUNCH@": command,
+        "@OPTIONS@": "\n    ".join(_supervisor_options(scheduler, request, script)),
+        "@PYTHON@": "python=python",
+        "@LAUNCH@": write_launch(script.launcher, script.container),
         "@NOTES@": script.notes or shlex.quote(script.path),
-        "@CLEAR@\n": CLEAR_NOTES if script.notes == SAMPLE_NOTES else "",
-        "@OVER@\n": "" if request.resubmits or script.kind == "train" else OVER,
-        "@AGAIN@": again,
+        "@CLEAR@\n": "",
+        "@OVER@\n": "",
+        "@AGAIN@": _render_requeue(scheduler, request, script.path),
     }
+    if script.python:
+        preferred = shlex.quote(script.python)
+        pieces["@PYTHON@"] = PYTHON.format(preferred=preferred, remedy=INSTALL_OUTSIDE)
+    if script.reuses_notes:
+        pieces["@CLEAR@\n"] = CLEAR_NOTES
+    if not request.resubmits and script.kind != "train":
+        pieces["@OVER@\n"] = OVER
+    may_clear_variables = is_custom_launcher(script.launcher) and not script.container
+    if may_clear_variables and not _RUNS_PYTHON.search(script.launcher):
+        pieces["@COMMAND@"] += f"\ncarry_settings {shlex.quote(script.launcher)}"
+        pieces["@LAUNCH@"] += ' "${carry[@]}"'
+    text = read_template("job.sh")
     # In one pass, because a user's path within a piece may look like a mark
     text = re.sub("|".join(pieces), lambda mark: pieces[mark[0]], text)
     return render_head(scheduler, request, script) + text
 
 
-def render_launcher(scheduler: Scheduler, request: JobRequest, launcher: str) -> tuple[str, str]:
-    """Return the shell lines that choose a job's launcher, and the command that starts its ranks.
+def _render_requeue(scheduler: Scheduler, request: JobRequest, path: str) -> str:
+    """Return the shell lines that follow when the supervisor needs a new allocation."""
+    again = scheduler.again(shlex.quote(path))
+    if request.resubmits:
+        if Path(path).is_absolute():  # the sample script gets its request from sbatch
+            again += scheduler.replace_job(shlex.quote(path))
+        return again
+    if not scheduler.KEEPS_JOB_ID:
+        return CHAINED
+    # After other causes than the time limit, the chain waits for a job that keeps its ID.
+    at_limit = f'if [[ $cause = *"time limit"* || $cause = *stopped ]]; then\n    {CHAINED}\nfi'
+    return f"{at_limit}\n{again}"
+
+
+def _supervisor_options(scheduler: Scheduler, request: JobRequest, script: Script) -> list[str]:
+    """Return options of `mpidl.cluster.allocation`, as shell words."""
+    if script.container:  # its mpidl reads the note, and a signal could unmount its image
+        signal = ":"
+    elif not script.launcher or scheduler.COMMAND in script.launcher.split():
+        signal = scheduler.SIGNAL
+    else:  # Flux signals only ranks that it has started itself
+        signal = Scheduler.SIGNAL
+    options = [f"--notice={request.notice}", f"--signal={shlex.quote(signal)}"]
+    if not scheduler.signals(request):
+        options.append(f"--seconds=$(({request.seconds} - SECONDS))")
+    if script.container or find_embedded_container(script.launcher):
+        options.append("--wrapper=container")
+    elif is_custom_launcher(script.launcher):
+        options.append("--wrapper=launcher")
+    return options
+
+
+def render_launcher(scheduler: Scheduler, request: JobRequest, script: Script, output: str) -> str:
+    """Return the shell lines that check a job's Python or image, and choose its launcher.
 
     Args:
-        launcher: The setting `cluster.launcher`.
+        output: A shell word for a path that the ranks write to.
     """
-    options = " --with-ft ulfm" if request.survives else ""
-    lines = (
-        read_template("launcher.sh"),
-        f'nodes={scheduler.NODES or request.all_nodes} hostfile="{scheduler.HOSTFILE}"',
-        write_choice(scheduler, launcher),
-        *["prefer_srun"] * prefers_srun(scheduler, launcher, survives=request.survives),
-        f"set_launch {scheduler.placement(request)}{options}",
-    )
-    return "\n".join(lines), write_launch(launcher)
+    program = rank_program(script.kind)
+    lines = [read_template("launcher.sh")]
+    if script.container:
+        lines += write_container(script.container)
+        lines += [f"image=$(inspect_image {output})", "check_image"]
+    elif not find_embedded_container(script.launcher):
+        lines.append(f"check_python {program} {shlex.quote(script.expected_python)}")
+    ranks, per_node = scheduler.placement(request).split()
+    nodes = scheduler.NODES or request.all_nodes
+    lines.append(f'ranks={ranks} nodes={nodes} hostfile="{scheduler.HOSTFILE}"')
+    lines.append(write_choice(scheduler, script.launcher))
+    if prefers_srun(scheduler, script.launcher, survives=request.survives):
+        if script.container:
+            lines.append(f"prefer_srun_for_image {program}")
+        else:
+            lines.append("prefer_srun")
+    elif scheduler.LAUNCHER == "flux" and not script.launcher:
+        lines.append(f"adapt_to_flux {program}")
+    lines.append(f"set_launch {ranks} {per_node}")
+    if request.survives:
+        lines[-1] += " --with-ft ulfm"
+    return "\n".join(lines)
 
 
 def render_head(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
     """Return the part of a job script that precedes launching the ranks."""
     blocks = (
         ["#!/bin/bash", *(f"# {line}" for line in script.intro), *scheduler.directives(request)],
-        [*filter(None, [scheduler.PREPARE]), *prepare_setup(script.setup)],
+        [*filter(None, [scheduler.prepare(request)]), *script.prologue],
+        write_setup(script.setup),
         [f"task={scheduler.TASK}", *script.arguments],
     )
     return "\n\n".join("\n".join(block) for block in blocks if block) + "\n"
@@ -166,43 +233,3 @@ def set_arguments(arguments: Sequence[str], tasks: Sequence[Sequence[str]] = ())
         return lines
     cases = [f'    {n}) set -- "$@" {shlex.join(more)} ;;' for n, more in enumerate(tasks)]
     return [*lines, "case $task in", *cases, "esac"]
-
-
-def sample_script(scheduler: Scheduler) -> str:
-    """Return scripts/slurm/train.sbatch, which trains the run given on its command line."""
-    intro = (
-        "Trains as `make train` does, under SLURM. Submit from the project's folder:",
-        "  sbatch scripts/slurm/train.sbatch",
-        "Your own run:",
-        "  sbatch --nodes=4 --ntasks-per-node=2 --cpus-per-task=8 scripts/slurm/train.sbatch \\",
-        "      my-run.toml --set optim.lr=0.2",
-        "Job array, %a stands for the number of the task:",
-        "  sbatch --array=0-3 --output=mpidl-%A_%a.out scripts/slurm/train.sbatch my-run.toml \\",
-        "      --set train.seed=%a",
-        "GPU nodes: --gpus-per-node=N, with as many ranks as GPUs on a node. All ranks must see",
-        "all of them, because CUDA copies between GPUs directly only where one process sees both",
-        "(so not --gpus-per-task).",
-        "`mpidl submit` writes such scripts for your cluster (docs/how-to/clusters.md). This one",
-        "is made from the same text: mpidl/cluster/job.sh.",
-    )
-    arguments = ("[ $# -gt 0 ] || set -- examples/fashion-mnist/cnn.toml",)
-    script = Script("scripts/slurm/train.sbatch", intro, SETUP, arguments, notes=SAMPLE_NOTES)
-    return render(scheduler, JobRequest("mpidl"), script)
-
-
-def sample_server_script(scheduler: Scheduler) -> str:
-    """Return scripts/slurm/serve.sbatch, which serves the models given on its command line."""
-    intro = (
-        "Serves models under SLURM (docs/how-to/serving.md). Submit from the project's folder:",
-        "  sbatch scripts/slurm/serve.sbatch runs/cnn",
-        "  sbatch --nodes=2 --ntasks-per-node=4 scripts/slurm/serve.sbatch models.toml",
-        "Query it from any node that reaches the server's:",
-        "  mpidl query runs/cnn --input x.npy --wait 600",
-        "`mpidl submit serve` writes such scripts for your cluster. This one is made from the same",
-        "text: mpidl/cluster/job.sh.",
-    )
-    usage = "usage: sbatch serve.sbatch RUN, or models.toml"
-    arguments = (f'[ $# -gt 0 ] || {{ echo "{usage}" >&2; exit 2; }}',)
-    path = "scripts/slurm/serve.sbatch"
-    script = Script(path, intro, SETUP, arguments, kind="serve", notes=SAMPLE_NOTES)
-    return render(scheduler, JobRequest("mpidl-serve", seconds=4 * HOUR), script)

@@ -97,6 +97,8 @@ class JobOptions:
         arguments: Arguments of the Python script.
         reads_data: Whether the checks may open the datasets.
         notice: Seconds from the warning signal to the time limit.
+        has_software: Whether this process has the job's packages and sees its files. If not, as
+            outside its image, the checks import and open nothing.
     """
 
     config: str
@@ -115,6 +117,7 @@ class JobOptions:
     arguments: Sequence[str] = ()
     reads_data: bool = True
     notice: int = 0
+    has_software: bool = True
 
 
 @dataclass(frozen=True)
@@ -172,7 +175,11 @@ def wanted_gpus(wish: JobOptions, limits: Partition, work: JobWorkload) -> int |
     """Return the number of GPUs per node to request, or None for all."""
     if wish.gpus is not None:
         return wish.gpus
-    is_usable = work.can_use(limits.gpu_vendor) and not work.find_missing_package(limits.gpu_vendor)
+    if wish.has_software:
+        has_packages = not work.find_missing_package(limits.gpu_vendor)
+    else:  # a center's image has PyTorch for its GPUs, but rarely CuPy
+        has_packages = work.is_module is not False
+    is_usable = work.can_use(limits.gpu_vendor) and has_packages
     unused = work.backend in CPU_BACKENDS or (work.backend == "auto" and not is_usable)
     return 0 if unused else None
 
@@ -182,7 +189,9 @@ def choose_nodes(wish: JobOptions, limits: Partition, work: JobWorkload) -> Part
     gpus = wanted_gpus(wish, limits, work)
     if limits.gpus and gpus == 0 and wish.gpus is None and work.backend == "auto":
         reason = f"only PyTorch modules run on {limits.gpu_vendor} GPUs"
-        if work.can_use(limits.gpu_vendor):
+        if work.can_use(limits.gpu_vendor) and not wish.has_software:
+            reason = "the image may lack CuPy; give --gpus-per-node if it has it"
+        elif work.can_use(limits.gpu_vendor):
             missing = work.find_missing_package(limits.gpu_vendor)
             reason = f"{missing}; give --gpus-per-node if cluster.setup provides it"
         logger.info(f"the job asks for no GPUs, since {reason}")

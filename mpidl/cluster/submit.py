@@ -5,14 +5,22 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from msgspec import structs
 
 from mpidl.backend.select import backend_name
-from mpidl.cluster.checks import check_fault, check_gpus, check_limits, check_run, check_space
+from mpidl.cluster.checks import (
+    check_fault,
+    check_gpus,
+    check_limits,
+    check_run,
+    check_space,
+    lacks_package,
+)
+from mpidl.cluster.environment import JobEnvironment, check_image_sees
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterConfig, ClusterProfile
 from mpidl.cluster.records import (
@@ -25,14 +33,17 @@ from mpidl.cluster.records import (
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import ask
-from mpidl.cluster.script import JobKind, Script, render, set_arguments
+from mpidl.cluster.script import JobKind, Script, rank_program, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
 from mpidl.config import Config, load_config
 from mpidl.config.features import RunFeatures
-from mpidl.config.load import check_inputs
+from mpidl.config.inputs import EXPANDED
+from mpidl.config.load import build_config, check_inputs, override
 from mpidl.environment import BACKEND
-from mpidl.errors import ConfigError, PlatformError
+from mpidl.errors import ConfigError, MpidlError, PlatformError
 from mpidl.fault.injection import parse
+from mpidl.files import read_toml
+from mpidl.files.paths import expand_settings
 from mpidl.launch.identity import note_submitted_code
 from mpidl.launch.settings import RUNS
 from mpidl.log import logger
@@ -41,12 +52,34 @@ from mpidl.storage.settings import check_job_lifetime, site_security
 STATE = ".jobs"  # in the run directory, since the nodes may be unable to write to the home
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
+OUTLINE_SECTIONS = ("defaults", "train", "backend", "fault", "security")
 REFUSED = "correct what it names; 'mpidl submit ... --dry-run' shows the script"
 # A variable, not a setting: checkpoints store the settings, and must stay usable on CPUs.
 REQUIRE_GPUS = (
     "# The job requests GPUs: fail instead of computing on CPUs, unless the run selects 'numpy'.",
     f'[ "${{{BACKEND.name}:-auto}}" != auto ] || export {BACKEND.name}=cupy',
 )
+
+
+@dataclass(frozen=True)
+class JobDraft:
+    """The result of the checks that need a job's own packages, and so may run in its image.
+
+    Attributes:
+        arguments: Shell lines that set the arguments of the ranks' command.
+        outputs: The output folder of a run, or of each of its tasks.
+        run_dir: The --run-dir of a Python script.
+        code: The paths of a Python script and of the user's files that it imports.
+        results: Further paths that the job writes to.
+    """
+
+    kind: JobKind
+    request: JobRequest
+    arguments: list[str]
+    outputs: tuple[str, ...] = ()
+    run_dir: str = ""
+    code: tuple[str, ...] = ()
+    results: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -67,8 +100,8 @@ class PlannedJob:
     code: tuple[str, ...] = ()
 
 
-def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
-    """Validate a run and generate its job script.
+def draft_run(wish: JobOptions, profile: ClusterProfile) -> JobDraft:
+    """Validate a run and size its job.
 
     Raises:
         MpidlError: The job could not start, or would end at once.
@@ -79,19 +112,21 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
             "only Python scripts take arguments after '--', but this is a TOML file", remedy=remedy
         )
     scheduler = find_scheduler(profile.cluster.scheduler)
-    configs = _read_configs(wish)
-    request = plan_request(scheduler, wish, profile, JobWorkload.of(configs[0]), configs)
+    configs, work = _read_work(wish)
+    request = plan_request(scheduler, wish, profile, work, configs)
     check_fault(configs)
     for config in configs:
         features = RunFeatures(config)
         features.check(features.foresee_encryption(request.total, request.all_nodes))
-    launcher = check_job_launcher(scheduler, profile.cluster, survives=request.survives)
-    on_gpus = check_gpus(request, configs)
+    on_gpus = request.gpus > 0 and work.can_use(request.gpu_vendor)
     runs = [*map(_in_task_folder, range(len(configs)), configs)] if wish.sweep else configs
-    largest = max(
-        check_run(config, request.training, on_gpus=on_gpus, reads_data=wish.reads_data)
-        for config in runs
-    )
+    largest = 0
+    if wish.has_software:
+        on_gpus = check_gpus(request, configs)
+        largest = max(
+            check_run(config, request.training, on_gpus=on_gpus, reads_data=wish.reads_data)
+            for config in runs
+        )
     check_space(configs[0], largest, len(configs))
     faults = []
     if wish.simulate is not None:
@@ -106,8 +141,7 @@ def plan_job(wish: JobOptions, profile: ClusterProfile) -> PlannedJob:
     if on_gpus and any(backend_name(config.backend.name) == "auto" for config in configs):
         arguments = [*REQUIRE_GPUS, *arguments]
     outputs = tuple(config.train.output for config in configs)
-    submission = new_submission(wish, scheduler, outputs)
-    return write_job(scheduler, request, submission, arguments, profile.cluster, launcher)
+    return JobDraft("train", request, arguments, outputs)
 
 
 def plan_request(
@@ -125,8 +159,6 @@ def plan_request(
     Raises:
         ConfigError: The request exceeds the limits.
     """
-    if gap := scheduler.find_gap():
-        logger.info(gap)
     name, limits = profile.partition(wish.partition)
     limits = scheduler.usable(limits, profile.cluster.options)
     limits = choose_nodes(wish, limits, work)
@@ -165,26 +197,36 @@ def new_submission(
 
 
 def write_job(
-    scheduler: Scheduler,
-    request: JobRequest,
-    submission: Submission,
-    arguments: Sequence[str],
-    cluster: ClusterConfig,
-    launcher: str,
-    kind: JobKind = "train",
+    wish: JobOptions, cluster: ClusterConfig, environment: JobEnvironment, draft: JobDraft
 ) -> PlannedJob:
-    """Generate the job script. `arguments` are shell lines that set the command's arguments."""
+    """Check that the job can start its ranks, and generate its script.
+
+    Raises:
+        ConfigError: The launcher or the image does not suit the job.
+    """
+    scheduler = find_scheduler(cluster.scheduler)
+    if gap := scheduler.find_gap():
+        logger.info(gap)
+    program = rank_program(draft.kind)
+    launcher = check_job_launcher(scheduler, cluster, environment, draft.request, program)
+    submission = new_submission(wish, scheduler, draft.outputs, draft.run_dir)
+    if environment.can_enter:
+        check_image_sees(cluster, [submission.state, *{*draft.outputs, *draft.results}])
     script = Script(
         submission.script,
         [f"{submission.config!r}, by mpidl submit; the same script continues what has stopped"],
-        [f"cd {shlex.quote(submission.folder)} || exit", *cluster.setup],
-        arguments,
+        cluster.setup,
+        draft.arguments,
         cluster.launcher,
-        kind,
+        draft.kind,
         sys.executable,
         shlex.quote(submission.state),
+        container=cluster.container,
+        expected_python=environment.expected_python,
+        prologue=[f"cd {shlex.quote(submission.folder)} || exit"],
     )
-    return PlannedJob(scheduler, request, submission, render(scheduler, request, script), launcher)
+    text = render(scheduler, draft.request, script)
+    return PlannedJob(scheduler, draft.request, submission, text, launcher, draft.code)
 
 
 def _in_task_folder(task: int, config: Config) -> Config:
@@ -198,23 +240,51 @@ def _set(texts: Sequence[str]) -> list[str]:
     return [word for text in texts for word in ("--set", text)]
 
 
-def _read_configs(wish: JobOptions) -> list[Config]:
+def _read_work(wish: JobOptions) -> tuple[list[Config], JobWorkload]:
+    """Return each task's configuration, and the properties that size the job."""
+    try:
+        configs = _read_configs(wish, _read_config)
+        return configs, JobWorkload.of(configs[0])
+    except MpidlError as error:
+        # Loading a configuration imports the user's code, which may exist only in the image.
+        if wish.has_software or not (lacks_package(error) or error.setting == "model.weights"):
+            raise
+    configs = _read_configs(wish, _read_outline)
+    return configs, replace(JobWorkload.of(configs[0]), is_module=None)
+
+
+def _read_outline(wish: JobOptions, texts: Sequence[str]) -> Config:
+    """Load only the settings that the batch script depends on, none of which names code."""
+    tree = read_toml(Path(wish.config))
+    for text in texts:
+        override(tree, text)
+    outline = {name: tree[name] for name in OUTLINE_SECTIONS if name in tree}
+    if isinstance(train := outline.get("train"), dict):
+        outline["train"] = {key: train[key] for key in ("output", "global_batch") if key in train}
+    outline["data"] = {"train": "."}  # required, but never opened
+    return build_config(expand_settings(outline, EXPANDED), wish.config)
+
+
+def _read_configs(
+    wish: JobOptions, read: Callable[[JobOptions, Sequence[str]], Config]
+) -> list[Config]:
     """Load each task's configuration, replacing %a with its index as the job script does."""
     if not wish.sweep:
-        return [_read_config(wish.config, wish.overrides)]
+        return [read(wish, wish.overrides)]
     configs = []
     for task, settings in enumerate(wish.sweep):
         assignments = [
             text.replace("%a", str(task)) for text in (*wish.overrides, *overrides(settings))
         ]
-        configs.append(_read_config(wish.config, assignments))
+        configs.append(read(wish, assignments))
     return configs
 
 
-def _read_config(path: str, texts: Sequence[str]) -> Config:
+def _read_config(wish: JobOptions, texts: Sequence[str]) -> Config:
     """Load a configuration and check that its inputs exist."""
-    config = load_config(path, texts, note=logger.info)
-    check_inputs(config, path)
+    config = load_config(wish.config, texts, note=logger.info)
+    if wish.has_software:
+        check_inputs(config, wish.config)
     return config
 
 

@@ -170,6 +170,8 @@ T = TypeVar("T")
 HEAD_START = 2.0  # seconds to wait for all ranks to exit after an error that all of them raised
 # One per process, as MPI itself: it can be initialized once, and the except hook needs to find it.
 _context: Context | None = None
+# Called once on rank 0 with the numbers of ranks and nodes, as soon as MPI has connected them
+start_checks: list[Callable[[int, int], None]] = []
 
 
 @with_former_names
@@ -457,6 +459,8 @@ def _make_context(comm: MPITypes.Intracomm | None, timeout: float | None = None)
         thread_level=MPI.Query_thread(),
     )
     node_comm.Free()
+    while start_checks and comm is None and context.is_root:
+        start_checks.pop()(context.size, context.nodes)
     return context
 
 

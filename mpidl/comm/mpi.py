@@ -350,12 +350,12 @@ def _run_hooks() -> None:
 
 
 def _finalize_at_exit() -> None:
-    """Finalize MPI at exit. Under srun, ignore SIGTERM to preserve this rank's exit status.
+    """Finalize MPI at exit. Under srun or Flux, ignore SIGTERM to keep this rank's exit status.
 
     When one rank exits with an error status, srun sends SIGTERM to the others and reports the
     highest status. A job that has stopped for its time limit would then look killed.
     """
     _run_hooks()  # first, so that SIGTERM can still end a hook that waits for other ranks
-    if "SLURM_STEP_NUM_TASKS" in os.environ:
+    if {"SLURM_STEP_NUM_TASKS", "FLUX_JOB_SIZE"} & os.environ.keys():
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     finalize()

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from mpidl.comm.vendor import MpiVersion
 from mpidl.doctor.finding import Finding
+from mpidl.environment import current_image
 
 PAGE = "docs/how-to/hpc-centers.md"
 SLINGSHOT = Path("/sys/class/cxi")
@@ -32,8 +33,8 @@ def check_site(library: MpiVersion, loaded: Sequence[str]) -> list[Finding]:
     findings = [*_check_modules(loaded), *_check_slingshot()]
     if library.name == "Cray MPICH":
         findings += _check_cray(library, loaded)
-    if image := os.environ.get("APPTAINER_CONTAINER") or os.environ.get("SINGULARITY_CONTAINER"):
-        advice = f"start ranks with the host's launcher, and bind the host's MPI into it ({PAGE})"
+    if image := current_image():
+        advice = "a fast network may need the host's MPI in the image (docs/how-to/containers.md)"
         findings.append(Finding("container", image, "note", advice))
     return findings
 

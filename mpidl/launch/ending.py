@@ -46,11 +46,16 @@ class JobEnding(msgspec.Struct, frozen=True):
 
 def claim(path: Path, ending: JobEnding) -> bool:
     """Store `ending` unless another rank was first; return whether this rank must report it."""
-    partial = path.with_name(f"{path.name}.{ending.rank}-{os.urandom(4).hex()}")
+    return claim_file(path, msgspec.json.encode(add_version(ending)))
+
+
+def claim_file(path: Path, content: bytes) -> bool:
+    """Create a complete file; return False only if another process has created it first."""
+    partial = path.with_name(f"{path.name}.{os.urandom(8).hex()}")
     try:
-        partial.write_bytes(msgspec.json.encode(add_version(ending)))
+        partial.write_bytes(content)
         return publish_new(partial, path)
-    except OSError:  # several messages are better than none
+    except OSError:  # several winners are better than none
         return True
     finally:
         with suppress(OSError):
@@ -67,15 +72,20 @@ def read_job_ending(job: Path) -> JobEnding | None:
 
 def read_ending(run: Path) -> JobEnding | None:
     """Return why the latest job of a run has ended early, or None if no rank has reported it."""
-    jobs = flight.jobs(run)
-    return read_job_ending(jobs[-1]) if jobs else None
+    if jobs := flight.jobs(run):
+        return read_job_ending(jobs[-1])
+    return None
 
 
 def exit_status(error: BaseException) -> int:
     """Return the status with which Python exits after an uncaught exception."""
-    if isinstance(error, SystemExit):
-        return error.code & 0xFF if isinstance(error.code, int) else int(error.code is not None)
-    return 130 if isinstance(error, KeyboardInterrupt) else 1
+    if isinstance(error, KeyboardInterrupt):
+        return 130
+    if not isinstance(error, SystemExit):
+        return 1
+    if isinstance(error.code, int):
+        return error.code & 0xFF
+    return int(error.code is not None)
 
 
 def format_failure(error: BaseException) -> str:

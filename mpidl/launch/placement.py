@@ -29,6 +29,7 @@ from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.steps import after_import
 from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.supervisor.request import SupervisedRank
 from mpidl.log import logger
 
 
@@ -87,7 +88,11 @@ def place_rank(settings: ScriptLaunch) -> tuple[int, JobPlan]:
     if settings.notes:
         os.environ[SAVED.name] = f"{settings.notes}.saved"
     name = settings.job_name or name_job(repr(_without_address(settings)))
-    parent, decide = Path(settings.run_dir or RUNS).absolute(), partial(_decide, settings)
+    supervised = SupervisedRank.find(JobNotes(settings.notes), "launch")
+    if supervised is not None:
+        supervised.watch_warning()
+    parent = Path(settings.run_dir or RUNS).absolute()
+    decide = partial(_decide, settings, supervised)
     answer = meet(parent, name, rank, size, decide, partial(_agree_with_root, rank))
     plan = JobPlan.decode(answer)
     if plan.has_failed:
@@ -130,8 +135,12 @@ def _world_size() -> int:
     raise ConfigError("PALS does not publish the size of the job", remedy=remedy, agreed=True)
 
 
-def _decide(settings: ScriptLaunch, hosts: Sequence[str]) -> bytes:
+def _decide(
+    settings: ScriptLaunch, supervised: SupervisedRank | None, hosts: Sequence[str]
+) -> bytes:
     try:
+        if supervised is not None:
+            supervised.check_job(len(hosts), len(set(hosts)))
         return msgspec.json.encode(_plan_job(settings, hosts))
     except MpidlError as error:
         logger.error(str(error))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import shlex
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.cluster.environment import check_job_environment
 from mpidl.cluster.jobs import read_reason
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.probe.advice import advise_cluster, check_file_system
@@ -21,6 +23,7 @@ from mpidl.cluster.records import new_script_path
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
 from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, ask, clock
 from mpidl.cluster.script import Script, render_head, render_launcher
+from mpidl.cluster.shell import write_launch
 from mpidl.doctor.finding import Finding
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
 from mpidl.files import sharedfs
@@ -70,15 +73,36 @@ def _partition(name: str, partition: Partition) -> Finding:
     return Finding(f"partition {name}", f"{known}{' (default)' if partition.default else ''}")
 
 
-def _launcher(scheduler: Scheduler, profile: ClusterProfile) -> Finding:
-    """Report the program that starts the ranks of jobs, and whether it can."""
+def _check_start(scheduler: Scheduler, profile: ClusterProfile, nodes: int) -> list[Finding]:
+    """Report the Python of jobs, and last the program that starts their ranks, if it can."""
+    findings = []
     notes: list[str] = []
+    request = JobRequest("mpidl-doctor", nodes=nodes or 2)
     try:
         with route_notes(notes.append):
-            program = check_job_launcher(scheduler, profile.cluster)
+            environment = check_job_environment(scheduler, profile.cluster)
+            remarks = [*environment.warnings, *notes]
+            findings.append(_remark("Python of jobs", environment.python, remarks))
+            notes.clear()
+            program = check_job_launcher(scheduler, profile.cluster, environment, request)
     except ConfigError as error:
-        return Finding("launcher", f"{error.what} ({error.setting})", "problem", error.remedy)
-    return Finding("launcher", program or "unknown", "note" if notes else "ok", "; ".join(notes))
+        value = f"{error.what} ({error.setting})"
+        return [*findings, Finding("launcher", value, "problem", error.remedy)]
+    return [*findings, _remark("launcher", program, notes)]
+
+
+def _remark(name: str, value: str, notes: list[str]) -> Finding:
+    return Finding(name, value or "unknown", "note" if notes else "ok", "; ".join(notes))
+
+
+def _find_failed_setup(log: Path) -> list[Finding]:
+    """Report the lines of `cluster.setup` that have failed in the probe job."""
+    failures = []
+    with suppress(OSError):
+        text = sharedfs.read_current(log).decode(errors="replace")
+        failures = re.findall(r"cluster\.setup has failed: (.*)", text)
+    advice = "correct this line of cluster.setup, which fails on compute nodes"
+    return [Finding("setup of jobs", failure, "note", advice) for failure in failures]
 
 
 def _modules() -> Finding:
@@ -128,13 +152,14 @@ def examine_cluster(
 ) -> tuple[list[Finding], ClusterProfile]:
     """Check the login node and compute nodes; return the findings and the updated profile."""
     scheduler = find_scheduler(profile.cluster.scheduler)
-    launcher = _launcher(scheduler, profile)
-    findings = [*check_login(scheduler, profile.partitions), launcher]
+    start = _check_start(scheduler, profile, order.nodes)
+    findings = [*check_login(scheduler, profile.partitions), *start]
     reason = "jobs cannot start" if order.nodes else "--nodes 0"
     skipped = Finding("compute nodes", f"not examined ({reason})")
-    if order.nodes and launcher.state != "problem":
+    if order.nodes and start[-1].state != "problem":
         try:
-            report = _run_job(scheduler, profile, order)
+            report, failures = _run_job(scheduler, profile, order)
+            findings += failures
             return [*findings, *advise_cluster(report)], add_measured(
                 profile, order.partition, report
             )
@@ -160,8 +185,10 @@ def add_measured(profile: ClusterProfile, partition: str, report: Report) -> Clu
     return replace(profile, partitions=profile.partitions | {name: measured})
 
 
-def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions) -> Report:
-    """Submit the job that probes the compute nodes, and wait for its report.
+def _run_job(
+    scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions
+) -> tuple[Report, list[Finding]]:
+    """Submit the job that probes the compute nodes, and return its report and failed setup lines.
 
     Raises:
         PlatformError: The job is rejected, fails or stays queued for too long.
@@ -182,15 +209,21 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
         account=order.account or profile.cluster.account,
         options=profile.cluster.options,
     )
-    choice, launch = render_launcher(scheduler, request, profile.cluster.launcher)
     mark = Path(order.data) / f".{script.stem}"
+    prologue = [f"exec >{shlex.quote(str(log))} 2>&1"]
+    cluster = profile.cluster
+    if cluster.container:  # its path may be relative, and it may not see the home directory
+        prologue.append(f"cd {shlex.quote(str(Path.cwd()))} || exit")
+        report = Path(f".{report.name}").absolute()
     words = [str(report), order.data, *_create_marker(mark)]
     command = shlex.join(["python", "-m", "mpidl.cluster.probe.job", *words])
-    setup = (f"exec >{shlex.quote(str(log))} 2>&1", *profile.cluster.setup)
-    intro, lines = ["mpidl doctor --cluster"], [choice, f"{launch} {command}"]
-    head = Script(str(script), intro, setup, lines, profile.cluster.launcher)
+    intro = ["mpidl doctor --cluster"]
+    head = Script(str(script), intro, cluster.setup, [], cluster.launcher)
+    head = dataclasses.replace(head, container=cluster.container, prologue=prologue)
+    choice = render_launcher(scheduler, request, head, shlex.quote(order.data))
+    launch = write_launch(cluster.launcher, cluster.container)
     script.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    script.write_text(render_head(scheduler, request, head))
+    script.write_text(f"{render_head(scheduler, request, head)}{choice}\n{launch} {command}\n")
     source = str(script) if scheduler.READS else ""
     try:
         output = ask(scheduler.submit(str(script)), source, script.parent, remedy=REFUSED)
@@ -199,11 +232,11 @@ def _run_job(scheduler: Scheduler, profile: ClusterProfile, order: ProbeOptions)
             f"job {job} examines {order.nodes} node(s); waiting for at most {order.wait:.0f} s"
         )
         _wait(scheduler, job, report, order.wait)
-        result = _read(report, log, job)
+        result = _read(report, log, job), _find_failed_setup(log)
     finally:
         for path in (mark, script):
             path.unlink(missing_ok=True)
-    for path in (report, log, script.parent / scheduler.log(request.name, job)):
+    for path in (report, log, scheduler.find_log(script.parent, request.name, job)):
         path.unlink(missing_ok=True)
     return result
 

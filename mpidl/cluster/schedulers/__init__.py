@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shutil
 
-from mpidl.cluster.schedulers.base import BY_HAND, JobRequest, Scheduler
+from mpidl.cluster.schedulers.base import BY_HAND, INSTALL_OUTSIDE, JobRequest, Scheduler
+from mpidl.environment import current_image
 from mpidl.errors import PlatformError
 from mpidl.registry import Registry
 
@@ -38,7 +39,7 @@ def find_scheduler(name: str = "") -> Scheduler:
     """
     if name:
         return SCHEDULERS[name]()
-    for known in SCHEDULERS:
+    for known in sorted(SCHEDULERS, key=lambda known: not SCHEDULERS[known].hides_others()):
         if shutil.which(SCHEDULERS[known].COMMAND):
             scheduler = SCHEDULERS[known]()
             scheduler.check()
@@ -46,6 +47,9 @@ def find_scheduler(name: str = "") -> Scheduler:
     for command, system in UNKNOWN.items():
         if shutil.which(command):
             raise PlatformError(f"{system} ({command}) is not supported", remedy=BY_HAND)
+    if current_image():
+        what = f"the batch system's commands are not available in the image {current_image()}"
+        raise PlatformError(what, remedy=f"{INSTALL_OUTSIDE} (docs/how-to/containers.md)")
     commands = ", ".join(SCHEDULERS[known].COMMAND for known in SCHEDULERS)
     raise PlatformError(
         f"there is no batch system here: none of {commands} is on the PATH",

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -24,6 +26,7 @@ BY_HAND = (
     "write a job script that runs mpirun -n N mpidl train RUN.toml --auto-resume; only "
     "'mpidl submit', 'jobs' and 'doctor --cluster' need a supported batch system"
 )
+INSTALL_OUTSIDE = "install mpidl outside the image too, and set cluster.container"
 Phase = Literal["waiting", "running", "done", "failed", "canceled", "time limit", "unknown"]
 
 
@@ -263,6 +266,19 @@ class Scheduler(ABC):
     def check(self) -> None:
         """Raise PlatformError if the submit command on the PATH belongs to another scheduler."""
 
+    @classmethod
+    def hides_others(cls) -> bool:
+        """Return whether this scheduler is in charge even if another one is on the PATH."""
+        return False
+
+    def prepare(self, request: JobRequest) -> str:
+        """Return the shell lines that run first in a job."""
+        return self.PREPARE
+
+    def find_log(self, folder: Path, name: str, job: str, task: str = "") -> Path:
+        """Return the path of the log of a job that was submitted from `folder`."""
+        return folder / self.log(name, job, task)
+
     def signals(self, request: JobRequest) -> bool:
         """Return whether the scheduler sends the job a signal shortly before its time limit.
 
@@ -383,6 +399,17 @@ def answer(
             f"{command[0]} does not answer within {ANSWER_SECONDS} s",
             remedy="the batch system is busy or down: try again later",
         ) from error
+
+
+def query_scheduler(command: list[str], timeout: float) -> str:
+    """Return the output of a command within a job, or "" if it fails."""
+    environment = os.environ | {"SLURM_TIME_FORMAT": "%s"}
+    with suppress(OSError, subprocess.TimeoutExpired):
+        done = subprocess.run(
+            command, env=environment, capture_output=True, timeout=max(timeout, 2), check=False
+        )
+        return done.stdout.decode(errors="replace")
+    return ""
 
 
 def parse_count(value: object) -> int:

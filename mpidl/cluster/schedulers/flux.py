@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
 from mpidl.cluster.schedulers.base import (
+    AllocationState,
     Gap,
     JobRequest,
     JobState,
@@ -17,6 +21,8 @@ from mpidl.cluster.schedulers.base import (
     Phase,
     Scheduler,
     ask,
+    parse_count,
+    query_scheduler,
 )
 from mpidl.errors import PlatformError
 from mpidl.files.decoding import decode_json
@@ -30,6 +36,7 @@ PHASES: dict[str, Phase] = {
     "TIMEOUT": "time limit",
 }
 QUEUES = "{queuem}|{limits.timelimit}|{limits.max.nnodes}"
+BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "": 1}
 
 
@@ -76,6 +83,33 @@ class Flux(Scheduler):
         ),
     )
 
+    @classmethod
+    def hides_others(cls) -> bool:
+        """Return whether this shell is in a Flux instance, or sbatch is a wrapper of Flux."""
+        if os.environ.get("FLUX_URI"):
+            return True
+        with suppress(OSError), open(shutil.which("sbatch") or "", "rb") as file:
+            text = file.read(1 << 16)
+            return text.startswith(b"#!") and re.search(rb"\bflux\s", text) is not None
+        return False
+
+    def inspect_allocation(self, timeout: float) -> AllocationState:
+        """Query the remaining time, which has been running since before the batch script began."""
+        if "FLUX_URI" not in os.environ:
+            return AllocationState()
+        seconds = query_scheduler(["flux", "job", "timeleft"], timeout)
+        return AllocationState(remaining=parse_count(seconds))
+
+    def split(self, job: str) -> tuple[str, str]:
+        """Split an ID, and convert it to decimal. Its usual spelling depends on the locale."""
+        number, task = super().split(job)
+        return _decimal_id(number), task
+
+    def find_log(self, folder: Path, name: str, job: str, task: str = "") -> Path:
+        """Try both spellings of the ID, since Flux may have another locale than this shell."""
+        paths = [folder / self.log(name, first + job[1:]) for first in (job[:1], "ƒ", "f")]
+        return next(filter(Path.exists, paths), paths[0])
+
     def directives(self, request: JobRequest) -> list[str]:
         """Request whole nodes, so that mpidl can partition their cores."""
         options = [
@@ -111,6 +145,7 @@ class Flux(Scheduler):
 
     def states(self, jobs: Sequence[str]) -> dict[str, JobState]:
         states = {}
+        spellings = {_decimal_id(job): job for job in jobs}
         command = ["flux", "jobs", "-a", "-n", "-o", "{id}|{state}|{result}|{returncode}", *jobs]
         for line in ask(command, absent="(?i)unknown|no such").splitlines():
             job, state, result, code = (*line.strip().split("|"), *[""] * 4)[:4]
@@ -118,7 +153,9 @@ class Flux(Scheduler):
                 continue
             phase = PHASES.get(result or state, "waiting" if not result else "unknown")
             extra = f", exit status {code}" if code.isdigit() else ""
-            states[job] = JobState(phase, f"{result or state}{extra}")
+            states[spellings.get(_decimal_id(job), job)] = JobState(
+                phase, f"{result or state}{extra}"
+            )
         return states
 
     def partitions(self) -> dict[str, Partition]:
@@ -131,6 +168,18 @@ class Flux(Scheduler):
                 queue = Partition(nodes=most, seconds=duration(limit), default=default)
                 queues[plain] = queue.with_nodes(_count_nodes(plain))
         return queues
+
+
+def _decimal_id(job: str) -> str:
+    """Convert a job ID from F58 or hexadecimal (Flux RFC 19); return other text unchanged."""
+    if re.fullmatch(f"[ƒf][{BASE58}]{{1,11}}", job):
+        number = 0
+        for digit in job[1:]:
+            number = number * len(BASE58) + BASE58.index(digit)
+        return str(number)
+    if re.fullmatch(r"0x[0-9a-f]{1,16}|[0-9a-f]{4}(\.[0-9a-f]{4}){3}", job):
+        return str(int(job.replace(".", ""), 16))
+    return job
 
 
 def _count_nodes(queue: str) -> Counter[tuple[int, int]]:

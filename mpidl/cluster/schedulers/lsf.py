@@ -77,6 +77,14 @@ class Lsf(Scheduler):
         ]
         return [f"#BSUB {option}" for option in options]
 
+    def prepare(self, request: JobRequest) -> str:
+        """Also write the log directly, because LSF discards the output of a requeued run."""
+        if any(re.search(r"(^|\s)-[oe]o?\s", option) for option in request.options):
+            return self.PREPARE
+        log = self.log(request.name, task="*" if request.array else "")
+        log = log.replace("%J", "${LSB_JOBID}").replace("%I", "${LSB_JOBINDEX}")
+        return f'{self.PREPARE}\n[ -z "${{LSB_JOBID:-}}" ] || exec >>"{log}" 2>&1'
+
     def log(self, name: str, job: str = "", task: str = "") -> str:
         if not job:
             job, index = "%J", "%I"

@@ -88,9 +88,12 @@ class Pbs(Scheduler):
             *([f"-A {request.account}"] if request.account else []),
             "-j oe",
             "-r y",
-            *request.options,
+            "-V",  # the job inherits the variables with which it was checked
         ]
-        return [f"#PBS {option}" for option in options]
+        chooses_output = any(re.match(r"\s*-k", option) for option in request.options)
+        if not (chooses_output or self.find_gap()):
+            options.append("-k doe")  # otherwise the log appears only when the job has ended
+        return [f"#PBS {option}" for option in (*options, *request.options)]
 
     def log(self, name: str, job: str = "", task: str = "") -> str:
         """Return the name that PBS gives the log file of a job, or of one task of a job array."""
@@ -101,6 +104,8 @@ class Pbs(Scheduler):
         """Return shell lines that submit a new job, since only PBS operators can requeue a job."""
         return (
             'echo "$cause: submitting a job that continues"\n'
+            "# The new job inherits this one's variables, but not its GPUs.\n"
+            "unset CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES\n"
             f'number=$(qsub -v MPIDL_TASK="$task" {script}) &&\n'
             '    echo "$number $task" >>"$state.jobs" && exit 0\n'
             f'echo "PBS refuses: on a login node, qsub -v MPIDL_TASK=$task {script}" >&2'

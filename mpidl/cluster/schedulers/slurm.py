@@ -6,7 +6,6 @@ import dataclasses
 import getpass
 import os
 import re
-import subprocess
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -27,6 +26,7 @@ from mpidl.cluster.schedulers.base import (
     clock,
     parse_clock,
     parse_count,
+    query_scheduler,
 )
 from mpidl.errors import PlatformError
 
@@ -122,7 +122,9 @@ class Slurm(Scheduler):
         line = _show_this_job(timeout)
         state = parse_allocation(line, time.time())
         if state.grace == 0:
-            wait = re.search(r"KillWait *= *(\d+)", _query(["scontrol", "show", "config"], timeout))
+            wait = re.search(
+                r"KillWait *= *(\d+)", query_scheduler(["scontrol", "show", "config"], timeout)
+            )
             return dataclasses.replace(state, kill_wait=int(wait[1]) if wait else 0)
         end = parse_count(_parse_fields(line)["EndTime"])
         return dataclasses.replace(state, remaining=max(end - time.time(), 0))
@@ -130,7 +132,7 @@ class Slurm(Scheduler):
     def exclude_node(self, node: str) -> str:
         job = _parse_fields(_show_this_job(QUERY_SECONDS).replace("(null)", ""))
         listing = ["sinfo", "-h", "-N", "-p", job["Partition"], "-o", "%N"]
-        nodes = set(_query(listing, QUERY_SECONDS).split())
+        nodes = set(query_scheduler(listing, QUERY_SECONDS).split())
         excluded = ",".join(filter(None, (job["ExcNodeList"], node)))
         if node not in nodes or node in _expand_nodes(job["ReqNodeList"]):
             return ""
@@ -237,26 +239,19 @@ class Slurm(Scheduler):
         return {name: limits.with_nodes(kinds[name]) for name, limits in partitions.items()}
 
 
-def _query(command: list[str], timeout: float) -> str:
-    """Return the output of a command within a job, or "" if it fails."""
-    environment = os.environ | {"SLURM_TIME_FORMAT": "%s"}
-    with suppress(OSError, subprocess.TimeoutExpired):
-        done = subprocess.run(
-            command, env=environment, capture_output=True, timeout=max(timeout, 2), check=False
-        )
-        return done.stdout.decode(errors="replace")
-    return ""
-
-
 def _show_this_job(timeout: float) -> str:
     job = os.environ.get("SLURM_JOB_ID", "")
-    lines = _query(["scontrol", "--oneliner", "show", "job", job], timeout).splitlines()
+    lines = query_scheduler(["scontrol", "--oneliner", "show", "job", job], timeout).splitlines()
     # The ID of one task of an array also names the whole array.
     return next((line for line in lines if line.startswith(f"JobId={job} ")), "")
 
 
 def _expand_nodes(nodes: str) -> list[str]:
-    return _query(["scontrol", "show", "hostnames", nodes], QUERY_SECONDS).split() if nodes else []
+    return (
+        query_scheduler(["scontrol", "show", "hostnames", nodes], QUERY_SECONDS).split()
+        if nodes
+        else []
+    )
 
 
 def _parse_fields(line: str) -> defaultdict[str, str]:

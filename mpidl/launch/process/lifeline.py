@@ -1,9 +1,11 @@
 """Ties the ranks on a machine to their launcher, even if mpirun stands between them.
 
 Each rank connects to the launcher's socket, and receives the launcher's standard streams and the
-read ends of two pipes. When the launcher closes the first or dies, the kernel kills the rank's
-process group. That needs no thread, so it also works for a rank that hangs or is stopped. The
-second pipe shows the launcher that the rank or a child of it is alive.
+read ends of two pipes, which carry no data:
+
+* The kill pipe. When the launcher closes it or dies, the kernel kills the rank's process group.
+  That needs no thread, so it also works for a rank that hangs or is stopped.
+* The liveness pipe. While it is open, the launcher knows that the rank or a child of it is alive.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from itertools import chain
 from pathlib import Path
 
 from mpidl.compat import differences
+from mpidl.launch.supervisor.loop import shell_status
 
 # Blocked in mpirun, which would kill the ranks if a batch system signals all processes of the job
 BLOCKED = (signal.SIGTERM, signal.SIGUSR1)
@@ -30,6 +33,9 @@ _CREDENTIALS = struct.Struct("iII")  # process, user and group
 
 class Lifelines:
     """The launcher's ends of the connections.
+
+    `accept` arms the kill pipe of one rank. `close` fires all armed pipes, so call `release` first
+    if the ranks have ended well.
 
     Attributes:
         address: The name of the socket, in Linux's abstract namespace.
@@ -41,13 +47,13 @@ class Lifelines:
         self._server = socket.socket(socket.AF_UNIX)
         self._server.bind(f"\0{self.address}")
         self._server.listen(socket.SOMAXCONN)
-        self._pipes: dict[int, int] = {}  # the write end of the second pipe of each process
-        self._triggers: list[tuple[int, int]] = []  # both ends of each first pipe
+        self._liveness_pipes: dict[int, int] = {}  # the write end, by process id
+        self._kill_pipes: list[tuple[int, int]] = []  # the read and write ends
 
     @property
     def count(self) -> int:
         """The number of ranks that have connected."""
-        return len(self._pipes)
+        return len(self._liveness_pipes)
 
     def accept(self, seconds: float) -> None:
         """Wait up to `seconds` for a rank, and send it its descriptors."""
@@ -57,10 +63,12 @@ class Lifelines:
             process, user, _ = _CREDENTIALS.unpack(peer)
             if user != os.geteuid():
                 return
-            reader, self._pipes[process] = os.pipe()
-            self._triggers.append(os.pipe())
+            reader, self._liveness_pipes[process] = os.pipe()
+            self._kill_pipes.append(os.pipe())
             try:
-                socket.send_fds(connection, [b"."], [*self._streams, self._triggers[-1][0], reader])
+                socket.send_fds(
+                    connection, [b"."], [*self._streams, self._kill_pipes[-1][0], reader]
+                )
             finally:
                 os.close(reader)
 
@@ -69,31 +77,41 @@ class Lifelines:
         is_shared = shares_terminal()
         if is_shared and number == signal.SIGINT and _foreground_group() == os.getpgrp():
             return  # the terminal has sent it
-        kill = os.killpg if number in (signal.SIGINT, signal.SIGKILL) and not is_shared else os.kill
-        for process, pipe in self._pipes.items():
+        kill = os.kill
+        if number in (signal.SIGINT, signal.SIGKILL) and not is_shared:
+            kill = os.killpg
+        for process, pipe in self._liveness_pipes.items():
             if not _is_broken(pipe):  # otherwise the id may belong to another process by now
                 with suppress(ProcessLookupError):
                     kill(process, number)
 
     def has_handler(self, number: int) -> bool:
         """Return whether a running rank catches a signal."""
-        for process in self._pipes:
-            with suppress(OSError, LookupError):
-                status = Path(f"/proc/{process}/status").read_bytes()
-                if int(status.partition(b"SigCgt:")[2].split()[0], 16) >> (number - 1) & 1:
-                    return True
-        return False
+        return any(catches_signal(process, number) for process in self._liveness_pipes)
 
     def release(self) -> None:
         """Let the background commands of the ranks outlive the launcher."""
-        for reader, _ in self._triggers:
+        # The rank shares this open file, so clearing O_ASYNC here disarms its SIGKILL.
+        for reader, _ in self._kill_pipes:
             fcntl.fcntl(reader, fcntl.F_SETFL, 0)
 
     def close(self) -> None:
         """Close all connections, which kills the remaining ranks."""
         self._server.close()
-        for descriptor in (*chain(*self._triggers), *self._pipes.values(), *self._streams):
+        for descriptor in (
+            *chain(*self._kill_pipes),
+            *self._liveness_pipes.values(),
+            *self._streams,
+        ):
             os.close(descriptor)
+
+
+def catches_signal(process: int, number: int) -> bool:
+    """Return whether a process has a handler for a signal; False if it has ended."""
+    with suppress(OSError, LookupError):
+        status = Path(f"/proc/{process}/status").read_bytes()
+        return bool(int(status.partition(b"SigCgt:")[2].split()[0], 16) >> (number - 1) & 1)
+    return False
 
 
 def shares_terminal() -> bool:
@@ -133,11 +151,15 @@ def attach_to_launcher(address: str) -> None:
         descriptors = socket.recv_fds(connection, 1, 5)[1]
     if not descriptors:
         sys.exit(1)
-    *streams, pipe, _ = descriptors
-    fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid() if is_shared else -os.getpid())
-    fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
-    if _is_broken(pipe):
+    *streams, kill_pipe, _liveness_pipe = descriptors
+    target = -os.getpid()  # the process group
+    if is_shared:
+        target = os.getpid()
+    fcntl.fcntl(kill_pipe, fcntl.F_SETOWN, target)
+    fcntl.fcntl(kill_pipe, fcntl.F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(kill_pipe, fcntl.F_SETFL, os.O_ASYNC)
+    # Test only after arming: a launcher that died before it has sent no signal.
+    if _is_broken(kill_pipe):
         sys.exit(1)
     for number, stream in enumerate(streams):
         # MPICH's mpirun takes a closed stream for the end of the rank.
@@ -166,4 +188,4 @@ def delay_death(wait: Callable[[], None]) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     if code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
         wait()
-    os._exit(128 - code if code < 0 else code)
+    os._exit(shell_status(code))

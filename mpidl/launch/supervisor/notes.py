@@ -10,6 +10,9 @@ They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixe
 * `end`: the script has finished
 * `sigterm`: rank 0 has received SIGTERM, which may announce a preemption
 * `limit`: the allocation ends within this many seconds (from the supervisor)
+* `warning`: the batch script has received the scheduler's warning
+* `request`, `leader`, `split`: the expected ranks, the process that is rank 0, and the error if
+  there are several (`mpidl.launch.supervisor.request`)
 * `attempts`: the supervisor's own state, which a requeued job reads
 * `final`: the attempt has ended with an error after which a restart could only do harm
 * `hardware`: the node whose hardware has caused the attempt's error
@@ -32,6 +35,7 @@ from pathlib import Path
 from mpidl.environment import SAVED
 from mpidl.errors import LOST, MpidlError, RankLostError
 from mpidl.files import sharedfs
+from mpidl.launch.ending import claim_file
 
 # Errors of CUDA, HIP and NVML that a faulty device or driver causes, unlike a bug of the program
 _HARDWARE = re.compile(
@@ -81,6 +85,11 @@ class JobNotes:
             with suppress(OSError):
                 partial.write_bytes(text.encode(errors="replace"))
                 partial.replace(self.path(kind))
+
+    def claim(self, kind: str, text: str) -> bool:
+        """Create a note; return False if another process has created it first."""
+        sharedfs.refresh(self.path(kind))  # this host may remember that of an earlier attempt
+        return claim_file(self.path(kind), text.encode(errors="replace"))
 
     def remove(self, *kinds: str) -> None:
         """Delete notes."""

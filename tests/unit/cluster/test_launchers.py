@@ -13,9 +13,10 @@ import msgspec
 import pytest
 
 from mpidl.cli.main import main
+from mpidl.cluster.environment import check_job_environment
 from mpidl.cluster.launching import check_job_launcher
 from mpidl.cluster.profile import ClusterConfig, load_profile
-from mpidl.cluster.schedulers import SCHEDULERS
+from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.comm import launcher
 from mpidl.environment import RANK_VARIABLES
 from mpidl.errors import ConfigError, PlatformError
@@ -47,7 +48,10 @@ def check(tmp_path, monkeypatch):
         cluster = ClusterConfig(setup=("echo module loaded",), launcher=launcher)
         notes = []
         with route_notes(notes.append):
-            return check_job_launcher(SCHEDULERS[scheduler](), cluster, survives=survives), notes
+            system = SCHEDULERS[scheduler]()
+            environment = check_job_environment(system, cluster)
+            request = JobRequest("job", survives=survives)
+            return check_job_launcher(system, cluster, environment, request), notes
 
     return run
 

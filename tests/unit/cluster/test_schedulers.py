@@ -135,7 +135,7 @@ def test_the_number_of_a_job(name: str, output: str, number: str) -> None:
     [
         ("slurm", "12", ("12", "")),
         ("slurm", "12_3", ("12", "3")),
-        ("flux", "ƒM7Zq9AKHno", ("ƒM7Zq9AKHno", "")),
+        ("flux", "ƒM7Zq9AKHno", ("149394041430081536", "")),  # as `flux job id` prints
         *(("pbs", job, ("12", "")) for job in ("12", "12.a_b", "12[]", "12[].a-b.c")),
         *(("pbs", job, ("12", "3")) for job in ("12[3]", "12[3].a_b", "12[].a_b_3", "12_3")),
         ("pbs", "run", ("run", "")),

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
-from mpidl.cluster.script import Script, render, sample_script, sample_server_script, set_arguments
+from mpidl.cluster.script import Script, render, set_arguments
 from mpidl.launch.supervisor.rule import MAX_IDLE
+from scripts.slurm.samples import sample_script, sample_server_script
 from tests.paths import ROOT
 from tests.support.cluster.batch_scripts import (
     AGAIN,

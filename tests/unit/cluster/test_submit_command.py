@@ -172,7 +172,7 @@ def test_without_job_arrays_each_task_has_its_own_chain(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder / "flux").write_text(
-        '#!/bin/bash\n[ "$1" = version ] && exit\necho "$@" >>calls; wc -l <calls\n'
+        '#!/bin/bash\n[ "$1" != batch ] && exit\necho "$@" >>calls; wc -l <calls\n'
     )
     (folder / "flux").chmod(0o755)
     (folder / "cluster.toml").write_text('[cluster]\nscheduler = "flux"')

@@ -8,11 +8,51 @@
 #PBS -A me
 #PBS -j oe
 #PBS -r y
+#PBS -V
+#PBS -k doe
 
 cd "$PBS_O_WORKDIR" || exit
 export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=off
+
 type module &>/dev/null || { inherited=$PATH; source /etc/profile; PATH=$inherited:$PATH; }
+# check_setup STATUS COMMAND: report a command of cluster.setup that has failed, and keep its
+# status. The trap finds the failure in `a; b`, and STATUS the one in `a && b`.
+setup_failures=() setup_status=0 setup_depth=${BASH_SOURCE[*]:-}
+trap 'setup_last=$?; [ "${BASH_SOURCE[*]:-}" != "$setup_depth" ] || setup_status=$setup_last' ERR
+check_setup() {
+    local guard='^ *(\[|\(\(|(test|type|hash|which|command -v|if|for|while|case) )'
+    [[ $1 = 0 || $2 =~ $guard ]] || setup_status=$1
+    if [ "$setup_status" != 0 ]; then
+        setup_failures+=("'$2' (exit status $setup_status)")
+        echo "mpidl: warning: a line of cluster.setup has failed: ${setup_failures[*]: -1}" >&2
+    fi
+    setup_status=0
+    return "$1"
+}
+
+# find_python PROGRAM: print the interpreter that runs PROGRAM, which is python or mpidl.
+find_python() {
+    local path=''
+    [ "$1" = python ] || read -r path <"$(type -P "$1")" || :
+    path=${path#'#!'}
+    [[ $path = */python* && -x $path ]] || path=$(python -c 'import sys; print(sys.executable)')
+    if [ -x "$path" ]; then echo "$path"; else command -v python || :; fi
+} 2>/dev/null </dev/null
+
+# check_python PROGRAM EXPECTED: log the job's Python. After a failure, exit if it is not EXPECTED.
+check_python() {
+    local path
+    path=$(find_python "$1")
+    echo "mpidl: the job's Python is ${path:-missing}" >&2
+    [[ -n ${setup_failures:-} && -n $2 && ! ${path%/*} -ef ${2%/*} ]] || return 0
+    echo "mpidl: error: cluster.setup has failed at $setup_failures," \
+        "and the job's Python is ${path:-missing} instead of $2" >&2
+    echo "  what to do: correct that line in cluster.toml, and submit again" >&2
+    exit 1
+}
+
 module load openmpi
+check_setup $? 'module load openmpi' && :
 
 task=${MPIDL_TASK:-${PBS_ARRAY_INDEX:-}}
 set -- run.toml --set train.seed=%a
@@ -89,6 +129,38 @@ prefer_srun() {
     fi
 }
 
+# flux_plugin: print "pmix" if the MPI library needs that plugin of Flux, as Open MPI 5 does, or
+# "missing" if Flux lacks it.
+flux_plugin() {
+    local folders folder IFS=:
+    [[ $(mpi_library) = "Open MPI v"[5-9]* ]] || return 0
+    folders=$(flux getattr conf.shell_pluginpath 2>/dev/null) && [[ $folders = /* ]] || return 0
+    for folder in $folders ${FLUX_SHELL_RC_PATH:-}; do
+        if compgen -G "$folder/*pmix*" >/dev/null; then echo pmix; return; fi
+    done
+    echo missing
+}
+
+# adapt_to_flux PROGRAM: pass that plugin to flux run. Without it, mpirun can still start mpidl on
+# one node. A script keeps flux run, since it may not use MPI.
+adapt_to_flux() {
+    [ -n "${FLUX_URI:-}" ] || return 0
+    case $(flux_plugin):$1:$nodes in
+    pmix:*) flux_pmi=pmix ;;
+    missing:mpidl:1) [ "$ranks" = 1 ] || choose_launcher flux mpirun ;;
+    esac
+}
+
+# carry_settings LAUNCHER: set the array $carry to a command that restores mpidl's variables, which
+# the user's own launcher may remove. Omit those that it sets, and one that may hold a secret.
+carry_settings() {
+    local name
+    carry=(/usr/bin/env)
+    for name in $(compgen -e MPIDL_); do
+        [[ $1 = *$name* || $name = *PASSPHRASE_COMMAND ]] || carry+=("$name=${!name}")
+    done
+}
+
 # forward_environment: let the ranks on all nodes inherit this shell's variables. Hydra, PALS and
 # Flux do that by default, and srun unless the job was submitted with --export=NONE. Open MPI needs
 # the options in the array $forward, because ssh starts its remote ranks with a login environment.
@@ -131,8 +203,10 @@ set_launch() {
             --kill-on-bad-exit=1 --ntasks="$ranks" ${each:+--ntasks-per-node="$each"})
         ;;
     flux)
+        # By default, Flux kills the last rank 30 s after the first has finished.
         launch=(flux run --nodes=$((ranks / each)) --tasks-per-node="$each" --exclusive
-            -o cpu-affinity=off -o gpu-affinity=off)
+            -o cpu-affinity=off -o gpu-affinity=off -o exit-timeout=none -o exit-on-error
+            ${flux_pmi:+-o pmi=$flux_pmi})
         ;;
     pals) launch=($program -n "$ranks" ${each:+--ppn "$each"} --cpu-bind none) ;;
     *)
@@ -147,24 +221,25 @@ set_launch() {
     esac
 }
 
-# signal_ranks PROCESS: ask all ranks to save and stop. The launcher forwards SIGUSR1 to them. If it
-# is a shell script (Intel MPI), the signal would kill it, so signal the first descendant that
-# blocks or handles SIGUSR1 instead.
+# signal_ranks PROCESS [SIGNAL]: send SIGUSR1, or SIGNAL, to a launcher or supervisor. If that is a
+# shell script (Intel MPI, a wrapper of Python), the signal would kill it or be lost, so signal the
+# first descendant that blocks or handles SIGUSR1 instead.
 signal_ranks() {
     local mask child found=1
     for mask in $(sed -n 's/^Sig\(Blk\|Cgt\):[[:space:]]*//p' "/proc/$1/status" 2>/dev/null); do
         if ((16#$mask >> ($(kill -l USR1) - 1) & 1)); then
-            kill -USR1 "$1"
+            kill -"${2:-USR1}" "$1"
             return 0 # in a trap, `return` alone gives the status of what the signal has interrupted
         fi
     done
     for child in $(cat "/proc/$1/task/"*/children 2>/dev/null); do
-        signal_ranks "$child" && found=0
+        signal_ranks "$child" "${2:-USR1}" && found=0
     done
     return $found
 }
 
-nodes=4 hostfile="$PBS_NODEFILE"
+check_python mpidl ''
+ranks=8 nodes=4 hostfile="$PBS_NODEFILE"
 choose_launcher pbs
 set_launch 8 2
 
@@ -193,27 +268,35 @@ probe() (
 )
 
 options=(--scheduler="$scheduler" --launcher="$launcher" --notes="$notes")
-options+=(--notice=120
+options+=(--ranks="$ranks" --nodes="${nodes:-1}" --notice=120
     --signal='signal_ranks $job || kill -USR1 $job'
     --seconds=$((3600 - SECONDS)))
 [ "$nodes" = 1 ] || options+=(--probes "$(probe "$nodes")" "$(probe 1)")
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
+options+=(--rank-command=train)
 set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json
 
 # The supervisor starts and restarts the ranks. They start unbound, because mpidl partitions each
 # node's cores among them. If the job needs a new allocation, the cause is written to descriptor 3.
 python=python
 file=$(mktemp); exec 3>"$file" 4<"$file"; rm "$file"
+rm -f "$notes.warning"
 trap '' USR1
 "$python" -P -m mpidl.cluster.allocation "${options[@]}" -- "${launch[@]}" "$@" &
 supervisor=$!
-for signal in USR1 TERM INT; do trap "kill -$signal $supervisor 2>/dev/null" $signal; done
+# A wrapper of Python may drop signals, so the warning is also left as a file.
+trap ': 2>/dev/null >"$notes.warning"; kill -USR1 $supervisor 2>/dev/null' USR1
+for signal in TERM INT; do
+    trap "signal_ranks $supervisor $signal || kill -$signal $supervisor 2>/dev/null" $signal
+done
 while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends `wait`
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
 { read -r can_resume; read -r excluded; } <&4
 echo "$cause: submitting a job that continues"
+# The new job inherits this one's variables, but not its GPUs.
+unset CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES
 number=$(qsub -v MPIDL_TASK="$task" /home/me/job.sh) &&
     echo "$number $task" >>"$state.jobs" && exit 0
 echo "PBS refuses: on a login node, qsub -v MPIDL_TASK=$task /home/me/job.sh" >&2
