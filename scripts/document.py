@@ -42,6 +42,7 @@ sys.path.append(str(Path(__file__).parent.parent))  # for the declared interface
 import api_reference
 import msgspec
 import published
+from metric_meanings import MEANINGS
 
 from mpidl.backend.table import KERNELS
 from mpidl.cli.command import describe_command
@@ -61,7 +62,7 @@ from mpidl.migrations.opening import FORMATS
 from mpidl.options import Section, describe, documented, is_section
 from mpidl.registry import Choice, Selection
 from mpidl.serving.settings import ModelSettings, SecuritySettings, ServerSettings
-from mpidl.task.metrics import MEANINGS, is_larger_better
+from mpidl.task.metrics import is_larger_better
 from mpidl.train.observers.events import RunTotals, StepRecord
 from scripts.slurm.samples import sample_script, sample_server_script
 from tests.interface import declared

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -23,10 +24,12 @@ from mpidl.files import check_folder, refuse_existing, write_file
 from mpidl.log import logger, route_notes
 from mpidl.options import OneOf
 from mpidl.task import AUTO, TASKS
+from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.config import Config
     from mpidl.config.suggest import Block, Facts, Suggestion
+    from mpidl.data.storage.mixture import Mixture
 
 
 class InitCommand(Command, frozen=True):
@@ -43,8 +46,9 @@ class InitCommand(Command, frozen=True):
         feature: A feature field; may be given several times (default: all).
         label: A label field; may be given several times (default: all).
         overwrite: Replace an existing file.
-        model: A Hugging Face model to fine-tune, as owner/model[@revision] or a folder; or a module
-            with training_step, job.py:NAME (default: a suitable built-in model).
+        model: A built-in model, such as resnet; a Hugging Face model to fine-tune, as
+            owner/model[@revision] or a folder; or a module with training_step, job.py:NAME
+            (default: a suitable built-in model).
         lora: Fine-tune LoRA adapters of this rank, such as 8, instead of all weights.
         truncate: Truncate records that are too long for the Hugging Face model.
         memory_gib: The memory of a GPU, for which fine-tuning is planned (default: 80).
@@ -75,18 +79,15 @@ class InitCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Write the configuration. Needs no MPI launcher."""
-        from mpidl.config.suggest import suggest
-
         if launcher.rank():
             return {}  # only rank 0 writes the file
         _check_arguments(self)
         if self.is_pretrained:
             return _write_pretrained(self)
-        if self.model:
+        if is_code(self.model):
             return _write_custom(self)
-        facts = _collect_facts(self)
-        suggestion = suggest(facts, run_name(self.data[0], self.out))
         notes: list[str] = []
+        facts, suggestion = _suggest_built_in(self, notes)
         command = f"mpirun -n {suggestion.ranks} mpidl train {shlex.quote(str(self.out))}"
         text, settings, parameters = render(self, facts, suggestion, command, notes)
         write_file(self.out, text)
@@ -127,7 +128,7 @@ def _check_arguments(args: InitCommand) -> None:
         what, remedy = "applies only to a Hugging Face model", "name one with --model HUB_NAME"
         raise ConfigError(what, option=option, remedy=remedy)
     for name in map(str, filter(None, (*args.data, args.validation, args.test))):
-        if is_custom_dataset(name) and (args.is_pretrained or not args.model):
+        if is_custom_dataset(name) and (args.is_pretrained or not is_code(args.model)):
             raise ConfigError(
                 f"configuring a built-in or Hugging Face model requires stored samples to inspect, "
                 f"but {name} is a custom dataset",
@@ -146,10 +147,13 @@ def _write_custom(args: InitCommand) -> JsonObject:
 
     data, ranks = _name_data(args), args.ranks or 2
     config = build_config({"data": data, "model": {"name": args.model}}, "mpidl init")
-    if args.task not in (AUTO, "custom") or args.feature or args.label or not is_custom(config):
+    if args.task not in (AUTO, "custom") or args.feature or args.label:
+        what = f"--model {args.model} cannot be combined with --task, --feature or --label"
+        remedy = "omit them: a module with training_step chooses its own fields"
+        raise ConfigError(what, option="--model", remedy=remedy)
+    if not is_custom(config):
         raise ConfigError(
-            "--model takes a module with training_step, and cannot be combined with --task, "
-            f"--feature or --label; got {args.model}",
+            f"--model takes a module with training_step, but {args.model} has none",
             option="--model",
             remedy="for another model, run 'mpidl init' without --model, and edit [model]",
         )
@@ -249,6 +253,38 @@ def _collect_facts(args: InitCommand) -> Facts:
     )
 
 
+def _open_training(facts: Facts) -> Mixture:
+    from mpidl.data.storage.mixture import Mixture
+    from mpidl.data.storage.reader import Reader
+
+    return Mixture([Reader(folder, driver="posix", verify=False) for folder in facts.folders])
+
+
+def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Suggestion]:
+    """Inspect the data, and choose a built-in model with its transforms."""
+    from mpidl.config import build_config
+    from mpidl.config.suggest import NEWEST_DEFAULTS, refine, suggest, write_toml
+    from mpidl.modeling.transforms.advice import advise_transforms
+    from mpidl.models import MODELS
+
+    takes = MODELS[args.model].samples if args.model else "any"
+    facts = refine.refine_layout(_collect_facts(args), takes)
+    if takes == "any" and refine.is_layout_guessed(facts):
+        kind, other = ("series", "cnn") if facts.layout == "series" else ("gray images", "cnn1d")
+        notes.append(
+            f"samples of shape {facts.shape[:2]} are taken for {kind}; if they are not, add "
+            f"--model {other}"
+        )
+    model = args.model or refine.refine_model(facts)
+    suggestion = suggest(facts, run_name(args.data[0], args.out), model)
+    tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *suggestion.blocks), ()))
+    with route_notes(lambda text: None), _open_training(facts) as training:  # `check` has the notes
+        config = build_config(tree, str(args.out), note=lambda text: None)
+        advice = advise_transforms(config, training)
+    blocks = refine.add_transforms(suggestion.blocks, facts, advice)
+    return facts, replace(suggestion, blocks=blocks)
+
+
 def run_name(data: Path, out: Path) -> str:
     """Return an unused run name: the stem of `out`, or the dataset's name if `out` is run.toml."""
     folder = data.resolve()
@@ -307,11 +343,15 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     from mpidl.data.schema.manifest import load_manifest
     from mpidl.modeling.build import build_for_data
     from mpidl.modeling.inputs import Inputs, choose_task
+    from mpidl.modeling.transforms.fit import fit_transforms
     from mpidl.train.feed.augmentation import augment
 
     config = build_config(tomllib.loads(text), where, note=notes.append)
     with route_notes(notes.append):
         task = choose_task(facts.manifest, config)
+    if config.transform_settings:
+        with _open_training(facts) as training:
+            task = task.with_transforms(fit_transforms(config, task, training))
     model = build_for_data(config.model, task, NumpyOps())
     augment(config.augment, config.model, config.train.seed, Inputs(task, model), None)
     for folder in config.data.held_out.values():

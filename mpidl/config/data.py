@@ -64,6 +64,13 @@ class DataConfig(Section, frozen=True):
             table gives one of these for each input or target by name, as in {z = "z.npy", t = 280}.
             Default: see data.normalize.
         std: Standard deviation for input normalization, in the forms of data.mean.
+        robust: Robust scaling of a table's numeric columns: subtract the median, divide by the
+            interquartile range, and limit the result smoothly to 3.
+        ramps: Numeric embeddings: add up to this many inputs for each numeric column of a table,
+            each of which rises between two quantiles.
+        flag_missing: Add a missing-value indicator for each column of a table that has gaps.
+        forward_fill: A missing value in a window takes the last known value instead of the mean.
+            A gap at the start of a window takes the window's first known value.
         share_scales: Normalize a forecast's target like its past values in the inputs.
         named_axes: Arrange all fields by the names of their axes: channels and levels become the
             model's channels, each with its own statistics, and a field without them gets one
@@ -168,6 +175,10 @@ class DataConfig(Section, frozen=True):
     spatial_weights: str | None = None
     tile: Annotated[tuple[Positive, ...], Meta(min_length=1, max_length=3)] | None = None
     tile_margin: Annotated[int, Meta(ge=0)] | None = None
+    robust: bool | None = None
+    ramps: Annotated[int, Meta(ge=0, le=256)] | None = None
+    flag_missing: bool | None = None
+    forward_fill: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

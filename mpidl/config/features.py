@@ -69,7 +69,10 @@ class RunFeatures:
             self.config.sync.chosen, self.config.sync.options, run or self.config.run_info()
         )
         features |= self._describe_optimizer() | self._describe_data()
+        transforms = self.config.transform_settings
         return features | {
+            "fitted": ", ".join(name for name in transforms if name != "data.forward_fill"),
+            "forward_fill": "data.forward_fill" in transforms,
             STRATEGY_NAME: self.config.sync.strategy,
             "fault": self.config.fault.mode != "off",
             "chunks": parallel.pipeline > 1 and parallel.chunks > 1,

@@ -46,6 +46,7 @@ from mpidl.privacy.section import PrivacyConfig
 from mpidl.storage import Access, SecurityConfig, open_channel, site_security
 from mpidl.sync import RunInfo
 from mpidl.task import AUTO, check_loss
+from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.allowed import agreed, distrust, guarded
 from mpidl.usercode.code import Code
 
@@ -167,6 +168,15 @@ class Config(Section, frozen=True):
         with guard_code(self.security):
             datasets = [self.data.find(*item) for item in self.data.code_names.items()]
         return [*filter(None, (self.model.found(), self.loss.found())), *datasets]
+
+    @property
+    def transform_settings(self) -> dict[str, int]:
+        """The settings that request fitted transforms and are turned on, by dotted name."""
+        values = {
+            f"{section}.{key}": getattr(getattr(self, section), key)
+            for section, key in TRANSFORM_KEYS
+        }
+        return {name: int(value) for name, value in values.items() if value}
 
     def run_info(self, **known: Any) -> RunInfo:
         """Return the properties of the run that a synchronization strategy needs to know.

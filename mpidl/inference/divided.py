@@ -52,6 +52,9 @@ class _ModelParallel(Replicated):
         if not task.divisible:
             what = f"the task {task.spec.task!r} does not support model parallelism"
             raise ConfigError(what, option="--parallel", remedy="omit --parallel")
+        if settings := task.spec.fitted.settings:
+            what = f"a model with {', '.join(settings)} does not support model parallelism"
+            raise ConfigError(what, option="--parallel", remedy="omit --parallel")
         with constructing(external=False):
             return build_for_data(config.model, task, ops, part=self._division.divide)
 

@@ -15,7 +15,8 @@ from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
-from mpidl.nn import Loss
+from mpidl.nn import Loss, Model
+from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.registry import Registry
 from mpidl.task import Scored
 from mpidl.task.classification import softmax
@@ -199,7 +200,7 @@ class LayerOutput(Output):
     def check(self) -> None:
         model = self.predictor.model
         names = [layer.name for layer in model.layers]
-        if self.predictor.through is not model:
+        if not isinstance(self.predictor.through, Model | SkipPath):
             raise self.error("is not available for rollouts or with model parallelism")
         if self.argument not in names:
             raise self.error(

@@ -32,6 +32,7 @@ from mpidl.modeling.datasets import open_collate
 from mpidl.modeling.evaluate import EVALUATION, preserving_key
 from mpidl.modeling.inputs import Inputs
 from mpidl.nn import Forward, Loss, Model
+from mpidl.nn.layers.skip_path import network_inputs
 from mpidl.pretrained.processor import Processor
 from mpidl.step import StepContext
 from mpidl.task import InputSpec, Task
@@ -242,7 +243,8 @@ class Predictor:
             arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
             layer: Name of the layer.
         """
-        outputs = self.model.forward(self.inputs.features(arrays), until=layer)[0]
+        x = network_inputs(self.task.with_skip(self.model), self.inputs.features(arrays))
+        outputs = self.model.forward(x, until=layer)[0]
         return np.array(self.ops.to_host(outputs), self.task.dtype)
 
     def predict(self, arrays: Arrays) -> dict[str, NDArray[Any]]:

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import ml_dtypes
 import numpy as np
@@ -34,7 +34,7 @@ from mpidl.log import logger, route_messages
 from mpidl.modeling.custom_loss import load_parameters, parameter_layers
 from mpidl.modeling.python_state import align_construction, load_loss_state, load_python_state
 from mpidl.models import Split
-from mpidl.nn import LOSSES, FlatParameters, Layer, Loss, Model
+from mpidl.nn import LOSSES, Dense, FlatParameters, Layer, Loss, Model
 from mpidl.nn.frozen import LOSS, TORCH
 from mpidl.nn.layer import Shape
 from mpidl.optim import Optimizer, Parameters, RunState
@@ -165,6 +165,8 @@ def build_for_data(
     for outputs in task.output_sizes:
         fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
         layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
+        if task.spec.fitted.skip and not is_code(config.name):
+            cast(Dense, layers[-1]).init = "zeros"  # the model starts as its skip path
         layers = layers if loss is None else [*layers, *parameter_layers(loss, ops)]
         needs_gradient = task.needs_input_gradient
         model = model_of_layers(layers, config, shape, ops, precision, needs_gradient, chunks)

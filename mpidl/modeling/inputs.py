@@ -30,6 +30,7 @@ from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
 from mpidl.task.spec import Tiles, normalization, one_hot_columns
+from mpidl.task.transforms import make_distinct
 from mpidl.task.variables import with_level_names
 from mpidl.usercode.code import is_code
 
@@ -114,6 +115,9 @@ def choose_task(
         spec = Rollout.with_axes(options, spec, stored[0], moves_channels=takes_maps(config))
     spec = scale_targets(spec, data, are_normalized=name == "regression" and options.normalize)
     spec = _as_learned(spec, config)
+    if data.flag_missing or data.forward_fill:
+        marked = (replace(field, missing=make_distinct(field.missing)) for field in spec.features)
+        spec = replace(spec, features=tuple(marked))
     _check_exact(data, spec, where)
     if spec.apart and not data.legacy_inputs:
         typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
@@ -218,19 +222,26 @@ def _is_mask(field: Field) -> bool:
     return is_binary or np.dtype(field.dtype).kind != "f"
 
 
-def _as_learned(spec: InputSpec, config: Config) -> InputSpec:
-    """Return `spec` with the normalization stored in the checkpoint `model.weights`, if any."""
+def read_learned_spec(config: Config) -> InputSpec | None:
+    """Return the spec of the checkpoint `model.weights`, if there is one."""
     path = Path(config.model.weights or "")
-    if path.suffix != ".h5" or config.data.mean is not None or config.data.std is not None:
-        return spec
+    if path.suffix != ".h5":
+        return None
     from mpidl.checkpoint import read_input_spec
     from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
-    if not meta.inputs:
+    return read_input_spec(meta, str(path)) if meta.inputs else None
+
+
+def _as_learned(spec: InputSpec, config: Config) -> InputSpec:
+    """Return `spec` with the normalization stored in the checkpoint `model.weights`, if any."""
+    if config.data.mean is not None or config.data.std is not None:
         return spec
-    learned = read_input_spec(meta, str(path))
+    learned = read_learned_spec(config)
+    if learned is None:
+        return spec
     if may_take_pretrained(config, spec) and may_take_pretrained(config, learned):
         first = learned.features[0]  # it may have a pretrained model's value for each channel
         if len(first.mean) > len(spec.features[0].mean):
@@ -335,6 +346,8 @@ class Inputs:
         task.dtype = model.parameters.dtype
         self.ids = model.ends.takes_ids
         self.dtype = np.dtype(np.int64 if self.ids else model.parameters.compute_dtype)
+        if self.spec.fitted.skip:
+            self.dtype = model.parameters.dtype  # see `SkipPath`
         self._space = self.ops.workspace()
         self._scales = [Scale(field.mean, field.std, self.ops) for field in task.input_fields]
 

@@ -25,6 +25,7 @@ from mpidl.nn.losses.base import squeeze
 from mpidl.nn.specs import to_torch_order
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
+from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms
 
 Levels = Mapping[str, Statistics]
 AS_STORED = "data.named_axes = false keeps the axes as they are stored"
@@ -45,8 +46,29 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
     return context.on_root(measure, "measuring the levels", dict[str, Statistics])
 
 
+def fit_run_transforms(
+    config: Config, reader: Reader | Mixture, levels: Levels, context: Context
+) -> InputTransforms:
+    """Return the transforms of a run, which rank 0 fits. Collective."""
+
+    def fit() -> InputTransforms:
+        from mpidl.modeling.transforms.fit import fit_transforms
+
+        with route_messages(None):
+            task = choose_task(reader.manifest, config, levels=levels)
+        return fit_transforms(config, task, reader)
+
+    if not (config.transform_settings or config.model.weights):
+        return NO_TRANSFORMS
+    return context.on_root(fit, "setting up the model", InputTransforms)
+
+
 def build_task_and_model(
-    config: Config, reader: Reader | Mixture, levels: Levels, build: Callable[[Task], Model]
+    config: Config,
+    reader: Reader | Mixture,
+    levels: Levels,
+    build: Callable[[Task], Model],
+    transforms: InputTransforms = NO_TRANSFORMS,
 ) -> tuple[Task, Model]:
     """Return the task and the result of `build` for it.
 
@@ -57,8 +79,12 @@ def build_task_and_model(
     features, labels = choose_model_fields(manifest, config)
     volumes = find_volumes(config, features, labels)
     task = choose_task(manifest, config, first, levels=levels)
+    if transforms.settings:
+        task = task.with_transforms(transforms)
 
     def build_for_volumes() -> tuple[Task, Model] | None:
+        if transforms.settings:  # they are fitted to the first arrangement
+            return None
         with suppress(ConfigError):
             with route_messages(None):
                 other = choose_task(manifest, config, first, levels=levels, volumes=True)

@@ -14,6 +14,7 @@ from mpidl.modeling.inputs import Inputs
 from mpidl.models.weights.module import find_converted
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.layers.skip_path import network_inputs
 from mpidl.nn.verify.compare import count_samples
 from mpidl.task import Task
 
@@ -27,7 +28,8 @@ def read_first_inputs(reader: Reader | Mixture, task: Task, model: Model) -> Any
     if isinstance(x, FieldBatch):
         return FieldBatch({name: np.array(model.ops.to_host(a)) for name, a in x.arrays.items()})
     # A rollout appends the forcings of later steps, which are not inputs of the model.
-    return np.array(model.ops.to_host(x)[..., : task.input_shape[-1]])
+    x = network_inputs(task.with_skip(model), x[..., : task.input_shape[-1]])
+    return np.array(model.ops.to_host(x))
 
 
 def verify_conversion(reader: Reader | Mixture, task: Task, model: Model) -> None:

@@ -77,6 +77,7 @@ MODELS: OpenRegistry[ModelFunction] = OpenRegistry(
     "model.name",
     {
         "cnn": "mpidl.models.architectures:cnn",
+        "cnn1d": "mpidl.models.architectures:cnn1d",
         "fno": "mpidl.models.architectures:fno",
         "gpt": "mpidl.models.architectures:gpt",
         "gpt_moe": "mpidl.models.architectures:gpt_moe",

@@ -70,6 +70,30 @@ def cnn(
     return [*layers, Flatten(), *(Dense(units, relu=True) for units in hidden), Dense(outputs)]
 
 
+@model(samples="series", tiny={"channels": (8, 16)})
+def cnn1d(
+    input_shape: tuple[int, ...],
+    outputs: int,
+    *,
+    channels: tuple[Positive, ...] = (32, 64, 64),
+    kernel: Positive = 7,
+    synchronized: bool = True,
+) -> list[Layer]:
+    """Convolutions over time with global average pooling (Wang et al., 2017), for series (t, c).
+
+    Args:
+        channels: Channels of the convolutions, each with batch norm and ReLU. All but the first
+            halve the length.
+        kernel: Number of steps that a convolution spans.
+        synchronized: Synchronize batch norm over the ranks.
+    """
+    layers: list[Layer] = []
+    for index, count in enumerate(channels):
+        layers.append(Conv1D(count, kernel, stride=2 if index else 1, pad=kernel // 2, bias=False))
+        layers.append(BatchNorm(relu=True, synchronized=synchronized))
+    return [*layers, GlobalAvgPool(), Dense(outputs)]
+
+
 BLOCKS = {
     10: (1, 1, 1, 1),
     18: (2, 2, 2, 2),

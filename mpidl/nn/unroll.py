@@ -10,6 +10,7 @@ from numpy.typing import DTypeLike
 
 from mpidl.backend import Array
 from mpidl.errors import ShapeError
+from mpidl.nn.layers.skip_path import SkipPath, outer_dtype
 from mpidl.nn.losses import Loss, LossResult
 from mpidl.nn.model import GradientsReady, Model, ModelBackward
 from mpidl.nn.specs import Shape
@@ -35,7 +36,9 @@ class Unrolled:
         output_shape: Shape of an output sample, (steps, ..., channels).
     """
 
-    def __init__(self, model: Model, steps: int, history: int = 1, forcings: int = 0) -> None:
+    def __init__(
+        self, model: Model | SkipPath, steps: int, history: int = 1, forcings: int = 0
+    ) -> None:
         self.model = model
         self.steps = steps
         self.history = history
@@ -58,7 +61,7 @@ class Unrolled:
         """
         passes: list[ModelBackward] = []
         shape = (len(x), *self.output_shape)
-        outputs = self._space.get("outputs", shape, self.model.parameters.compute_dtype)
+        outputs = self._space.get("outputs", shape, outer_dtype(self.model))
         given, width = x, x.shape[-1] - (self.steps - 1) * self.forcings
         if width < x.shape[-1]:
             x = self._space.get("first", (*x.shape[:-1], width), x.dtype)

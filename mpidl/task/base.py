@@ -27,6 +27,7 @@ from mpidl.data.schema.missing import refuse_gaps
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
+from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.nn.layers.tiled import Tiled
 from mpidl.nn.losses.base import WeightedLoss, squeeze
 from mpidl.options import Section
@@ -34,6 +35,7 @@ from mpidl.task.distill import SoftLoss
 from mpidl.task.metrics import Evaluation, Metric, Sums, is_larger_better
 from mpidl.task.metrics import Scored as Scored
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec, join_shapes
+from mpidl.task.transforms import InputTransforms
 from mpidl.task.variables import TargetVariable
 
 
@@ -244,17 +246,28 @@ class Task(ABC):
         """Whether training needs the gradient of the inputs of the model."""
         return False
 
+    def with_transforms(self, transforms: InputTransforms) -> Task:
+        """Return the same task with fitted transforms."""
+        task = type(self)(self.options, replace(self.spec, transforms=transforms))
+        task.maximized = self.maximized
+        return task
+
+    def with_skip(self, model: Model) -> Model | SkipPath:
+        """Return the model with its skip path, if it has one."""
+        skip = self.spec.fitted.skip
+        return model if skip is None else SkipPath(model, skip.unpack())
+
     def through_steps(self, model: Model) -> Forward:
         """Return the model to call in training steps; possibly a wrapper around `model`."""
-        return model
+        return self.with_skip(model)
 
     def through_samples(self, model: Model) -> Forward:
         """Return the model to call in evaluation and prediction; possibly a wrapper."""
         tiles = self.spec.tiles
         if not tiles:
-            return model
+            return self.with_skip(model)
         size = self.for_model().input_shape[:-1]
-        return Tiled(model, self.input_shape[:-1], size, tiles.margins)
+        return Tiled(self.with_skip(model), self.input_shape[:-1], size, tiles.margins)
 
     def for_model(self) -> Task:
         """Return the task for which the model is built: that of one tile, if there are tiles.
@@ -326,11 +339,16 @@ class Task(ABC):
     @property
     def input_fields(self) -> Sequence[FieldSpec]:
         """Return the shape and normalization of each array that `features` returns."""
+        if self.spec.fitted.table:
+            return [FieldSpec(self.spec.feature_names, self.input_shape)]  # already scaled
         return self.spec.features
 
     def features(self, arrays: Arrays) -> list[NDArray[Any]]:
         """Return the input arrays of a batch, before normalization."""
-        return [field.to_model(arrays[field.name]) for field in self.spec.features]
+        spec = self.spec
+        if spec.fitted.table:
+            return [spec.fitted.table.encode(*spec.join_columns(arrays))]
+        return [field.to_model(spec.fill_gaps(field, arrays)) for field in spec.features]
 
     def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:
         """Return the shape of the training input that is assembled from `features`."""
@@ -446,6 +464,8 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
         A new task, or `task` itself if the shapes are equal or differ in more than the grid size.
     """
     spec = task.spec
+    if spec.fitted.fixes_shape:
+        return task
     first = spec.features[0]
     new = shapes.get(first.name, ())
     axes = len(first.shape) - (len(first.shape) != 2 or spec.layout != "image")

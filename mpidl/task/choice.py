@@ -50,6 +50,10 @@ class TaskConfig(Choice, frozen=True):
         maximize: Metrics of a custom step or callback for which larger is better, when used in
             `task.best` or `optim.plateau.metric`. By default, names such as "val_accuracy", "dice"
             and "auc" are maximized, and all others are minimized.
+        predict_change: Residual forecasting, for windows, maps and rollouts: the model gets the
+            earlier steps minus the last one, and predicts the change in units of its spread.
+        linear_path: Fit ridge regression before training, and add it to the model's outputs. A
+            built-in model starts as this linear model, which stays `best.h5` until it is beaten.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS
@@ -59,6 +63,8 @@ class TaskConfig(Choice, frozen=True):
     distill: DistillConfig = DistillConfig()
     best: str = AUTO
     maximize: tuple[str, ...] | None = None
+    predict_change: bool | None = None
+    linear_path: bool | None = None
 
     def decide(
         self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]

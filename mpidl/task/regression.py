@@ -164,7 +164,7 @@ class Regression(Task):
         fields = self.spec.target.fields
         return (
             self._by_channel([field.mean for field in fields]),
-            self._by_channel([field.std for field in fields]),
+            self._by_channel([field.std for field in fields]) * self.spec.fitted.target_spread,
         )
 
     def _count_channels(self) -> list[int]:

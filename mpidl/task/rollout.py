@@ -22,6 +22,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import AxisNames
 from mpidl.errors import ConfigError, DataError
 from mpidl.nn import Forward, FrameLoss, Loss, Model, Unrolled
+from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
 from mpidl.task.metrics import Metric, Sums, ratio, to_host
@@ -402,13 +403,22 @@ class Rollout(Task):
         remedy = "choose a model whose outputs are fields (fno or unet); mlp for vectors"
         return f"a rollout expects the next frame, of shape {self.frame}", remedy
 
+    def with_skip(self, model: Model) -> Model | SkipPath:
+        skip = self.spec.fitted.skip
+        return model if skip is None else SkipPath(model, skip.unpack(), self.options.history)
+
     def through_steps(self, model: Model) -> Forward:
         return Unrolled(
-            model, self.options.steps, self.options.history, _count_channels(self._forcings)
+            self.with_skip(model),
+            self.options.steps,
+            self.options.history,
+            _count_channels(self._forcings),
         )
 
     def through_samples(self, model: Model) -> Forward:
-        return Unrolled(model, self.ahead, self.options.history, _count_channels(self._forcings))
+        return Unrolled(
+            self.with_skip(model), self.ahead, self.options.history, _count_channels(self._forcings)
+        )
 
     def loss_of_sample(self, loss: Loss) -> Loss:
         return FrameLoss(self._weigh_loss(loss, self.frame))
@@ -473,7 +483,7 @@ class Rollout(Task):
             if fields:
                 frames = self._frames(fields, arrays, times)
                 if len(self._fields) > 1:  # here, because the number of channels varies
-                    mean, std = _join_scales(fields)
+                    mean, std = self.scales if fields is self._variables else _join_scales(fields)
                     frames = ((frames - mean) / std).astype(self.dtype)
                 shape = (len(frames), *self.grid, frames.shape[1] * frames.shape[-1])
                 parts.append(np.moveaxis(frames, 1, -2).reshape(shape))
@@ -495,7 +505,8 @@ class Rollout(Task):
     @cached_property  # read for every batch
     def scales(self) -> Scales:
         """Return the mean and the standard deviation of each predicted channel."""
-        return _join_scales(self._variables)
+        mean, std = _join_scales(self._variables)
+        return mean, std * self.spec.fitted.target_spread
 
     @cached_property
     def _channels(self) -> dict[str, slice]:

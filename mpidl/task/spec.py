@@ -13,13 +13,14 @@ from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes, channel_shape
-from mpidl.data.schema.field import Field, refuse_other
+from mpidl.data.schema.field import Arrays, Field, is_cut, refuse_other
 from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.plan import AxisNames, ReadingPlan
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
 from mpidl.nn.specs import Shape as Shape
+from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms, fill_forward, find_imputed
 
 Numbers = tuple[float, ...]
 OTHER_DATA = (
@@ -204,6 +205,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         plan: How the training files were parsed, so that new files are parsed the same way. None if
             unknown.
         tiles: If set, the model is built for tiles, and evaluation and prediction use them.
+        transforms: The fitted transforms around the network, if settings have requested any.
     """
 
     task: str
@@ -213,6 +215,27 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     apart: bool = False
     plan: ReadingPlan | None = None
     tiles: Tiles | UnsetType = UNSET
+    transforms: InputTransforms | UnsetType = UNSET
+
+    @property
+    def fitted(self) -> InputTransforms:
+        """The value of `transforms`, or an empty one."""
+        return self.transforms or NO_TRANSFORMS
+
+    def fill_gaps(self, field: FieldSpec, arrays: Arrays) -> NDArray[Any]:
+        """Return a field of a batch after `data.forward_fill`, if that applies to it."""
+        samples = arrays[field.name]
+        if not (self.fitted.fills_forward and is_cut(field)):
+            return samples
+        return fill_forward(samples, find_imputed(samples, field.fill_values))
+
+    def join_columns(self, arrays: Arrays) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+        """Return the inputs of a batch of vectors as (n, columns), and which were imputed."""
+        parts, masks = [], []
+        for field in self.features:
+            parts.append(arrays[field.name].reshape(-1, math.prod(field.shape)))
+            masks.append(find_imputed(parts[-1], field.fill_values))
+        return np.concatenate(parts, axis=1, dtype=np.float64), np.concatenate(masks, axis=1)
 
     @cached_property  # read for every batch
     def shape(self) -> Shape:
@@ -223,6 +246,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         """
         if self.apart:
             return (sum(map(math.prod, self.fields.values())),)
+        if self.fitted.table:
+            return (self.fitted.table.width,)
         return join_shapes([field.model_shape for field in self.features], self.layout)
 
     @property

@@ -17,7 +17,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpidl.backend import Ops
@@ -50,13 +49,19 @@ from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
 from mpidl.modeling.inputs import Inputs, choose_task
-from mpidl.modeling.matching import Levels, build_task_and_model, measure_run_levels
+from mpidl.modeling.matching import (
+    Levels,
+    build_task_and_model,
+    fit_run_transforms,
+    measure_run_levels,
+)
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
 from mpidl.task.spec import CUSTOM
+from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
 from mpidl.train.evaluator import Evaluator, prepare_model
 from mpidl.train.feed.batches import Feed
@@ -71,6 +76,7 @@ from mpidl.train.optimization.build import (
     find_configuring_layer,
 )
 from mpidl.train.optimization.tables import select_sparse_tables
+from mpidl.train.state.saved_choices import NEW_RUN, SavedChoices, kernels_of_run
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
 from mpidl.usercode.code import is_code
@@ -131,6 +137,14 @@ class Parts:
         return self.feed.loader.steps
 
     @property
+    def starts_linear(self) -> bool:
+        """Whether the initial model is exactly the linear path, and competes for best.h5."""
+        config = self.plan.config
+        if is_code(config.model.name) or config.model.weights or self.evaluator is None:
+            return False
+        return bool(config.task.linear_path)
+
+    @property
     def has_schedule(self) -> bool:
         """Whether the learning rate comes from `[optim]`, and not from the module."""
         return isinstance(self.rate, Rates)
@@ -148,19 +162,18 @@ class Parts:
 
 
 def assemble(
-    config: Config, context: Context, observers: Observers, saved_micro_batches: int = 0
+    config: Config, context: Context, observers: Observers, saved: SavedChoices = NEW_RUN
 ) -> Parts:
     """Open the datasets and build all components of a run. Collective.
 
     Args:
         observers: Notified before and after the forward and backward passes of each step.
-        saved_micro_batches: If not 0, it replaces the automatic choice of `train.micro_batches`.
 
     Raises:
         MpidlError: An input is missing, or settings and data do not match; on all ranks.
     """
     with _constructing_for_run(config, context.size):
-        return _assemble_all(config, context, observers, saved_micro_batches)
+        return _assemble_all(config, context, observers, saved)
 
 
 def _constructing_for_run(config: Config, ranks: int) -> AbstractContextManager[None]:
@@ -184,11 +197,13 @@ def _constructing_for_run(config: Config, ranks: int) -> AbstractContextManager[
     )
 
 
-def _assemble_all(config: Config, context: Context, observers: Observers, saved: int) -> Parts:
+def _assemble_all(
+    config: Config, context: Context, observers: Observers, saved: SavedChoices
+) -> Parts:
     RunFeatures(config).check(describe_encryption(context), agreed=True)
     data, has_step = open_data(config, context)
     division = _divide_ranks(config, context)
-    with _kernels_of_run(config, context):
+    with kernels_of_run(config, context):
         name, tf32 = config.backend.name, bool(config.backend.tf32)
         make_task = None
         if not has_step:
@@ -201,21 +216,6 @@ def _assemble_all(config: Config, context: Context, observers: Observers, saved:
         )
 
 
-def _kernels_of_run(config: Config, context: Context) -> AbstractContextManager[None]:
-    """Make `model.kernels = "auto"` repeat the choice of the run's checkpoints. Collective."""
-    if getattr(config.model.options, "kernels", None) != "auto":
-        return nullcontext()
-    from mpidl.checkpoint.file.reader import read_parameter_names
-    from mpidl.checkpoint.retention import list_checkpoints
-    from mpidl.models.custom import as_stored
-
-    def read_names() -> list[str]:
-        paths = list_checkpoints(Path(config.train.output) / "checkpoints")
-        return next(filter(None, map(read_parameter_names, paths)), [])
-
-    return as_stored(context.on_root(read_names, "reading the checkpoints", list[str]), verify=True)
-
-
 def assemble_on(
     config: Config,
     data: DataSets,
@@ -225,7 +225,7 @@ def assemble_on(
     connect: Callable[[SyncConfig, FlatParameters, Context, RunInfo], AnyStrategy],
     *,
     has_step: bool,
-    saved: int = 0,
+    saved: SavedChoices = NEW_RUN,
 ) -> Parts:
     """Build the components of a run on open datasets and a backend. Collective.
 
@@ -235,7 +235,6 @@ def assemble_on(
     Args:
         connect: Builds the gradient synchronization strategy.
         has_step: Whether the run has a custom step.
-        saved: The `saved_micro_batches` of `assemble`.
     """
     context = data_ranks = replicas = data.context
     if division is not None:
@@ -245,10 +244,12 @@ def assemble_on(
     if has_step:
         task, model = _build_custom_model(config, data, ops)
     else:
-        task, model = _build_standard_model(config, data, division, ops)
+        task, model = _build_standard_model(config, data, division, ops, saved)
     run = _connect_model(config, model, division, context)
     inputs = _build_inputs(config, data, task, model, division)
-    config, reason = choose_micro_batches(config, model, data, has_step=has_step, saved=saved)
+    config, reason = choose_micro_batches(
+        config, model, data, has_step=has_step, saved=saved.micro_batches
+    )
     teacher = private = None
     if config.task.distill.run:
         from mpidl.train.feed.teacher import open_teacher
@@ -385,7 +386,7 @@ def _build_custom_model(config: Config, data: DataSets, ops: Ops) -> tuple[Task,
 
 
 def _build_standard_model(
-    config: Config, data: DataSets, division: Division | None, ops: Ops
+    config: Config, data: DataSets, division: Division | None, ops: Ops, saved: SavedChoices
 ) -> tuple[Task, Model]:
     """Choose the task, and build this rank's part of a model for it. Collective."""
     reader, context = data.train, data.context
@@ -393,10 +394,11 @@ def _build_standard_model(
     if _has_trained_loss(config, ops, context):
         loss = config.loss
     levels = measure_run_levels(config, reader, context)
+    transforms = saved.transforms or fit_run_transforms(config, reader, levels, context)
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        return _match_task_and_model(config, reader, division, ops, loss, levels)
+        return _match_task_and_model(config, reader, division, ops, loss, levels, transforms)
 
 
 def _connect_model(
@@ -452,6 +454,7 @@ def _match_task_and_model(
     ops: Ops,
     loss: LossConfig | None,
     levels: Levels,
+    transforms: InputTransforms,
 ) -> tuple[Task, Model]:
     def build(task: Task) -> Model:
         if division is None:
@@ -466,7 +469,7 @@ def _match_task_and_model(
         precision = config.train.precision
         return build_for_data(config.model, task, ops, precision, division.divide, loss)
 
-    task, model = build_task_and_model(config, reader, levels, build)
+    task, model = build_task_and_model(config, reader, levels, build, transforms)
     if task.spec.tiles and "patch" not in config.augment.entries:
         prepare_model(model, config.model, task)  # training takes whole samples
     reader.select(task.spec.field_names)
@@ -562,7 +565,7 @@ def _build_feed(
     sampler.fetch_members()
     plan = RunPlan(config, sampler.steps, data_ranks.size)
     loader = datasets.open_loader(sampler, data_ranks, plan.micro_batches)
-    if any(field.permutation and field.missing for field in inputs.spec.features):
+    if inputs.spec.transforms or any(f.permutation and f.missing for f in inputs.spec.features):
         loader.missing = inputs.task.missing_in(reader.fields)
     feed = Feed(loader, sampler, inputs, plan.micro_batches, augmented=augmented)
     if inputs.spec.task == CUSTOM:

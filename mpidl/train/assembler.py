@@ -28,6 +28,7 @@ from mpidl.modeling.build import note_synchronized_batch_norm
 from mpidl.step import passes_per_rank
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
+from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
 from mpidl.train.observers.events import Observers
@@ -37,7 +38,9 @@ from mpidl.train.state.former_release import (
     follow_seeds,
     has_former_axes,
     read_kept_settings,
+    read_other_transforms,
 )
+from mpidl.train.state.saved_choices import SavedChoices
 from mpidl.train.trial_batches import fits_memory
 from mpidl.usercode.construction import constructing
 
@@ -62,6 +65,7 @@ class Assembler:
         self._has_former_axes = False  # of the run to resume, which 0.8.0 would correct
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
+        self._saved_transforms: InputTransforms | None = None
         self._has_built = False
         if may_resume:
             self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
@@ -77,8 +81,9 @@ class Assembler:
             config = apply_defaults(config, self._original)
         if self._has_former_axes:
             config = replace(config, data=replace(config.data, named_axes=False))
+        saved = SavedChoices(self._saved_micro_batches, self._saved_transforms)
         with constructing(**self._construction) if self._construction else nullcontext():
-            parts = assemble(config, self._context, observers, self._saved_micro_batches)
+            parts = assemble(config, self._context, observers, saved)
         if not self._has_built:
             note_synchronized_batch_norm(config.model, parts.model, parts.strategy)
         self._has_built = True
@@ -104,7 +109,9 @@ class Assembler:
         is_corrected = parts.task.spec.has_permutations and self._original.data.named_axes is None
         if is_corrected and has_former_axes(self._original, self._context, file):
             self._has_former_axes = saved.defaults is None
-        return self._revise(parts, count, saved) or self._has_former_axes
+        transforms = read_other_transforms(self._original, parts.task.spec, self._context, file)
+        self._saved_transforms = transforms or self._saved_transforms
+        return self._revise(parts, count, saved) or self._has_former_axes or bool(transforms)
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""

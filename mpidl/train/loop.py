@@ -90,6 +90,9 @@ class TrainingLoop:
     def _run_epochs(self) -> bool:
         """Train, evaluate and save epoch by epoch. Return True if a signal stopped the run."""
         callbacks = self.callbacks
+        if self.parts.starts_linear and self.position.evaluated < 0 == self.position.step:
+            self._evaluate()
+            self._save()
         # The previous job may have ended between the last step of an epoch and its evaluation.
         self._validate_mid_epoch()
         if self.position.step and (self._is_due() or self._is_unsaved()):

@@ -249,6 +249,13 @@ class OutcomeObserver(Observer):
 
 def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     """Log how the model compares with the baselines."""
+    if parts.starts_linear and result.checkpoint and not result.stopped:
+        with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
+            if find_best(Path(result.checkpoint), result.steps)[1] == 0:
+                logger.status(
+                    "note: the network did not help on the validation set, so best.h5 is the "
+                    "linear model (task.linear_path)"
+                )
     if result.comparison is None:
         return
     rate = f"optim.lr ({config.optim.lr})" if parts.has_schedule else "in configure_optimizers"

@@ -231,7 +231,8 @@ class Trainer(TrainingLoop):
             state: The run state from a checkpoint or snapshot; None for a new run.
         """
         self.position.warming = self._is_warming(self.position.evaluated)
-        if self._is_warming(self.position.step):  # train.max_steps may have ended the run here
+        # train.max_steps may have ended the run here, with an evaluation that no longer counts.
+        if self._is_warming(self.position.step) and not self.parts.starts_linear:
             self.position.forget_best()
         self.parts.step.optimizer.count = self.position.step
         self.parts.strategy.start()

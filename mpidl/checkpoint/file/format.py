@@ -26,6 +26,7 @@ from mpidl.files.decoding import decode_tree
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
+from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import StoredModel
 
@@ -238,6 +239,8 @@ _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "til
 def _needs_version_8(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
     data = config.get("data", {})
     if config.get("defaults") or any(data.get(key) is not None for key in _DATA_KEYS_OF_8):
+        return True
+    if any(key in config.get(section, {}) for section, key in TRANSFORM_KEYS):
         return True
     if any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std")):
         return True

@@ -63,6 +63,7 @@ class Facts:
         look_like_classes: Whether a float label takes only a few integer values.
         positives: Fraction of positive samples for each label of a multilabel task.
         lead: By how many steps the labels of a time series lead its inputs; 0 if they do not.
+        given_layout: Replaces the guess of `layout`.
     """
 
     folders: tuple[str, ...]
@@ -79,6 +80,7 @@ class Facts:
     lead: int = 0
     validation: str | None = None
     positives: tuple[float, ...] = ()
+    given_layout: Layout | None = None
 
     @property
     def samples(self) -> int:
@@ -92,6 +94,8 @@ class Facts:
         flat = [field for field in self.features.values() if len(field.shape) == 2]
         if not flat:
             return None
+        if self.given_layout:
+            return self.given_layout
         names = set(flat[0].axis_names or ())
         if names == {"y", "x"}:
             return "image"

@@ -15,6 +15,8 @@ def suggest_model(facts: Facts, wanted: str = "") -> Block:
     """Return [model], for the model `wanted` if that is given."""
     if wanted == "mlp":
         return Block("model", _mlp(facts))
+    if wanted == "cnn1d" and facts.kind == "series":
+        return Block("model", _cnn1d(facts))
     try:
         block = _suited(facts)
     except ConfigError:
@@ -113,6 +115,18 @@ def _series_model(facts: Facts) -> tuple[Setting, ...]:
     if facts.has_field_targets:
         settings += (Setting("sequences", True, "the label has an entry for each step"),)
     return settings
+
+
+def _cnn1d(facts: Facts) -> tuple[Setting, ...]:
+    steps, channels = facts.shape
+    levels = min(6, max(2, round(math.log2(steps / 8))))
+    base = 16 if facts.samples < 5_000 and channels < 4 else 32
+    why = f"series of {steps} steps: convolutions with global pooling find a pattern anywhere"
+    sizes = [base << min(level, 2) for level in range(levels)]
+    return (
+        Setting("name", "cnn1d", why),
+        Setting("channels", sizes, f"{levels} layers: longer series need more"),
+    )
 
 
 def _field_model(facts: Facts) -> tuple[Setting, ...]:

@@ -34,6 +34,7 @@ class TrainingRecipe:
 
 RECIPES = {
     "mlp": TrainingRecipe(128, 2_000, "adamw", 2e-3),
+    "cnn1d": TrainingRecipe(64, 2_000, "adamw", 3e-3),
     "cnn": TrainingRecipe(128, 4_000, "adamw", 2e-3),
     "resnet": TrainingRecipe(128, 8_000, "sgd", 0.1),
     "lstm": TrainingRecipe(64, 2_000, "adamw", 3e-3, 1.0),

@@ -28,6 +28,7 @@ from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import DataError, nearest
 
+COMPARED_PAIRS = 16  # of rows with the same time, which may be duplicates
 # Lowercase names of numeric time columns
 CLOCKS = ("time", "t", "step", "hour", "day", "year", "timestamp", "epoch", "timestep", "frame")
 # Names that may denote a time or a measured duration; such a column is a time only if it is sorted
@@ -286,7 +287,7 @@ def order_steps(source: Source, where: str) -> Steps:
     groups = np.zeros(len(times), np.int64) if marks is None else marks
     rows = np.lexsort((times, groups))
     times, groups = times[rows], groups[rows]
-    _check_unique_times(clock, times, groups, rows, by, where)
+    _check_unique_times(source, clock, times, groups, rows, by, where)
     if not specified.order:
         _check_cycle(source, clock, times, np.diff(rows)[np.diff(groups) == 0], where)
     step, breaks = _gaps(times, groups)
@@ -464,7 +465,15 @@ def _candidate_columns(source: Source, clock: Sequence[str]) -> Iterator[str]:
             yield name
 
 
+def _are_copies(source: Source, first: int, second: int) -> bool:
+    """Return whether two rows have the same features and labels."""
+    rows = source.read(first, first + 1), source.read(second, second + 1)
+    names = (name for name, field in source.fields.items() if field.role in ("feature", "label"))
+    return all(rows[0][name].tobytes() == rows[1][name].tobytes() for name in names)
+
+
 def _check_unique_times(
+    source: Source,
     clock: Sequence[str],
     times: NDArray[np.float64],
     groups: Indices,
@@ -476,6 +485,15 @@ def _check_unique_times(
     if same.any():
         place = int(same.argmax())
         first, other = sorted(rows[place : place + 2].tolist())
+        places = np.flatnonzero(same)[:: 1 + same.sum() // COMPARED_PAIRS]
+        if all(_are_copies(source, *rows[n : n + 2].tolist()) for n in places):
+            raise DataError(
+                f"samples {first:,} and {other:,} have the same {_quote_names(clock)} and the same "
+                f"values ({same.sum():,} repeated times): the data have duplicate rows",
+                file=where,
+                column=clock[0],
+                remedy="remove the copies; for a text table: awk '!seen[$0]++' FILE > NEW_FILE",
+            )
         within = f" of one {_quote_names(by)}" if by else ""
         raise DataError(
             f"samples {first:,} and {other:,}{within} have the same {_quote_names(clock)} "

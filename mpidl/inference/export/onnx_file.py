@@ -19,7 +19,7 @@ from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.extras import load_extra
 from mpidl.files import writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
-from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph
+from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph, Value
 from mpidl.inference.export.layers import convert
 from mpidl.inference.export.tasks import (
     RAW,
@@ -28,6 +28,7 @@ from mpidl.inference.export.tasks import (
     input_name,
     join_rows,
 )
+from mpidl.inference.export.transforms import convert_skip
 from mpidl.inference.export.verify import verify_program
 from mpidl.inference.inputs.samples import open_samples
 from mpidl.inference.predict import Predictor
@@ -141,8 +142,14 @@ def build_program(
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
     if x.fields and not model.layers[0].field_shapes:
         x = join_rows(graph, x)
-    for layer in model.layers:
-        x = convert(graph, layer, x)
+
+    def network(x: Value) -> Value:
+        for layer in model.layers:
+            x = convert(graph, layer, x)
+        return x
+
+    skip = task.spec.fitted.skip
+    x = network(x) if skip is None else convert_skip(graph, x, skip, network)
     for name, (value, dtype) in convert_predictions(graph, task, x).items():
         graph.output(name, value, dtype)
     graph.output(RAW, x, np.float32)

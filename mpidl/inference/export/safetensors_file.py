@@ -91,6 +91,11 @@ class Safetensors(Exporter):
                 option="--names",
                 remedy="omit the option",
             )
+        if fitted := predictor.spec.fitted.settings:
+            logger.warning(
+                f"these weights lack the transforms of {', '.join(fitted)}; an .onnx file has the "
+                "whole model"
+            )
         if self.names == "module":
             tensors = collect_state_dict(predictor.model)
             about = {"format": "pt", "model": json.dumps(shorten(settings))}

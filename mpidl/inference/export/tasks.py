@@ -5,14 +5,17 @@ Inputs have the names, shapes and units of the dataset's fields. Outputs match `
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from mpidl.data.schema.axes import channel_shape
+from mpidl.data.schema.field import is_cut
 from mpidl.errors import ConfigError
 from mpidl.inference.export.graph import OnnxGraph, Value
+from mpidl.inference.export.transforms import convert_forward_fill, convert_table
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
@@ -91,6 +94,8 @@ def _normalized(graph: OnnxGraph, raw: Value, field: FieldSpec) -> Value:
 
 def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) -> Value:
     """Normalize the input fields and concatenate them along the channel axis."""
+    if task.spec.fitted.table:
+        return _columns(graph, task, dtypes)
     parts: list[Value] = []
     for field in task.spec.features:
         raw = graph.input(input_name(field.name, task), field.shape, dtypes[field.name])
@@ -98,6 +103,8 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
             name = graph.cast(raw.name, np.int64)
             return graph.as_samples(Value(name, raw.shape), task.input_shape)
         raw = _impute(graph, raw, field, dtypes[field.name])
+        if task.spec.fitted.fills_forward and field.missing and is_cut(field):
+            raw = convert_forward_fill(graph, raw, field)
         if field.axes:
             raw = Value(graph.transpose(raw.name, 0, *(axis + 1 for axis in field.order)), ())
         single = len(task.spec.features) == 1 and not task.spec.apart
@@ -113,6 +120,18 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
         return parts[0]
     joined = graph.node("Concat", [part.name for part in parts], axis=-1)
     return Value(joined, task.input_shape)
+
+
+def _columns(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any]) -> Value:
+    """Declare the input fields of a table, and encode their columns."""
+    assert task.spec.fitted.table is not None
+    names, fills = [], []
+    for field in task.spec.features:
+        raw = graph.input(input_name(field.name, task), field.shape, dtypes[field.name])
+        names.append(_impute(graph, raw, field, dtypes[field.name]).name)
+        fills.append(np.resize(field.missing or np.nan, math.prod(field.shape)))
+    rows = join_rows(graph, Value("", (), tuple(names))).name
+    return convert_table(graph, rows, np.concatenate(fills), task.spec.fitted.table)
 
 
 def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], ids: bool) -> Value:

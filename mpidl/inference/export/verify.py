@@ -95,7 +95,8 @@ def _is_random(program: Any) -> bool:
 def _run_model(inputs: Inputs, batch: Batch) -> Any:
     exact = {field.name for field in inputs.spec.features if inputs.ids or field.is_integer}
     arrays = {name: a if name in exact else a.astype(np.float32) for name, a in batch.items()}
-    return inputs.ops.to_host(inputs.model.forward(inputs.features(arrays))[0])
+    model = inputs.task.with_skip(inputs.model)
+    return inputs.ops.to_host(model.forward(inputs.features(arrays))[0])
 
 
 def _open_runtime(program: Any, task: Task) -> tuple[Any, str]:

@@ -60,13 +60,13 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     total: Any = 0.0
     count: Any = 0.0
     rows = []
-    for arrays in _read_sample(task, training, names):
+    for arrays in read_training_sample(task, training, names):
         targets = task._metric_targets(arrays)
         batch_total, batch_count = _sum_targets(task, targets)
         total += batch_total
         count += batch_count
         if is_linear:
-            rows.append((flatten_features(task, arrays), _linear_targets(task, targets)))
+            rows.append((flatten_features(task, arrays), linear_targets(task, targets)))
         elif is_pointwise:
             rows.append(_thin_out(task, list_points(task, arrays), targets))
     constant = _average(task, total, count)
@@ -105,7 +105,7 @@ def _thin_out(task: Task, x: NDArray[Any], targets: NDArray[Any]) -> tuple[Any, 
 
 def flatten_features(task: Task, arrays: Arrays) -> NDArray[np.float64]:
     """Return all input values of each sample as one row."""
-    parts = [arrays[field.name] for field in task.spec.features]
+    parts = [task.spec.fill_gaps(field, arrays) for field in task.spec.features]
     return np.concatenate([part.reshape(len(part), -1) for part in parts], 1, dtype=np.float64)
 
 
@@ -122,7 +122,10 @@ def _suits_linear_model(task: Task, manifest: Manifest) -> bool:
     return inputs <= MAX_LINEAR_INPUTS and outputs <= MAX_LINEAR_OUTPUTS
 
 
-def _read_sample(task: Task, training: Reader | Mixture, names: list[str]) -> Iterator[Arrays]:
+def read_training_sample(
+    task: Task, training: Reader | Mixture, names: list[str]
+) -> Iterator[Arrays]:
+    """Yield checked batches of these fields, which together have a bounded size."""
     frames = task.ahead if isinstance(task, Rollout) else 1
     fewest = max(2, MIN_FRAMES // frames)
     for reader, pieces, arrays in read_survey(training, names, MAX_VALUES, fewest):
@@ -148,7 +151,7 @@ def _average(task: Task, total: Any, count: Any) -> NDArray[np.float64]:
     return mean
 
 
-def _linear_targets(task: Task, targets: NDArray[Any]) -> NDArray[np.float64]:
+def linear_targets(task: Task, targets: NDArray[Any]) -> NDArray[np.float64]:
     """Return the targets as (n, outputs): the values, or +1 and -1 for each class or label."""
     rows = targets.reshape(len(targets), -1)
     if isinstance(task, ClassTask):

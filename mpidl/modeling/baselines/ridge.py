@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
@@ -48,6 +46,14 @@ def fit_ridge(x: Matrix, y: Matrix, *, shares_penalty: bool) -> LinearModel:
         y: (n, outputs).
         shares_penalty: Choose one penalty for all outputs, which then must have the same scale.
     """
+    return cross_validate_ridge(x, y, shares_penalty=shares_penalty)[0]
+
+
+def cross_validate_ridge(
+    x: Matrix, y: Matrix, *, shares_penalty: bool
+) -> tuple[LinearModel, Matrix]:
+    """Return the result of `fit_ridge`, and its leave-one-out predictions of `y`."""
+    held_out = y.astype(np.float64)
     center = x.mean(axis=0)
     scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), np.inf)  # drops constant columns
     standard = (x - center) / scale
@@ -59,14 +65,20 @@ def fit_ridge(x: Matrix, y: Matrix, *, shares_penalty: bool) -> LinearModel:
         input_means, target_means = inputs.mean(axis=0), targets.mean(axis=0)
         if len(inputs) > 1:
             inputs -= input_means
-            weights[:, columns] = _solve(inputs, targets - target_means, shares_penalty)
+            weights[:, columns], errors = _solve(inputs, targets - target_means, shares_penalty)
+            held_out[np.ix_(rows, columns)] -= errors
         bias[columns] = target_means - input_means @ weights[:, columns]
-    return LinearModel(center, weights / scale[:, None], bias)
+    return LinearModel(center, weights / scale[:, None], bias), held_out
 
 
-def _solve(x: Matrix, y: Matrix, shares_penalty: bool) -> Any:
-    """Return the weights for centered `x` and `y`. One eigendecomposition serves all penalties."""
-    eigenvalues, basis = np.linalg.eigh(x.T @ x)
+def _solve(x: Matrix, y: Matrix, shares_penalty: bool) -> tuple[Matrix, Matrix]:
+    """Return the weights and the leave-one-out residuals for centered `x` and `y`."""
+    # One decomposition serves all penalties.
+    if x.shape[1] > 2 * len(x):  # as with spectra; its cost then depends on the number of rows
+        basis, singular_values, _ = np.linalg.svd(x.T, full_matrices=False)
+        eigenvalues = singular_values**2
+    else:
+        eigenvalues, basis = np.linalg.eigh(x.T @ x)
     rotated = x @ basis
     squares, products = rotated * rotated, rotated.T @ y
     inverses = 1 / (np.maximum(eigenvalues, 0)[:, None] + PENALTIES)  # (inputs, penalties)
@@ -77,4 +89,6 @@ def _solve(x: Matrix, y: Matrix, shares_penalty: bool) -> Any:
         errors[index] = np.square(residuals / (1 - leverage[:, None])).sum(axis=0)
     if shares_penalty:
         errors[:] = errors.sum(axis=1, keepdims=True)
-    return basis @ (inverses[:, errors.argmin(axis=0)] * products)
+    best = errors.argmin(axis=0)
+    solution = inverses[:, best] * products
+    return basis @ solution, (y - rotated @ solution) / (1 - leverages[:, best])

@@ -235,6 +235,7 @@ class _Conv(Layer, base=True):
             ReLU. Set by `fuse`.
     """
 
+    init: str | None = None  # the weight initializer, as in `Dense`
     capturable = True
     defers_gradients = True
     dimensions: int
@@ -303,7 +304,7 @@ class _Conv(Layer, base=True):
         weight = ParameterSpec(
             "weight",
             (*self.kernel_size, inputs, self.channels),
-            "he_normal" if self.has_relu else "lecun_normal",
+            self.init or ("he_normal" if self.has_relu else "lecun_normal"),
             fan_in=math.prod(self.kernel_size) * inputs,
         )
         return [weight, ParameterSpec("bias", (self.channels,))] if self.bias else [weight]

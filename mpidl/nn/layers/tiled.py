@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import product
 
 from mpidl.backend import Array
+from mpidl.nn.layers.skip_path import SkipPath, outer_dtype
 from mpidl.nn.model import Model, ModelBackward
 from mpidl.nn.specs import Shape
 
@@ -25,7 +26,7 @@ class Tiled:
         margins: The points at each inner edge of a tile whose outputs are discarded.
     """
 
-    def __init__(self, model: Model, space: Shape, size: Shape, margins: Shape) -> None:
+    def __init__(self, model: Model | SkipPath, space: Shape, size: Shape, margins: Shape) -> None:
         self.model = model
         self.output_shape = (*space, model.output_shape[-1])
         self._size = size
@@ -37,7 +38,7 @@ class Tiled:
         assert not train
         tile = self._space.get("tile", (len(x), *self._size, x.shape[-1]), x.dtype)
         shape = (len(x), *self.output_shape)
-        outputs = self._space.get("outputs", shape, self.model.parameters.compute_dtype)
+        outputs = self._space.get("outputs", shape, outer_dtype(self.model))
         for parts in product(*self._axes):
             taken = (slice(s, s + size) for (s, _), size in zip(parts, self._size, strict=True))
             tile[...] = x[(slice(None), *taken)]

@@ -226,6 +226,7 @@ DATA_RULES: Sequence[Rule] = (tests_known_samples, knows_the_label, is_always_ri
 STRETCHES = 24  # the loss curve is smoothed by averaging over this many equal windows
 FEW = 8  # minimum number of windows to judge a trend
 SUSTAINED_RISE, SUDDEN_RISE = 4, 16  # in units of the noise: about 1 % false alarms
+FEW_CLASSES = 10  # more numbered classes may be a quantity
 LEAST_TESTED = 100  # minimum number of evaluated samples for reliable metrics
 
 
@@ -341,10 +342,13 @@ def misses_classes(facts: RunFacts) -> Advice | None:
     accuracy, macro_f1 = best.get("accuracy", 0.0), best.get("macro_f1", 1.0)
     if macro_f1 > 0.6 * accuracy or best.get("samples", 0) < LEAST_TESTED:
         return None
+    remedy = 'sample all classes equally often (data.balance = "classes")'
+    if facts.classes > FEW_CLASSES and all(map(str.isdigit, facts.class_names(facts.classes))):
+        remedy = f"if the labels are counts or amounts, shard with --real-labels; else {remedy}"
     return Advice(
         f"class imbalance: {facts.split} accuracy is {100 * accuracy:.0f} %, but rare classes are "
         f"mostly missed (macro F1 {macro_f1:.2f})",
-        'sample all classes equally often (data.balance = "classes")',
+        remedy,
     )
 
 

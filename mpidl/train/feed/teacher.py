@@ -53,6 +53,9 @@ class Teacher:
         where = str(saved.path)
         self.config = read_stored_config(saved.meta, saved.path)
         spec = ckpt.read_input_spec(saved.meta, where)
+        if spec.fitted.settings != task.spec.fitted.settings:
+            names = ", ".join(spec.fitted.settings | task.spec.fitted.settings)
+            raise _refused(f"only one of the models is trained with {names}", where)
         _check(spec, task.spec, where)
         teacher_task = self.config.task.create(spec)
         self.ops = model.ops

@@ -24,7 +24,9 @@ from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
+from mpidl.task import InputSpec
 from mpidl.task.spec import one_hot_columns
+from mpidl.task.transforms import InputTransforms
 from mpidl.train.feed.batches import Feed
 from mpidl.train.micro_batches import with_micro_batches
 from mpidl.usercode.code import is_code
@@ -218,6 +220,28 @@ def has_former_axes(config: Config, context: Context, file: Path | None) -> bool
         return not ckpt.read_input_spec(meta, config.train.output).has_permutations
 
     return context.on_root(read, "looking for checkpoints", bool)
+
+
+def read_other_transforms(
+    config: Config, spec: InputSpec, context: Context, file: Path | None
+) -> InputTransforms | None:
+    """Return the transforms of the run to resume, if only their values differ. Collective.
+
+    Another processor or release may fit other values to the same data.
+    """
+
+    def read() -> InputTransforms | None:
+        meta, is_new_run = _read_start(config, resumes=True, file=file)
+        if meta is None or is_new_run or not meta.inputs:
+            return None
+        saved = ckpt.read_input_spec(meta, config.train.output).named_as(spec)
+        if saved.fitted == spec.fitted or saved.fitted.settings != spec.fitted.settings:
+            return None
+        return saved.fitted if replace(saved, transforms=spec.transforms) == spec else None
+
+    if not spec.transforms:
+        return None
+    return context.on_root(read, "looking for checkpoints", InputTransforms | None)
 
 
 def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:

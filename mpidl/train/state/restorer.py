@@ -258,7 +258,11 @@ class Restorer:
                 "resume with the configuration it was made with, or choose another train.output"
             )
             what = "this checkpoint belongs to another model or another kind of data"
-            if is_same_model and inputs.normalized_as(self.task.spec) == self.task.spec:
+            spec = self.task.spec
+            refitted = msgspec.structs.replace(inputs, transforms=spec.transforms)
+            if changed := inputs.fitted.settings.items() ^ spec.fitted.settings.items():
+                what = f"this checkpoint was made with another value of {min(changed)[0]}"
+            elif is_same_model and refitted.normalized_as(spec) == spec:
                 what = "data.train now has other samples than when this run was started"
                 remedy = (
                     "keep data.train; to continue with new data, start a run in another "

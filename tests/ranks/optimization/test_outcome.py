@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.checkpoint import read_checkpoint
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.report.stored import PICTURES
@@ -45,3 +46,15 @@ def test_a_failure_on_the_last_rank_gives_one_note(context, broken, monkeypatch)
         monkeypatch.setattr(f"mpidl.{broken}", None)
     result, lines = train()
     assert lines.count("NoneType") == 1 and not result.stopped
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd", "parameter_server"])
+def test_fitted_transforms_do_not_depend_on_the_ranks(context, strategy):
+    data = {"robust": True, "ramps": 4, "validation": "data/tiny"}
+    settings = {"data": data, "task": {"linear_path": True}}
+    alone, _ = train(context=context.alone(), train={"output": f"alone{context.rank}"}, **settings)
+    together, _ = train(sync={"strategy": strategy}, **settings)
+    ours, theirs = (read_checkpoint(Path(run.checkpoint)) for run in (together, alone))
+    assert ours.meta.inputs["transforms"] == theirs.meta.inputs["transforms"]
+    if (context.size, strategy) == (2, "allreduce"):
+        np.testing.assert_array_equal(ours.buffers["parameters"], theirs.buffers["parameters"])

@@ -13,6 +13,7 @@ from mpidl.nn import CrossEntropy, Model, MSELoss
 # input shape, classes (or fields), learning rate
 TASKS: dict[str, tuple[tuple[int, ...], int, float]] = {
     "cnn": ((8, 8, 1), 4, 1e-2),
+    "cnn1d": ((16, 2), 4, 1e-2),
     "fno": ((16, 16, 2), 1, 1e-2),
     "gpt": ((12,), 11, 3e-3),
     "gpt_moe": ((12,), 11, 3e-3),

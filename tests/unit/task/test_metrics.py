@@ -16,8 +16,8 @@ from mpidl.errors import DataError
 from mpidl.nn import LossResult
 from mpidl.task import FieldSpec, InputSpec, Scored, TargetSpec, Task, TaskData
 from mpidl.task.classification import Segmentation
-from mpidl.task.metrics import MEANINGS
 from mpidl.task.regression import Regression
+from scripts.metric_meanings import MEANINGS
 from tests.support.tasks import KINDS, X, case, classification, losses
 
 

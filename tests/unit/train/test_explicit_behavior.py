@@ -11,8 +11,9 @@ import pytest
 
 import mpidl
 from mpidl.log import route_messages
-from mpidl.task.metrics import MEANINGS, has_known_direction, is_larger_better
+from mpidl.task.metrics import has_known_direction, is_larger_better
 from mpidl.train.evaluator import log_direction
+from scripts.metric_meanings import MEANINGS
 from tests.support.training.callbacks import (  # noqa: F401
     NET,
     Hooks,

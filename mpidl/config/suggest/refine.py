@@ -1,0 +1,119 @@
+"""The advice of `mpidl init` that goes beyond the frozen choices of `mpidl.fit`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from mpidl.config.suggest.facts import Block, Facts, Setting
+from mpidl.config.suggest.training import SHORTEST
+from mpidl.data.schema.field import is_cut
+
+MAX_ROBUST_COST = 1.1  # ratio of errors up to which robust scaling is worth its safety
+MIN_RAMP_GAIN = 0.95  # ratio of errors below which ramps count as helpful
+MIN_STEPS = 8  # of a series that is worth convolving
+
+
+@dataclass(frozen=True)
+class TransformAdvice:
+    """What a dataset allows and favors.
+
+    Attributes:
+        usable: The dotted names of the settings that apply to it.
+        errors: For a table, the leave-one-out error of a linear model on the encodings "standard",
+            "robust" and "ramps", as far as they were measured.
+        ramps: The number of ramps per column that was measured.
+    """
+
+    usable: Collection[str]
+    errors: Mapping[str, float] = field(default_factory=dict)
+    ramps: int = 0
+
+
+def _is_forecast(facts: Facts) -> bool:
+    return any((feature.reference or {}).get("ahead") for feature in facts.features.values())
+
+
+def refine_model(facts: Facts) -> str:
+    """Return the name of a model that suits the data better than the choice of `fit`, or ""."""
+    if facts.kind != "series" or facts.has_field_targets or facts.is_rollout:
+        return ""
+    if _is_forecast(facts):
+        return "mlp"
+    if facts.task in ("classification", "multilabel") and facts.shape[0] >= MIN_STEPS:
+        return "cnn1d"
+    return ""
+
+
+def refine_layout(facts: Facts, takes: str) -> Facts:
+    """Return `facts` with a better guess of whether 2-D samples are images or series.
+
+    Args:
+        takes: The kind of samples of the model that the user has requested, or "any".
+    """
+    if facts.layout is None:
+        return facts
+    if takes == "image":
+        return replace(facts, given_layout="image")
+    is_long = facts.shape[0] >= 2 * facts.shape[1] and facts.has_real_inputs
+    if takes == "series" or (is_long and is_layout_guessed(facts)):
+        return replace(facts, given_layout="series")
+    return facts
+
+
+def is_layout_guessed(facts: Facts) -> bool:
+    """Return whether only their shape tells if the samples are images or series."""
+    features = facts.features.values()
+    if any(f.axis_names or is_cut(f) or len(f.shape) != 2 or 1 in f.shape for f in features):
+        return False
+    return not (facts.is_rollout or facts.is_bytes or facts.has_field_targets)
+
+
+def add_transforms(
+    blocks: Sequence[Block], facts: Facts, advice: TransformAdvice
+) -> tuple[Block, ...]:
+    """Return the sections with the settings that request transforms."""
+    why = "a gap in a window takes the last known value, not the mean"
+    added = {"data": [Setting("forward_fill", True, why)], "task": []}
+    if not facts.is_bytes:
+        added["data"] += _encode_table(advice)
+    why = "predict the change since the last step, so that the level may drift"
+    added["task"].append(Setting("predict_change", True, why))
+    is_window = facts.kind == "series" and any(map(is_cut, facts.features.values()))
+    if facts.kind == "vector" or is_window or "task.predict_change" in advice.usable:
+        why = "start from ridge regression; the network learns the rest"
+        added["task"].append(Setting("linear_path", True, why))
+    extended = []
+    for block in blocks:
+        usable = (s for s in added.get(block.name, ()) if f"{block.name}.{s.key}" in advice.usable)
+        extended.append(Block(block.name, (*block.settings, *usable)))
+    if extended[0].value("ramps"):
+        extended = [Block(block.name, tuple(map(_shorten, block.settings))) for block in extended]
+    return tuple(extended)
+
+
+def _shorten(setting: Setting) -> Setting:
+    if setting.key != "epochs":
+        return setting
+    why = "with ramps and a linear path, the network needs few epochs and then overfits"
+    return Setting("epochs", max(SHORTEST, setting.value // 3), why)
+
+
+def _encode_table(advice: TransformAdvice) -> list[Setting]:
+    errors = advice.errors
+    is_robust = not errors or errors["robust"] <= MAX_ROBUST_COST * errors["standard"]
+    has_ramps = False
+    if "ramps" in errors:
+        has_ramps = errors["ramps"] < MIN_RAMP_GAIN * min(errors["standard"], errors["robust"])
+    why = "scale by median and interquartile range instead, and limit outliers"
+    if not (is_robust or has_ramps):
+        why += "; off: it harms a linear model here"
+    settings = [
+        Setting("robust", True, why, is_robust or has_ramps),
+        Setting("flag_missing", True, "each column with gaps gets an input that marks them"),
+    ]
+    if "ramps" in errors:
+        effect = "they help" if has_ramps else "off: they do not help"
+        why = f"quantile ramps for each numeric column; {effect} a linear model here"
+        settings.append(Setting("ramps", advice.ramps, why, has_ramps))
+    return settings

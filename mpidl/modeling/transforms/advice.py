@@ -1,0 +1,66 @@
+"""Measures which transforms suit a dataset, for `mpidl init`."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from msgspec.structs import replace
+
+from mpidl.config import Config
+from mpidl.config.suggest.refine import TransformAdvice
+from mpidl.data.storage.mixture import Mixture
+from mpidl.modeling.baselines.fitting import MAX_LINEAR_INPUTS
+from mpidl.modeling.baselines.ridge import cross_validate_ridge
+from mpidl.modeling.inputs import choose_task
+from mpidl.modeling.transforms.fit import (
+    FLAG_MISSING,
+    FORWARD_FILL,
+    RAMPS,
+    ROBUST,
+    find_transform_obstacle,
+    fit_transforms,
+    read_rows,
+)
+from mpidl.modeling.transforms.skip import CHANGE, LINEAR_PATH, MAX_PATH_INPUTS
+from mpidl.task.regression import Regression
+
+MAX_RAMPS = 16
+MIN_RAMPS = 4
+ROWS_PER_RAMP = 8
+
+
+def advise_transforms(config: Config, training: Mixture) -> TransformAdvice:
+    """Return the settings that apply to a configuration without transforms, and their effects."""
+    manifest = training.manifest
+    task = choose_task(manifest, config)
+    names = CHANGE, LINEAR_PATH, FORWARD_FILL, FLAG_MISSING, ROBUST, RAMPS
+    usable = {name for name in names if not find_transform_obstacle(name, task, manifest.fields)}
+    inputs = math.prod(task.input_shape) * (2 if FLAG_MISSING in usable else 1)
+    fits = sum(math.prod(f.model_shape[-1:]) for f in task.spec.target.fields if f.present < 1)
+    fits = max(fits, 1)  # targets with gaps need one each
+    if len(task.input_shape) < 3 and fits * inputs > MAX_PATH_INPUTS:
+        usable.discard(LINEAR_PATH)
+    if not {ROBUST, LINEAR_PATH} <= usable:
+        return TransformAdvice(usable)
+    config = replace(config, data=replace(config.data, flag_missing=FLAG_MISSING in usable))
+    errors = {
+        "standard": _measure_error(config, training, robust=False, ramps=0),
+        "robust": _measure_error(config, training, robust=True, ramps=0),
+    }
+    one_hot = sum("=" in column for field in task.spec.features for column in field.columns)
+    numeric = max(1, math.prod(task.input_shape) - one_hot)
+    ramps = min(MAX_RAMPS, (MAX_LINEAR_INPUTS // fits - inputs) // numeric)
+    ramps = min(ramps, manifest.samples // ROWS_PER_RAMP)
+    if ramps >= MIN_RAMPS:
+        errors["ramps"] = _measure_error(config, training, robust=True, ramps=ramps)
+    return TransformAdvice(usable, errors, ramps)
+
+
+def _measure_error(config: Config, training: Mixture, *, robust: bool, ramps: int) -> float:
+    """Return the leave-one-out mean squared error of a linear model on an encoding of a table."""
+    config = replace(config, data=replace(config.data, robust=robust, ramps=ramps))
+    task = choose_task(training.manifest, config)
+    x, y = read_rows(task.with_transforms(fit_transforms(config, task, training)), training)
+    held_out = cross_validate_ridge(x, y, shares_penalty=not isinstance(task, Regression))[1]
+    return float(np.nanmean(np.square(y - held_out)))

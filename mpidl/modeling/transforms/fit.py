@@ -1,0 +1,153 @@
+"""Checks the settings that request transforms, and fits them or takes them from a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+from msgspec.structs import replace
+
+from mpidl.config import Config
+from mpidl.data.schema.field import Arrays, Field, is_cut
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
+from mpidl.modeling.baselines.fitting import read_training_sample
+from mpidl.modeling.baselines.ridge import Matrix
+from mpidl.modeling.inputs import read_learned_spec
+from mpidl.modeling.transforms.skip import (
+    CHANGE,
+    LINEAR_PATH,
+    find_change_obstacle,
+    find_linear_obstacle,
+    fit_skip,
+    list_rows,
+)
+from mpidl.modeling.transforms.table import fit_table
+from mpidl.task import InputSpec, Task
+from mpidl.task.transforms import InputTransforms
+
+FORWARD_FILL = "data.forward_fill"
+FLAG_MISSING = "data.flag_missing"
+ROBUST = "data.robust"
+RAMPS = "data.ramps"
+TABLE_SETTINGS = ROBUST, RAMPS, FLAG_MISSING
+WINDOWS = 8  # that are drawn from each trajectory
+MAX_ROW_VALUES = 1 << 22
+THINNING = 3  # odd, unlike most widths of grids
+
+
+def find_transform_obstacle(setting: str, task: Task, fields: Mapping[str, Field]) -> str:
+    """Return what a setting requires and the task lacks, or ""."""
+    features = task.spec.features
+    if task.spec.apart or any(fields[field.name].classes for field in features):
+        return "a model with one input of real numbers"
+    if setting == CHANGE:
+        return find_change_obstacle(task)
+    if setting == LINEAR_PATH:
+        return find_linear_obstacle(task)
+    if setting in (FORWARD_FILL, FLAG_MISSING):
+        dtypes = {fields[field.name].dtype for field in features if field.missing}
+        if not dtypes or not dtypes <= {"float32", "float64"}:
+            return "float32 or float64 inputs that may have missing values (--missing mean)"
+    if setting == FORWARD_FILL:
+        if task.draws or not any(map(is_cut, features)):
+            return "labeled windows of a series (--frames)"
+    elif task.draws or any(len(field.shape) > 1 or is_cut(field) for field in features):
+        return "samples that are vectors, such as the rows of a table"
+    return ""
+
+
+def _check_settings(config: Config, task: Task, fields: Mapping[str, Field]) -> None:
+    data = config.data
+    for setting in config.transform_settings:
+        obstacle = find_transform_obstacle(setting, task, fields)
+        if "train" in data.custom_splits:
+            obstacle = "a stored training set (mpidl shard)"
+        elif setting == ROBUST and (data.mean, data.std) != (None, None):
+            obstacle = "that data.mean and data.std are not set, because it replaces them"
+        if obstacle:
+            what = f"{setting} requires {obstacle}"
+            raise ConfigError(what, setting=setting, remedy=f"remove {setting}")
+
+
+def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> InputTransforms:
+    """Return the transforms that the settings request. Not collective.
+
+    Raises:
+        ConfigError: A setting does not apply to the task, or differs from that of `model.weights`.
+    """
+    from threadpoolctl import threadpool_limits
+
+    _check_settings(config, task, training.manifest.fields)
+    settings = config.transform_settings
+    if learned := read_learned_spec(config):
+        return _inherit(learned, task.spec, settings)
+    transforms = InputTransforms(settings)
+    if not settings.keys().isdisjoint(TABLE_SETTINGS):
+        batches = list(_read_batches(task, training))
+        arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
+        transforms = replace(transforms, table=fit_table(task.spec, arrays, config.data))
+    if CHANGE in settings or LINEAR_PATH in settings:
+        task = task.with_transforms(transforms)
+        _check_settings(config, task, training.manifest.fields)  # there may be more inputs now
+        x, y = read_rows(task, training)
+        # The number of ranks sets the number of BLAS threads, which would change the rounding.
+        with threadpool_limits(1):
+            skip = fit_skip(task, x, y, change=CHANGE in settings, linear=LINEAR_PATH in settings)
+        transforms = replace(transforms, skip=skip)
+    return transforms
+
+
+def _inherit(learned: InputSpec, spec: InputSpec, settings: dict[str, int]) -> InputTransforms:
+    """Return the transforms of pretrained weights, which are meaningless with any others."""
+    transforms = learned.fitted
+    if transforms.settings != settings:
+        name = min(transforms.settings.items() ^ settings.items())[0]
+        what = f"{name} must have the value with which the model of model.weights was trained"
+        raise ConfigError(what, setting=name, remedy="copy it from the settings of that run")
+
+    def describe(each: InputSpec) -> list[object]:
+        shapes = [field.model_shape for field in each.features]
+        if transforms.skip and transforms.skip.is_pointwise:
+            return [each.task, len(shapes), each.shape[-1]]
+        if transforms.skip:
+            return [each.task, shapes, each.target.shape, each.target.classes]
+        return [shapes] if transforms.table else []
+
+    if describe(learned) != describe(spec):
+        raise ConfigError(
+            f"the model was trained with {', '.join(settings)}, which are fitted to other inputs "
+            "or targets than this dataset has",
+            setting="model.weights",
+            remedy="train without model.weights, or pretrain without these settings",
+        )
+    return transforms
+
+
+def _read_batches(task: Task, training: Reader | Mixture) -> Iterator[Arrays]:
+    count = 0
+    for arrays in read_training_sample(task, training, task.spec.field_names):
+        numbers = count + np.arange(len(next(iter(arrays.values()))))
+        count += len(numbers)
+        if not task.draws:
+            yield arrays
+            continue
+        for draw in range(WINDOWS):
+            yield task.draw(arrays, numbers, (0, draw), 0)
+
+
+def read_rows(task: Task, training: Reader | Mixture) -> tuple[Matrix, Matrix]:
+    """Return the normalized inputs and targets of a bounded sample of the training data."""
+    inputs: list[Matrix] = []
+    targets: list[Matrix] = []
+    stride = 1
+    for arrays in _read_batches(task, training):
+        x, y = list_rows(task, arrays, stride)
+        inputs.append(x)
+        targets.append(y)
+        if sum(part.size for part in inputs) > MAX_ROW_VALUES:
+            stride *= THINNING
+            inputs = [part[::THINNING].copy() for part in inputs]
+            targets = [part[::THINNING].copy() for part in targets]
+    return np.concatenate(inputs), np.concatenate(targets)

@@ -1,0 +1,49 @@
+"""Fits the encoding of a table's columns."""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.config import DataConfig
+from mpidl.data.schema.field import Arrays
+from mpidl.task import InputSpec
+from mpidl.task.transforms import RAMP_HEIGHT, TableEncoding
+
+
+def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncoding:
+    """Return the encoding that `data.robust`, `data.flag_missing` and `data.ramps` request."""
+    rows, is_missing = spec.join_columns(arrays)
+    center = np.concatenate([np.resize(f.mean, math.prod(f.shape)) for f in spec.features])
+    center = center.astype(np.float32)  # as an ONNX model stores it
+    spread = np.concatenate([np.resize(f.std, math.prod(f.shape)) for f in spec.features])
+    ramps = []
+    for column in range(rows.shape[1]):
+        known = rows[~is_missing[:, column], column]
+        if not len(known) or np.isin(known, (known.min(), known.max())).all():
+            continue  # one-hot columns and other flags have no tails
+        if data.robust:
+            low, center[column], high = np.quantile(known, (0.25, 0.5, 0.75))
+            spread[column] = high - low or known.std()
+        if data.ramps:
+            for low, high in pairwise(_find_edges(known - center[column], data.ramps).tolist()):
+                ramps.append((column, (low + high) / 2, RAMP_HEIGHT / (high - low)))
+    flagged = np.flatnonzero(is_missing.any(axis=0) & bool(data.flag_missing))
+    return TableEncoding(
+        center=tuple(center.tolist()),
+        scale=tuple((1 / spread).tolist()),
+        is_limited=bool(data.robust),
+        flagged=tuple(flagged.tolist()),
+        ramps=tuple(ramps),
+    )
+
+
+def _find_edges(known: NDArray[np.float64], bins: int) -> NDArray[np.float64]:
+    """Return the distinct quantiles that bound up to `bins` bins."""
+    values, counts = np.unique(known, return_counts=True)
+    # Without the cap, a column that is mostly 0 would have one bin for all its other values.
+    capped = np.repeat(values, np.minimum(counts, math.ceil(len(known) / bins)))
+    return np.unique(np.quantile(capped, np.linspace(0, 1, bins + 1), method="nearest"))

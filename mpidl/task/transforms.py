@@ -1,0 +1,148 @@
+"""The fixed transforms around a network, which are fitted before training and saved with it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.sequences import PackedArray
+from mpidl.nn.layers.skip_path import SkipArrays
+
+TRANSFORM_KEYS = (
+    *(("data", key) for key in ("robust", "ramps", "flag_missing", "forward_fill")),
+    *(("task", key) for key in ("predict_change", "linear_path")),
+)
+SMOOTH_LIMIT = 3.0  # in interquartile ranges (Holzmüller et al., 2024)
+RAMP_HEIGHT = 0.5  # a column has many ramps, which together must not outweigh the other inputs
+NEAR_ZERO = 1e-30
+
+
+class TableEncoding(msgspec.Struct, frozen=True, dict=True):
+    """Maps the columns of a table to scaled columns, missing-value flags and quantile ramps.
+
+    Attributes:
+        center: (columns,). It also replaces missing values.
+        scale: (columns,) factors.
+        is_limited: Whether the scaled columns saturate at `SMOOTH_LIMIT`.
+        flagged: The column of each flag.
+        ramps: The column, the midpoint relative to `center`, and the slope of each ramp. It rises
+            between two neighboring quantiles (piecewise linear encoding; Gorishniy et al., 2022).
+    """
+
+    center: tuple[float, ...]
+    scale: tuple[float, ...]
+    is_limited: bool
+    flagged: tuple[int, ...]
+    ramps: tuple[tuple[int, float, float], ...]
+
+    @property
+    def width(self) -> int:
+        """The number of inputs of the model."""
+        return len(self.center) + len(self.flagged) + len(self.ramps)
+
+    @cached_property  # read for every batch
+    def column_arrays(self) -> tuple[NDArray[Any], ...]:
+        """`center`, `scale` and `flagged` as arrays."""
+        return np.array(self.center), np.array(self.scale), np.array(self.flagged, np.int64)
+
+    @cached_property
+    def ramp_arrays(self) -> tuple[NDArray[Any], ...]:
+        """The columns, midpoints and slopes of `ramps`."""
+        columns, middles, slopes = np.reshape(self.ramps, (-1, 3)).T.copy()
+        return columns.astype(np.int64), middles, slopes
+
+    def encode(self, rows: NDArray[Any], is_missing: NDArray[np.bool_]) -> NDArray[np.float32]:
+        """Return the model's inputs (n, width) for stored values (n, columns)."""
+        center, scale, flagged = self.column_arrays
+        centered = np.where(is_missing, 0.0, rows - center)
+        scaled = centered * scale
+        if self.is_limited:
+            scaled /= np.sqrt(1 + np.square(scaled / SMOOTH_LIMIT))
+        parts = [scaled, is_missing.take(flagged, axis=1)]
+        if self.ramps:
+            columns, middles, slopes = self.ramp_arrays
+            ramps = (centered.take(columns, axis=1) - middles) * slopes
+            parts.append(ramps.clip(-RAMP_HEIGHT / 2, RAMP_HEIGHT / 2, out=ramps))
+        return np.concatenate(parts, axis=1, dtype=np.float32)
+
+
+class SkipSpec(msgspec.Struct, frozen=True):
+    """The stored form of a `SkipPath`.
+
+    Attributes:
+        arrays: The flattened members of `SkipArrays`, by name.
+        is_pointwise: Whether they apply to each point of a field, and not to flattened samples.
+        spread: For each target channel, the size of what is left for the network to predict, as a
+            fraction of the channel's standard deviation. Targets are normalized by both.
+    """
+
+    arrays: dict[str, PackedArray]
+    is_pointwise: bool
+    spread: tuple[float, ...]
+
+    def unpack(self) -> SkipArrays:
+        return SkipArrays(**{name: packed.values for name, packed in self.arrays.items()})
+
+
+class InputTransforms(msgspec.Struct, frozen=True):
+    """All transforms of a model.
+
+    Attributes:
+        settings: The values of the settings that have requested them, by dotted name.
+    """
+
+    settings: dict[str, int] = {}
+    table: TableEncoding | None = None
+    skip: SkipSpec | None = None
+
+    @property
+    def fills_forward(self) -> bool:
+        return "data.forward_fill" in self.settings
+
+    @property
+    def fixes_shape(self) -> bool:
+        """Whether the transforms apply only to samples of the shape of the training samples."""
+        return self.skip is not None and not self.skip.is_pointwise
+
+    @property
+    def target_spread(self) -> tuple[float, ...]:
+        return self.skip.spread if self.skip else (1.0,)
+
+
+NO_TRANSFORMS = InputTransforms()
+
+
+def make_distinct(means: Sequence[float]) -> tuple[float, ...]:
+    """Return values to impute that differ from round numbers, in the last bit of a float32.
+
+    Readers impute before the model sees a sample, so a missing value is recognized by its
+    replacement. The mean itself would be ambiguous, as in a column that is either 1 or empty.
+    """
+    values = np.array([mean or NEAR_ZERO for mean in means], np.float32)
+    return tuple((values.view(np.uint32) | np.uint32(1)).view(np.float32).tolist())
+
+
+def find_imputed(samples: NDArray[Any], fill_values: Sequence[Any]) -> NDArray[np.bool_]:
+    """Return a mask of the elements that a reader has replaced by `fill_values`."""
+    if not fill_values:
+        return np.zeros(samples.shape, bool)
+    return np.asarray(samples == np.array(fill_values, np.float32))
+
+
+def fill_forward(windows: NDArray[Any], is_missing: NDArray[np.bool_]) -> NDArray[Any]:
+    """Return windows (n, steps, ...) in which each missing value is the last known one.
+
+    A window does not include the steps before it, so a gap at its start takes its first known
+    value. No value from after the window is ever used.
+    """
+    if not is_missing.any():
+        return windows
+    steps = np.arange(windows.shape[1]).reshape(-1, *[1] * (windows.ndim - 2))
+    first_known = is_missing.argmin(axis=1, keepdims=True)
+    sources = np.maximum.accumulate(np.where(is_missing, first_known, steps), axis=1)
+    return np.take_along_axis(windows, sources, axis=1)
