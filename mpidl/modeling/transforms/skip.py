@@ -28,6 +28,7 @@ LINEAR_PATH = "task.linear_path"
 MAX_PATH_INPUTS = 4096
 MAX_WINDOW_VALUES = 1 << 16  # of a flattened sample
 MIN_SPREAD = 1e-3  # in standard deviations; smaller units would magnify float32's rounding errors
+ROUNDING = 1e-6  # of normalized float32 inputs
 MIN_STEPS = 4  # of a window whose changes describe its state without the level
 LOGIT_FACTORS = np.geomspace(0.25, 8, 21)
 Positions = NDArray[np.int64]
@@ -204,6 +205,7 @@ def fit_skip(task: Task, x: Matrix, y: Matrix, *, change: bool, linear: bool) ->
         if len(group_by_mask(y)) * min(x.shape) > MAX_PATH_INPUTS:
             what = "the targets have too many different gaps, each of which needs its own fit"
             raise ConfigError(what, setting=LINEAR_PATH, remedy=f"remove {LINEAR_PATH}")
+        x = x * (np.ptp(x, axis=0) > ROUNDING)  # the fit would magnify rounding errors
         has_classes = not isinstance(task, Regression)
         model, held_out = cross_validate_ridge(x, y, shares_penalty=has_classes)
         factor = _choose_logit_factor(task, held_out, y) if has_classes else 1.0

@@ -116,7 +116,7 @@ def test_models(name: str, rng: np.random.Generator) -> None:
         field = FieldSpec("image", shape, (60.0,), (70.0,))
         kind = "segmentation" if name in ("fno", "unet") else "classification"
         target = FieldSpec("label", shape[:2] if kind == "segmentation" else ())
-        spec = InputSpec(kind, (field,), TargetSpec((target,), outputs + 1))
+        spec = InputSpec(kind, (field,), TargetSpec((target,), outputs + 1), "series")
         outputs += 1
         raw = rng.integers(0, 256, (3, *shape)).astype(np.uint8)
     layers = build_layers(name, shape, outputs, {"size": "tiny"})
