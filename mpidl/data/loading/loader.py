@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from operator import itemgetter
 from threading import Event, Lock
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +27,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.data.storage.staged_copy import cancel_waits_on
+from mpidl.data.storage.staged_copy import cancel_waits_on, raise_if_canceled
 from mpidl.errors import DataError
 from mpidl.log import logger
 
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
     from mpidl.data.frames import FrameChoice
 
 AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows
+STAGE_SAMPLES = 256  # a first window with more samples, nearly each in its own file, has stages
+MAX_FILE_SAMPLES = 16  # stages would split larger files into too many small reads
 
 
 @with_former_names
@@ -76,6 +81,7 @@ class _LoadedWindow:
             dataset order.
         in_order: Whether `arrays` contains the batches consecutively.
         is_whole: False if `arrays` has only some frames of each sample.
+        stages: If the window is still being read: the first row of each part, and its completion.
     """
 
     window: EpochWindow
@@ -83,6 +89,12 @@ class _LoadedWindow:
     place: Indices | None
     in_order: bool
     is_whole: bool = True
+    stages: Sequence[tuple[int, Future[None]]] = ()
+
+    def wait_for(self, rows: float) -> None:
+        """Wait until the first `rows` rows have been read, or raise the error of their read."""
+        if begun := bisect_left(self.stages, rows, key=itemgetter(0)):
+            self.stages[begun - 1][1].result()
 
 
 _Pending = Future[_LoadedWindow | None]
@@ -98,6 +110,9 @@ class Loader:
     The calling thread reads instead if reads are collective, or if they use an MPI library without
     thread support. Samples are read directly into batch order, so batches are slices of the window.
     Only later epochs over cached data, and windows with repeated samples, need a copy.
+
+    A job's first window is read in stages if it spans many files, so that the first step waits only
+    for its own samples.
 
     One thread iterates and owns the batch buffers. The prefetch threads take windows from the
     sampler under a lock and read without it. A window's memory has one owner at a time: a prefetch
@@ -142,6 +157,7 @@ class Loader:
         self._threads = count_read_threads(context)
         self._waits = True
         self._has_started = False
+        self._has_loaded = False
         self._noted = False
         self._keep = keep and sampler.window is None
         self._buffers: Arrays = {}
@@ -214,6 +230,7 @@ class Loader:
         rows = window.rows[index]
         if loaded.in_order:
             stop = first + len(rows)
+            loaded.wait_for(stop)
             arrays = {name: array[first:stop] for name, array in loaded.arrays.items()}
         else:
             arrays = self._gather(loaded, rows, self._buffers)
@@ -261,11 +278,17 @@ class Loader:
             memory = None
             if self._spare and not self._keep:
                 memory = self._spare.popleft()
+            is_first = not self._has_loaded
+            self._has_loaded = True
         try:
-            loaded = None  # marks the end of the epoch
-            if window:
-                loaded = self._read_frames(epoch, window) or self._read(window, memory)
-            future.set_result(loaded)
+            if not window:
+                future.set_result(None)  # marks the end of the epoch
+            elif loaded := self._read_frames(epoch, window):
+                future.set_result(loaded)
+            elif is_first and self._spans_many_files(window):
+                self._read_in_stages(window, future)
+            else:
+                future.set_result(self._read(window, memory))
         except BaseException as error:
             future.set_exception(error)
 
@@ -286,13 +309,58 @@ class Loader:
         check_values(self.reader, arrays, pieces, missing=self.missing)
         return _LoadedWindow(window, arrays, None, in_order=True, is_whole=False)
 
+    def _spans_many_files(self, window: EpochWindow) -> bool:
+        """Return whether a window gains from stages, and each of its batches is a slice of it."""
+        reader = self.reader
+        if self._pool is None or type(reader) is not Reader or reader.uses_mpi:
+            return False
+        if window.partners or any(field.ragged for field in reader.fields.values()):
+            return False
+        if reader.manifest.windows or len(reader) > MAX_FILE_SAMPLES * len(reader.manifest.shards):
+            return False
+        return sum(map(len, window.rows)) > STAGE_SAMPLES and _batch_order(window) is not None
+
+    def _read_in_stages(self, window: EpochWindow, future: _Pending) -> None:
+        """Hand over a window at once, and then fill it in the order of its batches."""
+        reader, place = self.reader, _batch_order(window)
+        assert isinstance(reader, Reader) and place is not None
+        samples = sample_numbers(window.pieces, np.argsort(place))
+        arrays = reader.allocate(len(samples))
+        views = {name: array.view() for name, array in arrays.items()}
+        for view in views.values():
+            view.flags.writeable = False
+        starts = [0, max(len(window.rows[0]), 1)]
+        while starts[-1] < len(samples):
+            starts.append(starts[-1] + min(starts[-1], STAGE_SAMPLES))
+        stages = [(start, Future[None]()) for start in starts[:-1]]
+        loaded = _LoadedWindow(window, views, place, in_order=True, stages=stages)
+        if self._keep:
+            self._kept = loaded
+        future.set_result(loaded)
+        try:
+            for (start, stage), stop in zip(stages, starts[1:], strict=True):
+                raise_if_canceled()
+                part = {name: array[start:stop] for name, array in arrays.items()}
+                rows = np.argsort(samples[start:stop])
+                pieces = [(sample, sample + 1) for sample in samples[start:stop][rows].tolist()]
+                with Span("reading", "read a window"):
+                    reader.read_into(pieces, part, rows, threads=self._threads)
+                check_values(reader, part, pieces, rows, self.missing)
+                stage.set_result(None)
+        except BaseException as error:
+            self._kept = None
+            for _, stage in stages:
+                if not stage.done():
+                    stage.set_exception(error)
+
     def _release(self, loaded: _LoadedWindow) -> None:
-        if loaded.is_whole:
+        if loaded.is_whole and not loaded.stages:  # a last stage may still be writing
             self._spare.append(loaded.arrays)
 
     def _read(self, window: EpochWindow, memory: Arrays | None) -> _LoadedWindow:
         kept = self._kept
         if kept is not None and kept.window.pieces == window.pieces:
+            kept.wait_for(math.inf)
             return replace(kept, window=window, in_order=False)
         place = _batch_order(window)
         threads = 1
