@@ -25,12 +25,13 @@ from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment, start_checks
 from mpidl.environment import SAVED
-from mpidl.errors import MpidlError, is_memory_error, nearest, wrap
+from mpidl.errors import STOPPED, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import highlight_error, logger, print_traceback
 from mpidl.messages import SAME_COMMAND, parts_of
 
 if TYPE_CHECKING:
     from mpidl.comm.context import Context
+    from mpidl.launch.supervisor.request import SupervisedRank
 
 SHELLS = ("bash", "zsh", "tcsh")
 
@@ -321,7 +322,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         name, command = parse(argv)
         hold_environment()
         launcher.set_parallel(name in PARALLEL_COMMANDS)
-        _join_supervisor(name)
+        supervised = _join_supervisor(name)
         result = perform(name, command)
     except MpidlError as error:
         return _fail(_with_command(error, sys.argv[1:] if argv is None else argv))
@@ -345,21 +346,25 @@ def main(argv: Sequence[str] | None = None) -> int:
     if command.json and (launcher.rank() == 0 if context is None else context.is_root):
         sys.stderr.flush()
         print(json.dumps(result), flush=True)
+    if status == STOPPED and supervised is not None and not launcher.rank():
+        # After the first rank's exit, srun ends the others' containers, and reports their status.
+        supervised.notes.write_ending(STOPPED)
     if status:
         _wait_for_root()
     return status
 
 
-def _join_supervisor(name: str) -> None:
+def _join_supervisor(name: str) -> SupervisedRank | None:
     """In a rank of a submitted job, obey the supervisor's warning and check the job's size."""
     if not SAVED.value or name == "launch":  # a script's rank does both in a new interpreter
-        return
+        return None
     from mpidl.launch.supervisor.notes import JobNotes
     from mpidl.launch.supervisor.request import SupervisedRank
 
     if rank := SupervisedRank.find(JobNotes.of_this_job(), name):
         rank.watch_warning()
         start_checks.append(rank.check_job)
+    return rank
 
 
 def _with_command(error: MpidlError, argv: Sequence[str]) -> MpidlError:

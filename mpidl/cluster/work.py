@@ -76,7 +76,10 @@ class SavedWork:
         """
         files = self.identify_files()
         has_same_names = bool(files) and files.keys() == before.keys()
-        self._rewrites = self._rewrites + 1 if has_raised and has_same_names else 0
+        if has_raised and has_same_names:
+            self._rewrites += 1
+        else:
+            self._rewrites = 0
         return has_same_names and (files == before or self._rewrites >= MAX_IDLE)
 
     def identify_files(self) -> dict[str, object]:
@@ -110,14 +113,17 @@ class SavedWork:
 
     def _find_tracker(self) -> CheckpointTracker | None:
         """Return the tracker of a script that is told which checkpoint to load."""
-        is_told = PLACEHOLDER in self._restart_args
-        return CheckpointTracker(self._run) if self._run is not None and is_told else None
+        if self._run is None or PLACEHOLDER not in self._restart_args:
+            return None
+        return CheckpointTracker(self._run)
 
     def _list_own(self) -> list[Path]:
         """Return the checkpoints that mpidl has written, newest first."""
         if self._notes.read("saved") is None:  # a trainer's callback, or nothing is saved yet
             folder = self._notes.read("resumes")
-            history = read_run_record(Path(folder, NAME)).checkpoints if folder else ()
+            if not folder:
+                return []
+            history = read_run_record(Path(folder, NAME)).checkpoints
             return [Path(saved.path) for saved in reversed(history)]
         from mpidl.checkpoint.restarts import read_saved  # imports NumPy and h5py
         from mpidl.checkpoint.retention import list_checkpoints
@@ -129,8 +135,9 @@ class SavedWork:
 
     def can_fall_back(self) -> bool:
         """Return whether there is a checkpoint before the newest."""
-        tracker = self._find_tracker()
-        return len(self._list_own()) > 1 if tracker is None else tracker.has_previous()
+        if (tracker := self._find_tracker()) is not None:
+            return tracker.has_previous()
+        return len(self._list_own()) > 1
 
     def fall_back(self) -> None:
         """Make the next attempt skip the newest checkpoint, without deleting it."""

@@ -15,8 +15,8 @@ from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.patches.untraced import untraced
 
-WAITING_FRACTION = 0.4  # of the notice, in which the script may write its next checkpoint
-FINAL_FRACTION = 0.8  # of the notice, after which a job without a supervisor ends wherever it is
+WAITING_FRACTION = 0.4  # of the time from the warning to the limit
+FINAL_FRACTION = 0.8  # of that time, after which a job without a supervisor ends wherever it is
 
 
 class TimeLimit:
@@ -25,9 +25,13 @@ class TimeLimit:
     Rank 0 halts at its next forward pass with gradients. The other ranks then finish the same step,
     including its checkpoint, and block in their next collective.
 
-    Args:
-        notes: The note "limit" appears with the warning signal. It holds the notice, which is the
-            number of seconds until the time limit.
+    It passes through three states:
+
+    * Not warned: the supervisor has not yet written the file "limit", which holds the seconds from
+      the warning to the time limit.
+    * Warned (`_warned_at`): the script gets `WAITING_FRACTION` of that time for its next
+      checkpoint. One that has saved nothing in this attempt is not stopped, as it may still finish.
+    * Halting (`_is_halting`): the hook that ends the job is installed.
     """
 
     def __init__(
@@ -46,6 +50,7 @@ class TimeLimit:
         text = self._notes.read("limit")
         if text is None:
             return
+        self._observer.find_checkpoint()  # on a slow file system, the monitor searches only rarely
         has_saved = self._has_saved(text)
         if self._warned_at is None:
             self._warned_at = time.monotonic()
@@ -56,18 +61,21 @@ class TimeLimit:
                     "--checkpoints; without one, the work of this attempt is lost"
                 )
         if has_saved:
-            self._stop_if_due((time.monotonic() - self._warned_at) / self._notice_seconds(text))
+            self._stop_if_due((time.monotonic() - self._warned_at) / self._seconds_to_limit(text))
 
     def _has_saved(self, text: str) -> bool:
         return self._checkpoints.latest.progress != self._progress
 
-    def _notice_seconds(self, text: str) -> float:
-        return max(float(text), POLL) if text.isdecimal() else POLL
+    def _seconds_to_limit(self, text: str) -> float:
+        if text.isdecimal():
+            return max(float(text), POLL)
+        return POLL
 
     def _stop_if_due(self, used_fraction: float) -> None:
         has_new_checkpoint = self._checkpoints.latest.count > self._count_at_warning
         is_due = used_fraction > WAITING_FRACTION or has_new_checkpoint
         modules = sys.modules.get("torch.nn.modules.module")
+        # A script with its own handler decides itself when to stop.
         is_handled = self._is_halting or callable(signal.getsignal(signal.SIGUSR1))
         if is_due and modules and self._observer.has_stepped and not is_handled:
             self._is_halting = True
@@ -112,7 +120,7 @@ class UnsupervisedTimeLimit(TimeLimit):
     def _has_saved(self, text: str) -> bool:
         return bool(text) or super()._has_saved(text)
 
-    def _notice_seconds(self, text: str) -> float:
+    def _seconds_to_limit(self, text: str) -> float:
         return self._seconds
 
     def _stop_if_due(self, used_fraction: float) -> None:

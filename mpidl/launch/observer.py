@@ -71,7 +71,9 @@ def begin_job(run: Path, script: Mapping[str, object]) -> tuple[Path, int]:
     text = json.dumps(add_version({"script": section}), indent=1, ensure_ascii=False)
     write_file(config, text.encode(errors="replace") + b"\n")
     latest = CheckpointTracker(run).latest
-    step = latest.step if latest.path else last_step(run)
+    step = latest.step
+    if not latest.path:
+        step = last_step(run)
     job = flight.create_job(run)
     flight.prune_jobs(run)
     shutil.rmtree(run / MARKERS, ignore_errors=True)
@@ -90,6 +92,10 @@ def count_jobs(run: Path) -> int:
 
 class ScriptObserver:
     """Observes this rank until `close`. It must be created in the training thread.
+
+    Until the first optimizer step, `_phase` is "setup", and only saves count as progress. From then
+    on the monitor thread samples the phase. After `close`, and in a forked process, `_over` is set
+    and the hooks do nothing. Only rank 0 has `checkpoints` and `_log`.
 
     Args:
         job: The folder from `begin_job`.
@@ -124,13 +130,17 @@ class ScriptObserver:
         self._activity = b""
         self._activity_noted = -math.inf
         self._has_reported_stall = False
-        self._reached = 0 if rank else last_step(self.run)  # by the previous job
+        self._reached = 0  # the last step of the previous job
         self.on_poll: list[Callable[[], None]] = []
         self.on_exit: Callable[[JobEnding], None] = lambda reason: None
         sharedfs.refresh(job)
         self.recorder = Recorder(job, rank, ranks, nodes=nodes, slot=slot, is_guest=True)
-        self.checkpoints = None if rank else CheckpointTracker(self.run)
-        self._log = None if rank else MetricsLog(self.run, tensorboard=False)
+        self.checkpoints: CheckpointTracker | None = None
+        self._log: MetricsLog | None = None
+        if not rank:
+            self._reached = last_step(self.run)
+            self.checkpoints = CheckpointTracker(self.run)
+            self._log = MetricsLog(self.run, tensorboard=False)
         self._is_restart = not rank and count_jobs(self.run) > 1
         self._timeout, self._delay = hang_timeout, flight.delay(ranks, nodes)
         self._phase, self._thread = "setup", threading.get_ident()
@@ -191,7 +201,9 @@ class ScriptObserver:
         """Return the step of the state that the calling thread saves; 0 before the first step."""
         if not self._counter.calls:
             return 0
-        return self.step if threading.get_ident() == self._thread else self._saved_at or self.step
+        if threading.get_ident() == self._thread:
+            return self.step
+        return self._saved_at or self.step  # training has continued during a background save
 
     def note_activity(self) -> None:
         """Count a save as progress, if the script has no PyTorch optimizer that would show any."""
@@ -228,8 +240,11 @@ class ScriptObserver:
         (before, then), (step, now) = self._recorded, self._latest
         self._recorded = self._latest
         values = {"seconds": now - self._begun, **_memory()}
-        values |= {"step_ms": 1e3 * (now - then) / (step - before)} if is_timed else {}
-        self.write("step", values | ({} if self._rate is None else {"lr": self._rate}))
+        if is_timed:
+            values["step_ms"] = 1e3 * (now - then) / (step - before)
+        if self._rate is not None:
+            values["lr"] = self._rate
+        self.write("step", values)
 
     def write(self, kind: str, values: dict[str, Any]) -> None:
         """Add a record of the current step to metrics.jsonl, if this is rank 0."""
@@ -370,14 +385,15 @@ class ScriptObserver:
         if self._over.is_set():
             return
         self._over.set()
-        self._monitor.join()
-        if how != "error":
+        self._monitor.join()  # first, or the monitor could overwrite the final phase
+        if how == "error":
+            if self._phase != "setup":
+                self._enter(phase_of(frame))
+            self.recorder.end(how, reason, [self.rank])
+        else:
             self._end_stall()
-        if how == "error" and self._phase != "setup":
-            self._enter(phase_of(frame))
-        elif how != "error":
             self.recorder.note("finish", phases.current()[1] or self.step * self.has_stepped)
-        self.recorder.end(how, reason, [self.rank] if how == "error" else ())
+            self.recorder.end(how, reason, ())
         self.find_checkpoint()
         if self._log is not None:
             if self._latest != self._recorded:
@@ -423,7 +439,10 @@ def observe(
 def _close_at_exit(observer: ScriptObserver) -> None:
     if (error := getattr(sys, "last_value", None)) is not None:
         observer.close("error", ending.summarize_failure(error))
-    observer.close("stopped" if observer.is_stopping else "finished")
+    elif observer.is_stopping:
+        observer.close("stopped")
+    else:
+        observer.close("finished")
 
 
 def log_metrics(*, split: str = "train", **metrics: Any) -> None:
@@ -447,7 +466,11 @@ def log_metrics(*, split: str = "train", **metrics: Any) -> None:
         raise ConfigError(f"split must be train, validation or test, got {split!r}")
     if _current is None or _current.rank:
         return
-    values: dict[str, Any] = {} if split == "train" else {"split": split}
+    kind = "step"
+    values: dict[str, Any] = {}
+    if split != "train":
+        kind = "evaluation"
+        values["split"] = split
     for name, value in metrics.items():
         try:
             number = float(value.item() if hasattr(value, "item") else value)
@@ -455,7 +478,7 @@ def log_metrics(*, split: str = "train", **metrics: Any) -> None:
             what = f"{name} must be a single number, got {type(value).__name__}"
             raise ConfigError(what, where="log_metrics") from error
         values[f"script_{name}" if name in RESERVED else name] = number
-    _current.write("step" if split == "train" else "evaluation", values)
+    _current.write(kind, values)
     if split == "train" and math.isnan(values.get("loss", 0)) and not _current.has_nan_loss:
         _current.has_nan_loss = True
         report_finding(f"the loss is NaN at step {_current.step}", is_warning=True)
@@ -463,14 +486,19 @@ def log_metrics(*, split: str = "train", **metrics: Any) -> None:
 
 def report_finding(text: str, *, is_warning: bool = False, field: str = "latest") -> None:
     """Print a line about the training state, and store it in the run directory on rank 0."""
-    (logger.warning if is_warning else logger.notice)(text)
+    if is_warning:
+        logger.warning(text)
+    else:
+        logger.notice(text)
     if _current is not None and not _current.rank:
         store_finding(_current.run, text, is_warning=is_warning, field=field)
 
 
 def observed_step() -> int:
     """Return the number of steps that the observed script has completed, or 0."""
-    return 0 if _current is None else _current.step
+    if _current is None:
+        return 0
+    return _current.step
 
 
 def note_checkpoint(path: str | Path, step: int | None = None) -> None:
@@ -491,7 +519,9 @@ def note_resume(step: int) -> None:
 
 def note_verified_step(step: int) -> None:
     """Record the step at which a restart has turned out to be, unless its checkpoint is known."""
-    tracker = None if _current is None else _current.checkpoints
+    if _current is None:
+        return
+    tracker = _current.checkpoints
     if tracker is not None and not tracker.latest.path and step < observed_step():
         note_resume(step)
 

@@ -68,22 +68,25 @@ def run_rank(word: str) -> None:
     hook = sys.excepthook
     observer, arguments = _start(settings)
     failure: BaseException | None = None
+    status = 0
     try:
         _execute(settings, arguments)
     except BaseException as error:
         if os.getpid() != process:  # the script has forked
             raise
         failure = error
+        status = ending.exit_status(error)
     if os.getpid() != process:
         return
     keep_ignoring_warning()
     if (verification := active_verification()) is not None:
         verification.finish()
-    status = 0 if failure is None else ending.exit_status(failure)
+    # A stop comes first, since a script that has saved for a signal may exit with status 0.
     if status == STOPPED or (not status and _was_stopped(observer, settings)):
         observer.close("stopped")
-        has_deadline = JobNotes(settings.notes).read("limit") is not None
-        seconds = SAVING if has_deadline else UNSUPERVISED_SAVING
+        seconds = UNSUPERVISED_SAVING
+        if JobNotes(settings.notes).read("limit") is not None:
+            seconds = SAVING
         observer.wait_until_saved(settings.notice * FINAL_FRACTION or seconds)
         if not observer.rank and ending.read_job_ending(observer.job) is None:
             observer.on_exit(JobEnding(STOPPED, 0))
@@ -168,7 +171,8 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
         )
         files = FileWatch(settings, observer)
     except (MpidlError, OSError) as error:
-        time.sleep(GRACE if launcher.rank() else 0)  # rank 0 probably has the same error
+        if launcher.rank():
+            time.sleep(GRACE)  # rank 0 probably has the same error
         if isinstance(error, OSError):
             what = f"the run directory cannot be written: {os_words(error)}"
             remedy = "pass a --run-dir that all nodes can write to"
@@ -241,8 +245,12 @@ def _run_program(command: list[str]) -> NoReturn:
 def _execute(settings: ScriptLaunch, arguments: Sequence[str]) -> None:
     """Execute the script as the module `__main__`, which stays loaded until Python exits."""
     name = settings.script
-    path = Path(name).absolute() if settings.is_plain_job else Path(name).resolve()
-    sys.path[0] = str(Path.cwd() if settings.is_module else path.parent)
+    if settings.is_module:
+        sys.path[0] = str(Path.cwd())
+    elif settings.is_plain_job:  # as in 0.4.0, a symbolic link is not followed
+        sys.path[0] = str(Path(name).absolute().parent)
+    else:
+        sys.path[0] = str(Path(name).resolve().parent)
     if sys.flags.safe_path:
         del sys.path[0]
     sys.orig_argv = [sys.executable, "-u", *["-m"] * settings.is_module, name, *arguments]
@@ -300,7 +308,9 @@ def _fail(
         timeout: Seconds that the script's threads and exit handlers may take; 0 for no limit.
     """
     text, status = ending.format_failure(error), ending.exit_status(error)
-    cause = error.__context__ if isinstance(error, SystemExit) and error.__context__ else error
+    cause = error
+    if isinstance(error, SystemExit) and error.__context__:
+        cause = error.__context__
     reason = traceback.format_exception_only(cause)[-1].strip()
     frames = [frame for frame, _ in traceback.walk_tb(cause.__traceback__)]
     is_echo = ending.is_peer_lost(text)

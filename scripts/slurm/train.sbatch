@@ -213,10 +213,14 @@ set_launch() {
             --kill-on-bad-exit=1 --ntasks="$ranks" ${each:+--ntasks-per-node="$each"})
         ;;
     flux)
-        # By default, Flux kills the last rank 30 s after the first has finished.
+        # By default, Flux kills the last rank 30 s after the first has finished. Without that
+        # timeout, a rank that fails must end the others. -o exit-on-error would discard their last
+        # output, and acts only on the first rank that exits.
+        local guard='trap : USR1 TERM; "$@" && exit; status=$?
+            sleep 1 && flux job raise --type=rank-failed "$FLUX_JOB_ID"; exit $status'
         launch=(flux run --nodes=$((ranks / each)) --tasks-per-node="$each" --exclusive
-            -o cpu-affinity=off -o gpu-affinity=off -o exit-timeout=none -o exit-on-error
-            ${flux_pmi:+-o pmi=$flux_pmi})
+            -o cpu-affinity=off -o gpu-affinity=off -o exit-timeout=none
+            ${flux_pmi:+-o pmi=$flux_pmi} sh -c "$guard" rank)
         ;;
     pals) launch=($program -n "$ranks" ${each:+--ppn "$each"} --cpu-bind none) ;;
     *)

@@ -47,7 +47,11 @@ def _is_called_by_mpidl() -> bool:
 
 
 class FileWatch:
-    """The hooks of one rank. They run in any thread, and in forked processes."""
+    """The hooks of one rank. They run in any thread, and in forked processes.
+
+    With --checkpoints, `_patterns` select the files. A submitted job without restart options has
+    `_resumption` instead, which infers them. Reads matter only before the first optimizer step.
+    """
 
     def __init__(self, settings: ScriptLaunch, observer: ScriptObserver) -> None:
         self._settings = settings
@@ -85,8 +89,9 @@ class FileWatch:
         sys.addaudithook(audit)
         access.observe_native_files(self._on_native)
         after_import("safetensors.torch", self._wrap_load)
-        for patch in FILE_TESTS if self._resumption else ():
-            self._wrap_test(patch)
+        if self._resumption:
+            for patch in FILE_TESTS:
+                self._wrap_test(patch)
 
     def _run_hook(self, hook: Callable[..., None], *arguments: object) -> None:
         if getattr(self._thread, "is_busy", False):
@@ -234,7 +239,9 @@ class FileWatch:
         checkpoint = self._find_checkpoint(path)
         if self._resumption is not None and replaces:
             self._resumption.note_write(path, is_save=is_save, has_stepped=observer.has_stepped)
-            checkpoint = path if is_save and observer.has_stepped else ""
+            checkpoint = ""
+            if is_save and observer.has_stepped:
+                checkpoint = path
         if checkpoint:
             self._record(FileEvent("write", checkpoint, observer.saved_step(), source))
         if is_save:

@@ -89,7 +89,11 @@ def _spawn(command: list[str], environment: dict[str, str]) -> subprocess.Popen[
 
 
 class _LocalJob:
-    """The attempts of `mpidl launch`."""
+    """The attempts of `mpidl launch`.
+
+    An attempt is running while `_kill_at` is infinite. A failed rank or a signal starts its
+    shutdown, which sets that deadline. A cancellation (`_canceled_by`) also outlasts the attempt.
+    """
 
     def __init__(
         self, nodes: NodeLaunchers, signals: deque[int], shutdown_timeout: float | None
@@ -116,10 +120,12 @@ class _LocalJob:
         if status == STOPPED:
             return AttemptResult("stopped", status)
         result = AttemptResult("killed", status, f"a rank was lost (exit status {status})")
-        ending = read_job_ending(max(jobs)) if jobs else None
+        if not jobs:
+            return result
+        ending = read_job_ending(max(jobs))
         if ending is not None and ending.is_final:
             return replace(result, is_final=True)
-        if nodes.node_rank or not jobs:
+        if nodes.node_rank:
             return result
         if ending is None and (flights := flight.read_all(max(jobs))):
             logger.error(f"{diagnose(flights).sentence} (exit status {status})")
@@ -171,9 +177,10 @@ class _LocalJob:
                 if None in codes:
                     wait_for_saves(self._nodes.run, self._is_canceled)
                 ranks.send(signal.SIGTERM)
-                may_save = status == STOPPED or self._is_canceled()
-                timeout = self._choose_timeout(is_handled=False)
-                self._kill_after(timeout if may_save else CLEANUP_SECONDS)
+                if status == STOPPED or self._is_canceled():  # other ranks may still save
+                    self._kill_after(self._choose_timeout(is_handled=False))
+                else:
+                    self._kill_after(CLEANUP_SECONDS)
             if None not in codes:
                 return status
         if not status:
@@ -188,7 +195,9 @@ class _LocalJob:
             return math.inf
         if self._shutdown_timeout is not None:
             return self._shutdown_timeout
-        return HANDLER_SECONDS if is_handled else SHUTDOWN_SECONDS
+        if is_handled:
+            return HANDLER_SECONDS
+        return SHUTDOWN_SECONDS
 
     def _kill_after(self, seconds: float) -> None:
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)

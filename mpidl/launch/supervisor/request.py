@@ -26,6 +26,8 @@ from mpidl.log import logger
 
 RIVAL_SECONDS = 5.0  # that rank 0 of too small a job waits for another rank 0
 RIVAL_POLL_SECONDS = 0.1
+# srun and Flux count their own nodes, which need not have different host names.
+_NODE_COUNTS = {"SLURM_STEP_NUM_TASKS": "SLURM_STEP_NUM_NODES", "FLUX_JOB_SIZE": "FLUX_JOB_NNODES"}
 
 
 class RankRequest(msgspec.Struct, frozen=True):
@@ -82,9 +84,9 @@ class SupervisedRank:
         if self.notes.read("split") is not None:
             time.sleep(RIVAL_SECONDS)  # the supervisor ends all ranks, and prints the error once
             raise self._explain_split(ranks)
-        # srun counts its nodes itself, which need not have different host names.
-        if launcher.read_count(["SLURM_STEP_NUM_TASKS"], 0) == ranks:
-            nodes = launcher.read_count(["SLURM_STEP_NUM_NODES"], nodes)
+        for size_variable, nodes_variable in _NODE_COUNTS.items():
+            if launcher.read_count([size_variable], 0) == ranks:
+                nodes = launcher.read_count([nodes_variable], nodes)
         if (ranks, nodes) != (request.ranks, request.nodes):
             logger.warning(
                 f"the job has requested {request.ranks} rank(s) on {request.nodes} node(s), but "

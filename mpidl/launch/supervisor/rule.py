@@ -115,6 +115,7 @@ def decide_restart(
         return RestartDecision("restart", continued, falls_back)
     if result.outcome == "exception" and differences.EXCEPTION_RESTARTS.is_restored:
         return RestartDecision("end", history)
+    # A faulty node looks like a bug, so one move comes before giving up.
     if bug and result.bad_node and result.can_resume and not history.has_excluded:
         moved = replace(history, has_excluded=True)
         return RestartDecision("requeue", moved, excluded=result.bad_node)
@@ -126,5 +127,6 @@ def decide_restart(
     if history.idle >= MAX_IDLE:
         reason = f"{history.idle} attempts in a row have made no progress"
         return RestartDecision("end", history, reason=reason)
-    needs_allocation = result.is_out_of_time or result.outcome in ("stopped", "evicted")
-    return RestartDecision("requeue" if needs_allocation else "restart", continued, falls_back)
+    if result.is_out_of_time or result.outcome in ("stopped", "evicted"):
+        return RestartDecision("requeue", continued, falls_back)
+    return RestartDecision("restart", continued, falls_back)

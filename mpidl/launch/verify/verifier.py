@@ -173,7 +173,9 @@ class RestartVerifier:
         for optimizer in self.optimizers:
             taken = take_fingerprint(optimizer, checksums)
             # A wrapper passes its rates on only during its step.
-            state.append(replace(taken, rates="") if optimizer in self._wrapped else taken)
+            if optimizer in self._wrapped:
+                taken = replace(taken, rates="")
+            state.append(taken)
         return state
 
     def _count(self, optimizer: Optimizer) -> None:
@@ -357,4 +359,6 @@ class _ScheduleWatch:
             is_lost = self._digest in early and previous not in (self._digest, early[0])
             is_lost = is_lost and fingerprints.has_young_scheduler(optimizer, step - source.step)
         remark = f"step {step + 1} has another learning rate than without the restart"
-        return RestartVerdict(source.step, {SCHEDULE: False}, remark) if is_lost else None
+        if is_lost:
+            return RestartVerdict(source.step, {SCHEDULE: False}, remark)
+        return None

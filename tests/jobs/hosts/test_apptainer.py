@@ -64,7 +64,7 @@ def container(tmp_path, monkeypatch):
 
 
 def run_on_login(hosts, *words):
-    job = hosts.on(LOGIN, *words)
+    job = hosts.on(LOGIN, *words, PATH=os.environ["PATH"])
     assert job.status == 0, job.err
     return job.out + job.err
 
@@ -108,10 +108,13 @@ def test_a_module_survives_a_killed_rank_and_the_time_limit(container, tmp_path)
 
 
 def test_an_unchanged_script_survives_both(container, tmp_path):
-    shutil.copy(ROOT / "tests/jobs/launch/plain_script.py", tmp_path / "train.py")
+    text = (ROOT / "tests/jobs/launch/plain_script.py").read_text()
+    # Only the attempt that gets the warning is slow, so that it cannot finish first.
+    pause = '0.3 * bool(args.resume and "SLURM_RESTART_COUNT" not in os.environ)'
+    (tmp_path / "train.py").write_text(text.replace("args.pause", pause))
     arguments = "train.py --checkpoints last.pt --restart-args '--resume {checkpoint}' -- "
-    arguments += "--epochs=8 --fault=kill --pause=0.15"
+    arguments += "--epochs=20 --fault=kill"
     with Hosts(tmp_path, 2) as hosts:
-        log = survive(hosts, container, arguments, lambda log: "restart 1" in log)
-        torchrun = "torchrun", "--standalone", "--nproc-per-node=2", "train.py", "--epochs=8"
+        log = survive(hosts, container, arguments, lambda log: "resumed at" in log)
+        torchrun = "torchrun", "--standalone", "--nproc-per-node=2", "train.py", "--epochs=20"
         assert run_on_login(hosts, *torchrun).split()[2] in log  # the digest of the weights
