@@ -55,7 +55,7 @@ class _LayerSnapshot:
             setattr(self._module, name, value)
 
 
-class LayerState:
+class LayerStateWatch:
     """Watches the calls of `generate`, until one has shown that the model keeps no state.
 
     Attributes:

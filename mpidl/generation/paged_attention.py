@@ -122,12 +122,12 @@ def _cut_tiles(
             count = -(-(start + size - low if is_exact else longest) // KEY_STEP) * KEY_STEP
             cached = range(first_key(begin), min(start + size, seen))
             keys_seen = _list_keys(table, owner, cached, range(low, low + count))
-            queries = positions.clip(begin, seen - 1) - begin + first
+            queries = np.minimum(np.maximum(positions, begin), seen - 1) + (first - begin)
             by_length[count].append((is_real, queries, *keys_seen))
     calls = []
     offset = 0
     for tiles in by_length.values():
-        is_real, *arrays = map(np.stack, zip(*tiles, strict=True))
+        is_real, *arrays = map(np.array, zip(*tiles, strict=True))
         places[arrays[0][is_real]] = offset + np.flatnonzero(is_real)
         offset += is_real.size
         calls.append(_Tiles(*arrays))

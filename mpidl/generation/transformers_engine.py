@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from mpidl.compat import differences
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
-from mpidl.generation.layer_state import LayerState
+from mpidl.generation.layer_state import LayerStateWatch
 from mpidl.generation.legacy_sampling import TorchSampler
 from mpidl.generation.padding import PaddingRules
 from mpidl.generation.sampling import Sampling
@@ -191,7 +191,7 @@ class TransformersEngine:
     """Generates completions with a transformers model or a `PeftModel`; see `Engine`.
 
     Requests that wait at the same time are batched if that changes their logits only by rounding.
-    In 16 bits that often changes a token, so a 16-bit model is batched only on request. Batches
+    In bf16 that often changes a token, so a 16-bit model is batched only on request. Batches
     take turns, unless the model keeps state in its layers.
 
     Args:
@@ -213,7 +213,7 @@ class TransformersEngine:
         learns_prompt = hasattr(model, "prompt_encoder")
         self._padding = PaddingRules(model)
         self._probed: dict[int, bool] = {}  # the results of `_keeps_rows_apart`
-        self._state = LayerState(model)
+        self._state = LayerStateWatch(model)
         self.batch_size = batch_size or (BATCH if model.dtype.itemsize > 2 else 1)
         self.capacity = 1 if learns_prompt else batch_size or BATCH  # no batch starts beyond it
         self._numbers = itertools.count()

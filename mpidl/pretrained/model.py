@@ -385,7 +385,7 @@ def load_pretrained(
         processor = Processor.for_tokenizer(model, kind, tokenizer, **settings)
     else:
         processor = Processor.for_model(model, kind, folder, **settings)
-    if kind == "causal" and is_text and not truncate:  # truncated texts keep their scores
+    if kind == "causal" and is_text and not truncate:  # truncated records keep their scores
         processor = processor.with_settings(max_length=find_scaled_length(model))
     head = EmbeddingHead(recipe, allow_pickle=folder.allow_pickle) if recipe else None
     return PretrainedModule(model, processor, head)

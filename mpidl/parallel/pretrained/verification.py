@@ -36,7 +36,7 @@ def _cast(value: object, source: torch.dtype, target: torch.dtype) -> object:
 
 
 def _choose_dtype(block: Module, stored: torch.dtype) -> torch.dtype:
-    """Return float32, since 16 bits would hide small errors, unless the block is too large."""
+    """Return float32, since bf16 would hide small errors, unless the block is too large."""
     has_experts = any(parameter.ndim > 2 for parameter in block.parameters())
     return stored if has_experts else torch.promote_types(stored, torch.float32)
 
