@@ -52,8 +52,9 @@ class TaskConfig(Choice, frozen=True):
             and "auc" are maximized, and all others are minimized.
         predict_change: Residual forecasting, for windows, maps and rollouts: the model gets the
             earlier steps minus the last one, and predicts the change in units of its spread.
-        linear_path: Fit ridge regression before training, and add it to the model's outputs. A
-            built-in model starts as this linear model, which stays `best.h5` until it is beaten.
+        linear_path: Fit ridge or logistic regression before training, and add it to the model's
+            outputs. A built-in model starts as this linear model, which stays `best.h5` until it
+            is beaten. A custom model adds its initial outputs, so it has no such checkpoint.
     """
 
     REGISTRY: ClassVar[Registry[Any]] = TASKS

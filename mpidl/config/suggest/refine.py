@@ -81,7 +81,7 @@ def add_transforms(
     added["task"].append(Setting("predict_change", True, why))
     is_window = facts.kind == "series" and any(map(is_cut, facts.features.values()))
     if facts.kind == "vector" or is_window or "task.predict_change" in advice.usable:
-        why = "start from ridge regression; the network learns the rest"
+        why = "start from a regularized linear model; the network learns the rest"
         added["task"].append(Setting("linear_path", True, why))
     extended = []
     for block in blocks:

@@ -71,14 +71,17 @@ def cross_validate_ridge(
     return LinearModel(center, weights / scale[:, None], bias), held_out
 
 
+def decompose_gram(x: Matrix) -> tuple[Matrix, Matrix]:
+    """Return the eigenvalues and eigenvectors of x.T @ x. Eigenvalues of 0 may be omitted."""
+    if x.shape[1] > 2 * len(x):  # as with spectra; the cost then depends on the number of rows
+        basis, singular_values, _ = np.linalg.svd(x.T, full_matrices=False)
+        return singular_values**2, basis
+    return np.linalg.eigh(x.T @ x)
+
+
 def _solve(x: Matrix, y: Matrix, shares_penalty: bool) -> tuple[Matrix, Matrix]:
     """Return the weights and the leave-one-out residuals for centered `x` and `y`."""
-    # One decomposition serves all penalties.
-    if x.shape[1] > 2 * len(x):  # as with spectra; its cost then depends on the number of rows
-        basis, singular_values, _ = np.linalg.svd(x.T, full_matrices=False)
-        eigenvalues = singular_values**2
-    else:
-        eigenvalues, basis = np.linalg.eigh(x.T @ x)
+    eigenvalues, basis = decompose_gram(x)  # serves all penalties
     rotated = x @ basis
     squares, products = rotated * rotated, rotated.T @ y
     inverses = 1 / (np.maximum(eigenvalues, 0)[:, None] + PENALTIES)  # (inputs, penalties)

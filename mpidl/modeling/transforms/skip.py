@@ -14,6 +14,7 @@ from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import ConfigError
 from mpidl.modeling.baselines.fitting import MAX_LINEAR_OUTPUTS, linear_targets
 from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge, group_by_mask
+from mpidl.modeling.transforms.logistic import fit_linear_classifier
 from mpidl.nn.layers.skip_path import SkipArrays
 from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
@@ -30,7 +31,6 @@ MAX_WINDOW_VALUES = 1 << 16  # of a flattened sample
 MIN_SPREAD = 1e-3  # in standard deviations; smaller units would magnify float32's rounding errors
 ROUNDING = 1e-6  # of normalized float32 inputs
 MIN_STEPS = 4  # of a window whose changes describe its state without the level
-LOGIT_FACTORS = np.geomspace(0.25, 8, 21)
 Positions = NDArray[np.int64]
 
 
@@ -175,18 +175,6 @@ def _find_categories(task: Task, x: Matrix) -> NDArray[np.bool_]:
     return np.asarray(_by_input(task, named) & ((x == 0) | (x == 1)).all(axis=0))
 
 
-def _choose_logit_factor(task: Task, scores: Matrix, signs: Matrix) -> float:
-    """Return the factor that gives leave-one-out scores the lowest cross-entropy as logits."""
-
-    def cross_entropy(factor: float) -> float:
-        logits = factor * scores
-        if isinstance(task, Multilabel):
-            return float(np.logaddexp(0, -signs * logits).sum())
-        return float(np.logaddexp.reduce(logits, axis=1).sum() - logits[signs > 0].sum())
-
-    return float(min(LOGIT_FACTORS, key=cross_entropy))
-
-
 def fit_skip(task: Task, x: Matrix, y: Matrix, *, change: bool, linear: bool) -> SkipSpec:
     """Fit the skip path to the result of `list_rows`.
 
@@ -206,12 +194,13 @@ def fit_skip(task: Task, x: Matrix, y: Matrix, *, change: bool, linear: bool) ->
             what = "the targets have too many different gaps, each of which needs its own fit"
             raise ConfigError(what, setting=LINEAR_PATH, remedy=f"remove {LINEAR_PATH}")
         x = x * (np.ptp(x, axis=0) > ROUNDING)  # the fit would magnify rounding errors
-        has_classes = not isinstance(task, Regression)
-        model, held_out = cross_validate_ridge(x, y, shares_penalty=has_classes)
-        factor = _choose_logit_factor(task, held_out, y) if has_classes else 1.0
-        bias = path.bias + factor * (model.bias - model.center @ model.weights)
-        path = path._replace(weights=factor * model.weights, bias=bias)
-        y = y - held_out
+        if isinstance(task, Regression):
+            model, held_out = cross_validate_ridge(x, y, shares_penalty=False)
+            y = y - held_out
+        else:
+            model = fit_linear_classifier(x, y, is_multilabel=isinstance(task, Multilabel))
+        bias = path.bias + model.bias - model.center @ model.weights
+        path = path._replace(weights=model.weights, bias=bias)
     spread = np.ones(1)
     if isinstance(task, Rollout) or (isinstance(task, Regression) and task.options.normalize):
         spread = _measure_spread(y.reshape(-1, len(task.scales[1])))

@@ -16,6 +16,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.modeling.baselines.ridge import cross_validate_ridge
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.transforms.logistic import fit_logistic
 from mpidl.nn import Activation, Conv1D, Model
 from mpidl.task.transforms import fill_forward
 from tests.support.training.outcome import (
@@ -106,6 +107,17 @@ def test_leave_one_out_errors_equal_those_of_scikit_learn(rng, inputs):
     reference = linear_model.RidgeCV(np.logspace(-3, 3, 7)).fit(x / x.std(axis=0), y)
     held_out = cross_validate_ridge(x, y, shares_penalty=False)[1]
     assert np.mean((held_out - y) ** 2) == pytest.approx(-reference.best_score_)
+
+
+@pytest.mark.parametrize("classes", [[0, 1, 2], [1]])
+def test_logistic_regression_equals_that_of_scikit_learn(rng, classes):
+    linear_model = pytest.importorskip("sklearn.linear_model")
+    x = rng.normal(1, [1, 3, 0.1], size=(200, 3))
+    y = np.minimum((x + rng.normal(size=x.shape)).argmax(axis=1), max(classes))
+    signs = np.where(y[:, None] == classes, 1.0, -1.0)
+    logits = fit_logistic(x, signs, is_multilabel=len(classes) == 1).predict(x)
+    reference = linear_model.LogisticRegression(tol=1e-8).fit(x, y)
+    np.testing.assert_allclose(logits.squeeze(), reference.decision_function(x), atol=0.01)
 
 
 def test_a_table_is_encoded_with_the_statistics_of_its_training_split(rng):

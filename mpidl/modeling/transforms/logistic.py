@@ -1,0 +1,58 @@
+"""Fits the linear path of a classifier, whose outputs must be logits."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from mpidl.modeling.baselines.ridge import LinearModel, Matrix, cross_validate_ridge, decompose_gram
+
+PENALTY = 1.0  # as in scikit-learn
+ITERATIONS = 150
+MAX_PRODUCTS = 1 << 25  # of an iteration
+CURVATURE = 0.5  # bounds the cross-entropy's second derivative by the logits (Böhning, 1992)
+LOGIT_FACTORS = np.geomspace(0.25, 8, 21)
+
+
+def _log_normalizer(logits: Matrix, is_multilabel: bool) -> Matrix:
+    if is_multilabel:
+        return np.asarray(np.logaddexp(0, logits))
+    return np.asarray(np.logaddexp.reduce(logits, axis=1, keepdims=True))
+
+
+def fit_logistic(x: Matrix, signs: Matrix, *, is_multilabel: bool) -> LinearModel:
+    """Fit L2-regularized logistic regression, by preconditioned steps with Nesterov momentum.
+
+    Args:
+        signs: (n, outputs), +1 for each class or label of a sample, otherwise -1.
+    """
+    center = x.mean(axis=0)
+    eigenvalues, basis = decompose_gram(x - center)
+    design = np.c_[(x - center) @ basis, np.ones(len(x))]  # its columns are orthogonal
+    penalties = np.r_[np.full(len(eigenvalues), PENALTY), 0][:, None]
+    step = 1 / (CURVATURE * np.r_[eigenvalues, len(x)][:, None] + penalties)
+    weights = previous = np.zeros((design.shape[1], signs.shape[1]))
+    for iteration in range(ITERATIONS):
+        ahead = weights + iteration / (iteration + 3) * (weights - previous)
+        logits = design @ ahead
+        errors = np.exp(logits - _log_normalizer(logits, is_multilabel)) - (signs > 0)
+        previous = weights
+        weights = ahead - step * (design.T @ errors + penalties * ahead)
+    return LinearModel(center, basis @ weights[:-1], weights[-1])
+
+
+def fit_linear_classifier(x: Matrix, signs: Matrix, *, is_multilabel: bool) -> LinearModel:
+    """Return logistic regression, or the scaled ridge classifier if that is clearly better.
+
+    Ridge regression neglects rare classes, but its penalty adapts, as collinear spectra need.
+    """
+
+    def cross_entropy(logits: Matrix) -> float:
+        return float(_log_normalizer(logits, is_multilabel).sum() - logits[signs > 0].sum())
+
+    ridge, held_out = cross_validate_ridge(x, signs, shares_penalty=True)
+    loss, factor = min((cross_entropy(factor * held_out), factor) for factor in LOGIT_FACTORS)
+    if x.size * signs.shape[1] <= MAX_PRODUCTS:
+        logistic = fit_logistic(x, signs, is_multilabel=is_multilabel)
+        if cross_entropy(logistic.predict(x)) < loss:
+            return logistic
+    return LinearModel(ridge.center, factor * ridge.weights, factor * ridge.bias)
