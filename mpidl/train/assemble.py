@@ -358,8 +358,8 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
         custom, settings = open_custom_readers(config, context, collates=has_step)
     verification = choose_verification(config)
     data = DataSets(settings, config.stage, access, context, custom, verification)
-    if config.data.tile and "patch" in config.augment.entries and not has_step:
-        data.accept_volumes()
+    if "patch" in config.augment.entries and not has_step:
+        data.prepare_patches()
     if is_code(config.model.name) or has_step:
         data.train.verify_together([0])  # every rank tries the model on the first samples
     return data, has_step

@@ -19,12 +19,14 @@ from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
 from mpidl.fault.flight import FOLDER
+from mpidl.log import logger
 from mpidl.task import InputSpec
 
 if TYPE_CHECKING:
     from mpidl.data.custom.reader import CustomReader
     from mpidl.data.staging.stage import Staging
 
+LARGE_SAMPLE_BYTES = 32 << 20
 SOURCE = "source"  # key of the dataset object that replaces a stored copy in training
 
 
@@ -107,10 +109,18 @@ class DataSets:
         check_opened(reader, signed, context)
         return reader
 
-    def accept_volumes(self) -> None:
-        """Let a built-in task train on patches of stored samples that differ in size."""
+    def prepare_patches(self) -> None:
+        """Let a built-in task with tiles train on patches of samples that differ in size."""
         from mpidl.data.volumes import VolumeReader
 
+        if not self.config.tile:
+            size = self.train.manifest.sample_bytes
+            if size > LARGE_SAMPLE_BYTES and self.context.is_root:
+                logger.notice(  # at once, because the next step may exhaust the memory
+                    f"the model is built and evaluated on whole samples of {size >> 20:,} MiB; "
+                    "set data.tile to bound its memory"
+                )
+            return
         if type(self.train) is Reader and not self.train.uses_mpi and SOURCE not in self._custom:
             self.train = self._view_volumes(self.train)
         if isinstance(self.train, VolumeReader):

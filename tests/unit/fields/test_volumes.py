@@ -119,6 +119,13 @@ def test_channels_are_selected_from_samples_of_different_sizes(store):
             np.testing.assert_array_equal(np.moveaxis(sample, along, 0), values[[2, 0]])
 
 
+def test_patches_of_large_volumes_suggest_tiles(monkeypatch, capfd):
+    monkeypatch.setattr("mpidl.train.feed.data_sets.LARGE_SAMPLE_BYTES", 1000)
+    write_scans([(8, 9, 10)] * 2)
+    train("net.py:Local", "augment.patch.size = [4, 4, 4]")
+    assert "data.tile" in capfd.readouterr().err
+
+
 def test_memory_does_not_grow_with_the_volume(monkeypatch):
     for name in ("spilled.BLOCK_BYTES", "journal._BLOCK"):
         monkeypatch.setattr(f"mpidl.inference.results.{name}", 1 << 16)
