@@ -101,7 +101,7 @@ def check_endpoint(path: Path) -> None:
     about = json.loads(path.read_text())
     assert set(about) == {
         "host", "address", "http_port", "grpc_port", "job", "pid", "models", "started",
-        "fingerprint", "token_file",
+        "fingerprint", "token_file", "instance",
     }  # fmt: skip
     assert about["fingerprint"] == about["token_file"] == ""  # it has no identity
     assert about["host"] == os.uname().nodename and about["models"] == ["run"]
