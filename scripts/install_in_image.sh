@@ -26,6 +26,8 @@ with open(folder / "constraints.txt", "w") as file:
     for name in ("torch", "numpy"):
         if any(metadata.distributions(name=name)):
             print(f"{name}=={metadata.version(name)}", file=file)
+    if any(numpy.version.startswith("1.") for numpy in metadata.distributions(name="numpy")):
+        print("pyarrow<26", file=file)  # later ones need NumPy 2, without declaring it
 END
 
 install() {

@@ -11,6 +11,7 @@ from mpidl.cli.arguments import ContainerCommand
 from mpidl.cli.command import NOTHING, Command, JsonObject
 from mpidl.comm import launcher
 from mpidl.comm.context import init
+from mpidl.errors import ConfigError
 from mpidl.extras import find_torch_vendor
 from mpidl.log import print_messages
 
@@ -51,6 +52,8 @@ class DoctorCommand(Command, frozen=True):
         """Run the checks. On login nodes, only a child process initializes MPI."""
         from mpidl.doctor.examine import examine_machine
 
+        if self.container is not None and not self.cluster:
+            raise ConfigError("requires --cluster", option="--container", remedy="add --cluster")
         module_findings = _examine_module_path() if self.gpu and not self.cluster else []
         if launcher.rank() != 0:
             return {}

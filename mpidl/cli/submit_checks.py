@@ -114,7 +114,7 @@ def _draft_in_image(order: DraftOrder) -> JobDraft:
     with tempfile.NamedTemporaryFile(prefix=".mpidl-check-", dir=Path.cwd()) as file:
         path = Path(file.name)
         path.write_text(json.dumps(msgspec.to_builtins(order)))
-        status = run_in_image(order.profile.cluster, ["-P", "-m", __name__, path.name])
+        status = run_in_image(order.profile.cluster, ["-P", "-m", __name__, file.name])
         reply = DraftReply([])
         with suppress(*UNDECODABLE):
             reply = decode_tree(json.loads(path.read_text()), DraftReply)

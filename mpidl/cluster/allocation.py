@@ -213,7 +213,8 @@ class AllocationClock:
         self._advance()
         self._queried = self.now
         if state.remaining and self._options.rank_command:
-            self._end = self.now + state.remaining
+            # SLURM's answer depends on this node's clock, so it cannot extend a known limit.
+            self._end = min(self.now + state.remaining, self._options.seconds)
         # SIGTERM within the grace time of a preemption is from the user.
         is_over = is_terminated or state.has_ended
         self.slack = 0.0
