@@ -13,7 +13,12 @@ from mpidl.generation import Request, Sampling  # noqa: E402
 from mpidl.inference.model_group import ModelGroup, read_sizes  # noqa: E402
 from mpidl.inference.predict import Predictor  # noqa: E402
 from mpidl.inference.source import ModelOptions  # noqa: E402
-from tests.support.generation.drawn_decoders import FAMILIES, GEMMA_3N, SEED, draw_case  # noqa: E402
+from tests.support.generation.drawn_decoders import (  # noqa: E402
+    FAMILIES,
+    GEMMA_3N,
+    SEED,
+    draw_case,
+)
 from tests.support.raising import raises  # noqa: E402
 from tests.support.tiny_decoders import (  # noqa: E402
     add_lora,
