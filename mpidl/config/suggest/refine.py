@@ -36,7 +36,7 @@ def _is_forecast(facts: Facts) -> bool:
 
 def refine_model(facts: Facts) -> str:
     """Return the name of a model that suits the data better than the choice of `fit`, or ""."""
-    if facts.kind != "series" or facts.has_field_targets or facts.is_rollout:
+    if facts.kind != "series" or facts.is_rollout:
         return ""
     if _is_forecast(facts):
         return "mlp"

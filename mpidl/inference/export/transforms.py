@@ -37,8 +37,9 @@ def convert_table(graph: OnnxGraph, rows: str, fill: NDArray[Any], table: TableE
     """Encode imputed rows as `TableEncoding.encode` does; `fill` has each column's replacement."""
     is_missing = _apply(graph, "Equal", rows, fill)
     center, scale, flagged = table.column_arrays
-    rows = graph.node("Where", [is_missing, graph.constant(center), rows])
     rows = _apply(graph, "Sub", rows, center)
+    rows = _apply(graph, "Sub", rows, center - center.astype(np.float32))  # constants are float32
+    rows = graph.node("Where", [is_missing, graph.constant(np.zeros(1)), rows])
     scaled = _apply(graph, "Mul", rows, scale)
     if table.is_limited:
         angle = graph.node("Atan", [_apply(graph, "Div", scaled, SMOOTH_LIMIT)])  # cannot overflow

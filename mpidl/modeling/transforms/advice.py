@@ -22,7 +22,7 @@ from mpidl.modeling.transforms.fit import (
     fit_transforms,
     read_rows,
 )
-from mpidl.modeling.transforms.skip import CHANGE, LINEAR_PATH, MAX_PATH_INPUTS
+from mpidl.modeling.transforms.skip import CHANGE, LINEAR_PATH, MAX_PATH_INPUTS, count_row_values
 from mpidl.task.regression import Regression
 
 MAX_RAMPS = 16
@@ -36,12 +36,16 @@ def advise_transforms(config: Config, training: Mixture) -> TransformAdvice:
     task = choose_task(manifest, config)
     names = CHANGE, LINEAR_PATH, FORWARD_FILL, FLAG_MISSING, ROBUST, RAMPS
     usable = {name for name in names if not find_transform_obstacle(name, task, manifest.fields)}
-    inputs = math.prod(task.input_shape) * (2 if FLAG_MISSING in usable else 1)
-    fits = sum(math.prod(f.model_shape[-1:]) for f in task.spec.target.fields if f.present < 1)
-    fits = max(fits, 1)  # targets with gaps need one each
-    if len(task.input_shape) < 3 and fits * inputs > MAX_PATH_INPUTS:
-        usable.discard(LINEAR_PATH)
-    if not {ROBUST, LINEAR_PATH} <= usable:
+    if LINEAR_PATH not in usable:
+        return TransformAdvice(usable)
+    inputs, outputs = count_row_values(task)
+    if FLAG_MISSING in usable:
+        inputs *= 2  # at most
+    has_gaps = any(field.present < 1 for field in task.spec.target.fields)
+    fits = outputs if has_gaps else 1
+    if fits * inputs > MAX_PATH_INPUTS:
+        return TransformAdvice(usable - {LINEAR_PATH})
+    if ROBUST not in usable:
         return TransformAdvice(usable)
     config = replace(config, data=replace(config.data, flag_missing=FLAG_MISSING in usable))
     errors = {

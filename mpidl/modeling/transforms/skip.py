@@ -52,7 +52,7 @@ def is_pointwise(task: Task) -> bool:
     return squeeze((*task.input_shape[:-1], task.channels)) == squeeze(task.shape)
 
 
-def _count_columns(task: Task) -> tuple[int, int]:
+def count_row_values(task: Task) -> tuple[int, int]:
     """Return the numbers of inputs and of outputs in a row."""
     if is_pointwise(task):
         return task.input_shape[-1], task.output_sizes[0]
@@ -67,7 +67,7 @@ def find_change_obstacle(task: Task) -> str:
     labels = task.spec.target.fields
     if not isinstance(task, Regression) or not all(find_past(task.spec, f) for f in labels):
         return "a rollout, or a regression whose inputs hold the past of each target (--ahead)"
-    if _count_columns(task)[0] > MAX_WINDOW_VALUES:
+    if count_row_values(task)[0] > MAX_WINDOW_VALUES:
         return 'the time steps of such large samples as channels (data.layout = "axes")'
     return ""
 
@@ -76,7 +76,7 @@ def find_linear_obstacle(task: Task) -> str:
     """Return what `task.linear_path` requires and the task lacks, or ""."""
     if not isinstance(task, Regression | Classification | Multilabel):
         return "a regression, a classification or a multilabel task"
-    inputs, outputs = _count_columns(task)
+    inputs, outputs = count_row_values(task)
     if inputs > MAX_PATH_INPUTS or outputs > MAX_LINEAR_OUTPUTS:
         return (
             f"at most {MAX_PATH_INPUTS:,} inputs and {MAX_LINEAR_OUTPUTS} outputs, but there are "
@@ -87,7 +87,7 @@ def find_linear_obstacle(task: Task) -> str:
 
 def list_rows(task: Task, arrays: Arrays, stride: int = 1) -> tuple[Matrix, Matrix]:
     """Return the normalized inputs and targets of every `stride`-th sample or point."""
-    inputs, outputs = _count_columns(task)
+    inputs, outputs = count_row_values(task)
     if isinstance(task, Rollout):
         targets = task.targets(arrays)[:, 0]
     elif isinstance(task, Regression):
@@ -109,7 +109,7 @@ def _join(task: Task, parts: Sequence[NDArray[Any]]) -> NDArray[Any]:
 
 
 def _locate_steps(task: Task) -> _Steps:
-    inputs, outputs = _count_columns(task)
+    inputs, outputs = count_row_values(task)
     if isinstance(task, Rollout):
         history = task.options.history
         origin = np.arange(outputs) + (history - 1) * outputs
@@ -164,7 +164,7 @@ def _by_input(task: Task, by_channel: Sequence[Sequence[float]]) -> NDArray[Any]
     """Expand a property of the channels of each input field to the inputs of a row."""
     pairs = zip(by_channel, task.spec.features, strict=True)
     parts = [np.broadcast_to(values, (1, *field.model_shape)) for values, field in pairs]
-    return np.asarray(_join(task, parts).flat[: _count_columns(task)[0]])
+    return np.asarray(_join(task, parts).flat[: count_row_values(task)[0]])
 
 
 def _find_categories(task: Task, x: Matrix) -> NDArray[np.bool_]:

@@ -18,7 +18,6 @@ def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncodin
     """Return the encoding that `data.robust`, `data.flag_missing` and `data.ramps` request."""
     rows, is_missing = spec.join_columns(arrays)
     center = np.concatenate([np.resize(f.mean, math.prod(f.shape)) for f in spec.features])
-    center = center.astype(np.float32)  # as an ONNX model stores it
     spread = np.concatenate([np.resize(f.std, math.prod(f.shape)) for f in spec.features])
     ramps = []
     for column in range(rows.shape[1]):
