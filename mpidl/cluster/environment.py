@@ -76,7 +76,7 @@ def check_job_environment(
     if cluster.container:
         return _check_image(shell, warnings)
     if find_embedded_container(cluster.launcher):
-        return JobEnvironment(shell, "that of the image in cluster.launcher", warnings=(*warnings,))
+        return JobEnvironment(shell, "from the image in cluster.launcher", warnings=(*warnings,))
     if current_image():
         warnings.append(f"jobs start outside this container; if they lack mpidl, {INSTALL_OUTSIDE}")
     expected = shell.python
@@ -131,7 +131,7 @@ def _check_image(shell: JobShell, warnings: list[str]) -> JobEnvironment:
         logger.info(
             f"the image and the code that runs in it are not checked, since {_explain_skip(shell)}"
         )
-        return JobEnvironment(shell, "that of the image", warnings=(*warnings,))
+        return JobEnvironment(shell, "from the image", warnings=(*warnings,))
     if facts.version != mpidl.__version__:
         warnings.append(
             f"the image has mpidl {facts.version}, but this node has {mpidl.__version__}. "

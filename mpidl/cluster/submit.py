@@ -253,11 +253,11 @@ def _read_work(wish: JobOptions) -> tuple[list[Config], JobWorkload]:
     return configs, replace(JobWorkload.of(configs[0]), is_module=None)
 
 
-def _read_outline(wish: JobOptions, texts: Sequence[str]) -> Config:
+def _read_outline(wish: JobOptions, assignments: Sequence[str]) -> Config:
     """Load only the settings that the batch script depends on, none of which names code."""
     tree = read_toml(Path(wish.config))
-    for text in texts:
-        override(tree, text)
+    for assignment in assignments:
+        override(tree, assignment)
     outline = {name: tree[name] for name in OUTLINE_SECTIONS if name in tree}
     if isinstance(train := outline.get("train"), dict):
         outline["train"] = {key: train[key] for key in ("output", "global_batch") if key in train}

@@ -88,7 +88,7 @@ class JobNotes:
 
     def claim(self, kind: str, text: str) -> bool:
         """Create a note; return False if another process has created it first."""
-        sharedfs.refresh(self.path(kind))  # this host may remember that of an earlier attempt
+        sharedfs.refresh(self.path(kind))  # this host may remember an earlier attempt's note
         return claim_file(self.path(kind), text.encode(errors="replace"))
 
     def remove(self, *kinds: str) -> None:

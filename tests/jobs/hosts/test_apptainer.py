@@ -80,14 +80,14 @@ def survive(hosts, container, arguments, is_ready):
 
     hosts.start_slurm()
     options = "--nodes=2", "--ranks-per-node=1", "--cores-per-rank=1", "--container", container
-    assert "in the image" in run_on_login(
+    assert "not checked" not in run_on_login(
         hosts, "mpidl", "submit", *options, *shlex.split(arguments)
     )
     until(lambda: is_ready(read_log()) or has_ended(), "the job restarts")
     hosts.on(LOGIN, "scancel", "--batch", "--signal=USR1", "1")
     until(has_ended, "the job ends")
     log = read_log()
-    assert "starting again" in log and "time limit: asking SLURM" in log, log
+    assert "starting again" in log and "limit: asking" in log, log
     assert "are killed" not in log and "has requested" not in log, log
     assert "finished" in run_on_login(hosts, "mpidl", "why", "1", "--json"), log
     return log

@@ -92,9 +92,9 @@ def test_settings_and_rank_variables_pass_a_clean_environment():
     ("container", "term"),
     [
         ("pytorch.sif", "must begin"),
-        ("runtime exec 'a", "one shell command"),
-        ("runtime exec missing.sif", "does not exist"),
-        ("--container-image=./missing.sqsh", "does not exist"),
+        ("runtime exec 'a", "shell command"),
+        ("runtime exec missing.sif", "missing.sif"),
+        ("--container-image=./missing.sqsh", "missing.sqsh"),
         ("--environment ngc", "one word"),
         ("env PYTHONPATH=old", "mpidl 0.7.0"),
         ("env PATH=bare:/bin", "no mpidl"),

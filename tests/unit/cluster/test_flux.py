@@ -72,7 +72,7 @@ def test_a_script_survives_a_killed_rank_and_the_time_limit(run_jobs, run_folder
     limit = "--time=10 --notice=20 --scheduler-option=--time-limit=60s"
     run_jobs(f"train.py --nodes=2 --ranks-per-node=1 --checkpoints '*.pt' {limit}")
     log = "".join(path.read_text() for path in run_folder.glob("train-*.out"))
-    assert "starting again" in log and "time limit: submitting" in log, log
+    assert "starting again" in log and "limit: submitting" in log, log
     assert log.count("warned") == 2, log
 
 

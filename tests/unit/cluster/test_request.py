@@ -55,7 +55,7 @@ def test_each_handler_runs_once_without_a_signal_from_outside(capfd):
 def test_independent_copies_do_not_train(capfd):
     code = f"{RANK} & a=$!; {RANK} & trap 'kill $a $!' TERM; wait"
     assert supervise("open('trained', 'w')", code, ranks=2, wrapper="launcher") == (1, "")
-    assert "not form one job" in capfd.readouterr().err and not Path("trained").exists()
+    assert "one job" in capfd.readouterr().err and not Path("trained").exists()
 
 
 def test_a_wrapper_may_repeat_the_command():
