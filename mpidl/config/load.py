@@ -171,7 +171,7 @@ class Config(Section, frozen=True):
 
     @property
     def transform_settings(self) -> dict[str, int]:
-        """The settings that request fitted transforms and are turned on, by dotted name."""
+        """Return the active settings that request fitted transforms, by dotted name."""
         values = {
             f"{section}.{key}": getattr(getattr(self, section), key)
             for section, key in TRANSFORM_KEYS

@@ -224,7 +224,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
 
     def fill_gaps(self, field: FieldSpec, arrays: Arrays) -> NDArray[Any]:
         """Return a field of a batch after `data.forward_fill`, if that applies to it."""
-        samples = arrays[field.name]
+        samples: NDArray[Any] = arrays[field.name]
         if not (self.fitted.fills_forward and is_cut(field)):
             return samples
         return fill_forward(samples, find_imputed(samples, field.fill_values))

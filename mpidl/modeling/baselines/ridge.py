@@ -66,7 +66,7 @@ def cross_validate_ridge(
         if len(inputs) > 1:
             inputs -= input_means
             weights[:, columns], errors = _solve(inputs, targets - target_means, shares_penalty)
-            held_out[np.ix_(rows, columns)] -= errors
+            held_out[np.flatnonzero(rows)[:, None], columns] -= errors
         bias[columns] = target_means - input_means @ weights[:, columns]
     return LinearModel(center, weights / scale[:, None], bias), held_out
 

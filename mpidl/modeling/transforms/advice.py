@@ -20,7 +20,7 @@ from mpidl.modeling.transforms.fit import (
     ROBUST,
     find_transform_obstacle,
     fit_transforms,
-    read_rows,
+    read_fitting_rows,
 )
 from mpidl.modeling.transforms.skip import CHANGE, LINEAR_PATH, MAX_PATH_INPUTS, count_row_values
 from mpidl.task.regression import Regression
@@ -65,6 +65,6 @@ def _measure_error(config: Config, training: Mixture, *, robust: bool, ramps: in
     """Return the leave-one-out mean squared error of a linear model on an encoding of a table."""
     config = replace(config, data=replace(config.data, robust=robust, ramps=ramps))
     task = choose_task(training.manifest, config)
-    x, y = read_rows(task.with_transforms(fit_transforms(config, task, training)), training)
+    x, y = read_fitting_rows(task.with_transforms(fit_transforms(config, task, training)), training)
     held_out = cross_validate_ridge(x, y, shares_penalty=not isinstance(task, Regression))[1]
     return float(np.nanmean(np.square(y - held_out)))

@@ -34,7 +34,7 @@ RAMPS = "data.ramps"
 TABLE_SETTINGS = ROBUST, RAMPS, FLAG_MISSING
 WINDOWS = 8  # that are drawn from each trajectory
 MAX_ROW_VALUES = 1 << 22
-THINNING = 3  # odd, unlike most widths of grids
+THINNING = 3  # odd, because most grids have an even width
 
 
 def find_transform_obstacle(setting: str, task: Task, fields: Mapping[str, Field]) -> str:
@@ -91,7 +91,7 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     if CHANGE in settings or LINEAR_PATH in settings:
         task = task.with_transforms(transforms)
         _check_settings(config, task, training.manifest.fields)  # there may be more inputs now
-        x, y = read_rows(task, training)
+        x, y = read_fitting_rows(task, training)
         # The number of ranks sets the number of BLAS threads, which would change the rounding.
         with threadpool_limits(1):
             skip = fit_skip(task, x, y, change=CHANGE in settings, linear=LINEAR_PATH in settings)
@@ -137,7 +137,7 @@ def _read_batches(task: Task, training: Reader | Mixture) -> Iterator[Arrays]:
             yield task.draw(arrays, numbers, (0, draw), 0)
 
 
-def read_rows(task: Task, training: Reader | Mixture) -> tuple[Matrix, Matrix]:
+def read_fitting_rows(task: Task, training: Reader | Mixture) -> tuple[Matrix, Matrix]:
     """Return the normalized inputs and targets of a bounded sample of the training data."""
     inputs: list[Matrix] = []
     targets: list[Matrix] = []

@@ -151,7 +151,7 @@ def test_the_linear_model_stays_best_if_the_network_harms(rng, is_resumed):
     if is_resumed:
         train(**settings, train={"max_steps": 2})
     result, lines = train(**settings, resume=is_resumed)
-    assert "best.h5 is the linear model" in lines
+    assert "task.linear_path" in lines
     arrays = read("validation")
     errors = mpidl.load("run").predict(arrays["x"]) - arrays["y"]
     assert np.sqrt(np.mean(errors**2)) == pytest.approx(scores(result)["linear"]["rmse"], rel=1e-4)
@@ -167,7 +167,7 @@ def test_a_resumed_run_keeps_its_transforms(rng, kind, monkeypatch):
     ours, theirs = (read_checkpoint(Path(run.checkpoint)) for run in (resumed, whole))
     np.testing.assert_array_equal(ours.buffers["parameters"], theirs.buffers["parameters"])
     settings["task"] = settings["task"] | dict.fromkeys(BOTH, False)
-    with pytest.raises(CheckpointError, match="another value of task"):
+    with pytest.raises(CheckpointError, match=r"task\.(linear_path|predict_change)"):
         train(**settings, resume=True)
 
 
@@ -269,7 +269,7 @@ def test_init_does_not_bend_the_inputs_of_a_linear_law(rng):
 def test_init_convolves_series_and_accepts_a_built_in_model(rng, capsys):
     shard_arrays({"x": rng.normal(size=(24, 29, 12)), "y": np.arange(24) % 2}, 16)
     assert initialize()["model"]["name"] == "cnn1d"
-    assert "taken for series" in capsys.readouterr().err
+    assert "--model cnn" in capsys.readouterr().err
     written = initialize("--model resnet")
     assert (written["model"]["name"], written["data"]["layout"]) == ("resnet", "image")
 
