@@ -7,6 +7,7 @@ are not used because they stop working after a rank fails.
 from __future__ import annotations
 
 import ctypes
+import errno
 import mmap
 import os
 import resource
@@ -112,10 +113,13 @@ def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8
         if rank == 0:
             Path(path).unlink()
     if worst or memory is None:
+        remedy = os_remedy(worst)
+        if worst == errno.ENOENT:  # the ranks see different folders
+            remedy = "give their containers the host's /dev/shm: omit --contain, or add -B /dev"
         raise CollectiveError(
             f"the ranks of a node cannot share memory: {os.strerror(worst)}",
             file=FOLDER,
-            remedy=os_remedy(worst),
+            remedy=remedy,
             agreed=True,
         )
     return [memory[index * nbytes : (index + 1) * nbytes] for index in range(size)]
