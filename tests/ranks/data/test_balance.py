@@ -13,6 +13,7 @@ from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.loading.sampler import sample_numbers
 from mpidl.data.loading.training import Draw, build_sampler, sort_by_class
+from mpidl.data.schema import manifest
 from mpidl.data.storage import verification
 from mpidl.data.storage.mixture import Mixture
 from mpidl.errors import DataError
@@ -71,9 +72,9 @@ def test_ranks_share_the_labels_the_manifest_and_the_checksums(
         np.savez(folder / "a.npz", x=np.zeros((600, 2), np.float32), label=np.arange(600) % 4)
     context.barrier()
     assert main(["shard", str(folder / "a.npz"), "--out", str(folder / "set"), "--shards=6"]) == 0
-    names, read_bytes = [], Path.read_bytes
+    names, read_limited = [], manifest.read_limited
     monkeypatch.setattr(
-        Path, "read_bytes", lambda path: names.append(path.name) or read_bytes(path)
+        manifest, "read_limited", lambda path, n: names.append(path.name) or read_limited(path, n)
     )
     ranges, read = [], Reader.read
     monkeypatch.setattr(
