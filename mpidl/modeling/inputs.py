@@ -23,7 +23,6 @@ from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
 from mpidl.modeling.fields.arrangement import Arrangement, arrange_fields, takes_maps
 from mpidl.modeling.fields.given_scales import KEYS, read_given, scale_targets
-from mpidl.modeling.fields.spatial_weights import with_spatial_weights
 from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
@@ -124,6 +123,8 @@ def choose_task(
         spec = replace(spec, features=tuple(typed))
     task = TASKS[name](options, _name_targets(spec, manifest, reader))
     if data.spatial_weights and reader is not None:
+        from mpidl.modeling.fields.spatial_weights import with_spatial_weights
+
         task = with_spatial_weights(task, data.spatial_weights, reader)
     task.maximized = config.task.maximize
     task.note_absent_classes(labels, logger.info)

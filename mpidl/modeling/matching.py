@@ -17,7 +17,6 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.log import logger, route_messages
 from mpidl.modeling.fields.arrangement import arrange_fields, find_volumes, takes_maps
-from mpidl.modeling.fields.levels import find_unmeasured, measure_levels
 from mpidl.modeling.inputs import choose_model_fields, choose_task
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
@@ -35,6 +34,8 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
     """Return the statistics by level that `data.named_axes` needs. Collective."""
 
     def measure() -> dict[str, Statistics]:
+        from mpidl.modeling.fields.levels import find_unmeasured, measure_levels
+
         arranged = arrange_fields(
             config, *choose_model_fields(reader.manifest, config), volumes=False
         )
@@ -132,6 +133,10 @@ def _would_change(
     by_names = replace(config, data=replace(config.data, named_axes=True))
     now = arrange_fields(config, features, labels, volumes=False)
     named = arrange_fields(by_names, features, labels, volumes=False)
+    if not named:
+        return []
+    from mpidl.modeling.fields.levels import find_unmeasured
+
     unmeasured = find_unmeasured(named, {**features, **labels})
     changed = []
     for name, axes in named.items():

@@ -76,7 +76,7 @@ from mpidl.train.optimization.build import (
     find_configuring_layer,
 )
 from mpidl.train.optimization.tables import select_sparse_tables
-from mpidl.train.state.saved_choices import NEW_RUN, SavedChoices, kernels_of_run
+from mpidl.train.state.former_release import NEW_RUN, SavedChoices, kernels_of_run
 from mpidl.train.step.engine import StepOptions, TrainingStep
 from mpidl.train.torch_flags import prepare_cublas
 from mpidl.usercode.code import is_code

@@ -33,6 +33,7 @@ from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
 from mpidl.train.observers.events import Observers
 from mpidl.train.state.former_release import (
+    SavedChoices,
     follow_defaults,
     follow_micro_batches,
     follow_seeds,
@@ -40,7 +41,6 @@ from mpidl.train.state.former_release import (
     read_kept_settings,
     read_other_transforms,
 )
-from mpidl.train.state.saved_choices import SavedChoices
 from mpidl.train.trial_batches import fits_memory
 from mpidl.usercode.construction import constructing
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -220,6 +221,37 @@ def has_former_axes(config: Config, context: Context, file: Path | None) -> bool
         return not ckpt.read_input_spec(meta, config.train.output).has_permutations
 
     return context.on_root(read, "looking for checkpoints", bool)
+
+
+@dataclass(frozen=True)
+class SavedChoices:
+    """The choices of the run to resume.
+
+    Attributes:
+        micro_batches: If not 0, it replaces the automatic choice of `train.micro_batches`.
+        transforms: If given, they are not fitted again.
+    """
+
+    micro_batches: int = 0
+    transforms: InputTransforms | None = None
+
+
+NEW_RUN = SavedChoices()
+
+
+def kernels_of_run(config: Config, context: Context) -> AbstractContextManager[None]:
+    """Make `model.kernels = "auto"` repeat the choice of the run's checkpoints. Collective."""
+    if getattr(config.model.options, "kernels", None) != "auto":
+        return nullcontext()
+    from mpidl.checkpoint.file.reader import read_parameter_names
+    from mpidl.checkpoint.retention import list_checkpoints
+    from mpidl.models.custom import as_stored
+
+    def read_names() -> list[str]:
+        paths = list_checkpoints(Path(config.train.output) / "checkpoints")
+        return next(filter(None, map(read_parameter_names, paths)), [])
+
+    return as_stored(context.on_root(read_names, "reading the checkpoints", list[str]), verify=True)
 
 
 def read_other_transforms(
