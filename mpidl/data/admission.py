@@ -12,7 +12,6 @@ from typing import Any
 
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.manifest import FORMAT, MAX_MANIFEST_BYTES, NAME, Manifest, parse_manifest
-from mpidl.data.storage.described.origins_file import ORIGINS, note_missing_origins, verify_origins
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_checks import verify_shard
@@ -64,6 +63,8 @@ class DataAccess(Access):
             known = shard.file in signed if as_sealed else signed.get(shard.file) == shard.sha256
             if shard.mtime_ns is None and not known:
                 raise _not_covered(f"the signature does not cover {shard.file}", where)
+        from mpidl.data.storage.described.origins_file import ORIGINS, verify_origins
+
         origins = Path(original or folder, ORIGINS)
         if manifest.origins and ORIGINS in signed and origins.parent.is_dir():
             if not origins.exists():
@@ -118,6 +119,8 @@ def verify_originals(folder: Path, signed: Collection[str]) -> None:
     Raises:
         DataError: An original file is missing or has changed.
     """
+    from mpidl.data.storage.described.origins_file import note_missing_origins
+
     paths = [folder / name for name in signed]
     with_shards = {path.parent for path in paths if path.suffix == ".h5"}
     for path in paths:

@@ -21,7 +21,7 @@ import numpy as np
 
 from mpidl.errors import BackendError, ConfigError
 from mpidl.generation.blocks import BLOCK as BLOCK
-from mpidl.generation.blocks import ROOT, BlockPool
+from mpidl.generation.blocks import ROOT, BlockPool, WindowPool, WindowTable
 from mpidl.generation.decoder import (
     Cache,
     CacheKind,
@@ -33,7 +33,6 @@ from mpidl.generation.decoder import (
 )
 from mpidl.generation.passes import DecodingPasses, DevicePasses, HostPasses, WantedToken
 from mpidl.generation.sampling import Sampling
-from mpidl.generation.windows import WindowPool, WindowTable
 from mpidl.nn import Embedding, Model
 from mpidl.parallel.layers.sharded import DividedVocabulary
 

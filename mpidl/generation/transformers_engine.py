@@ -25,9 +25,9 @@ from numpy.typing import NDArray
 from mpidl.compat import differences
 from mpidl.errors import BackendError, ConfigError, MpidlError, is_memory_error, wrap
 from mpidl.generation.engine import Finished, Reason, Request, check_request
-from mpidl.generation.layer_state import LayerStateWatch
+from mpidl.generation.fallback.layer_state import LayerStateWatch
+from mpidl.generation.fallback.padding import PaddingRules
 from mpidl.generation.legacy_sampling import TorchSampler
-from mpidl.generation.padding import PaddingRules
 from mpidl.generation.sampling import Sampling
 from mpidl.log import logger
 from mpidl.models.weights.module import find_module_source

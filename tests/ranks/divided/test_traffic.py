@@ -55,7 +55,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         exchange: Any = module.ArrayExchange
 
         def begin(group: Any, ops: Any, send: Any, *others: Any, real: Any = exchange) -> Any:
-            found["pass"] += send.size
+            found["send"] += send.size
             return real(group, ops, send, *others)
 
         monkeypatch.setattr(module, "ArrayExchange", begin)

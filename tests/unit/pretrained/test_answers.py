@@ -75,7 +75,7 @@ def test_sliding_layers_keep_only_their_window(tmp_path, context):
 
 @pytest.mark.parametrize("blocks", [0, 7])
 def test_evicted_windows_are_computed_again(tmp_path, context, monkeypatch, blocks):
-    monkeypatch.setattr("mpidl.generation.windows.GROWTH", 1)
+    monkeypatch.setattr("mpidl.generation.blocks.GROWTH", 1)
     model = save_decoder(tmp_path, "gemma2", sliding_window=17)
     engine = open_engine(tmp_path, context, blocks=blocks)
     requests = [Request(p, 18, GREEDY, frozenset([1])) for p in draw_prompts(7, 76, SEED)]

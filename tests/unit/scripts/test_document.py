@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+import tomllib
 from typing import Any
 
 import pytest
@@ -40,5 +41,9 @@ def test_every_loss_and_environment_variable_is_on_it(document: Any) -> None:
     from mpidl.nn import LOSSES
 
     text = document.PAGE.read_text()
-    for name in [*(f'"{loss}"' for loss in LOSSES), *(f"`{one.name}`" for one in VARIABLES)]:
+    declared = tomllib.loads((ROOT / "tests/interface/public.toml").read_text())
+    names = {variable.name for variable in VARIABLES} - {
+        *declared["internal"]["environment"].split()
+    }
+    for name in [*(f'"{loss}"' for loss in LOSSES), *(f"`{name}`" for name in names)]:
         assert name in text

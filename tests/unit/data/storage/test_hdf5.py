@@ -169,7 +169,7 @@ def test_a_shard_out_of_reach_is_not_called_damaged(
     monkeypatch.setattr("mpidl.data.storage.shard_checks.content_sha256", fail)
     with pytest.raises(UnreadableError, match=r"shard-00000\.h5"):
         Reader(folder)
-    monkeypatch.setattr(Path, "read_bytes", fail)
+    monkeypatch.setattr("mpidl.data.schema.manifest.read_limited", fail)
     with pytest.raises(UnreadableError, match=r"manifest\.json"):
         Reader(folder)
 

@@ -1,0 +1,1 @@
+"""What keeps the prompts of the fallback engine, `TransformersEngine`, independent."""
