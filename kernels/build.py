@@ -93,7 +93,8 @@ def build_library(target: Path, flags: list[str]) -> None:
         jobs = [(source, [], Path(source).stem) for source in SOURCES if source != TEMPLATE]
         for family, size in itertools.product(FAMILIES, (4, 8)):
             options = [*common, f'-DFAMILY="{family}"', f"-DREAL_BYTES={size}"]
-            if size == 8 and family in LARGE_FAMILIES:
+            # Clang rejects a header that was precompiled without optimization in a file with it.
+            if size == 8 and family in LARGE_FAMILIES and "-O0" not in flags:
                 options += LIGHT_OPTIMIZATION
             jobs.append((TEMPLATE, options, f"{Path(family).stem}{size}"))
 

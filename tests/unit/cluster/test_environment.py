@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -21,7 +22,9 @@ from tests.support.jobs.small_run import run_folder  # noqa: F401
 from tests.support.mock_commands import executable
 from tests.support.raising import raises
 
-CLEAN = f"env -i PATH={Path(sys.executable).parent}:/usr/bin:/bin"  # stands for a runtime
+PYTHON = shlex.quote(sys.executable)
+PYTHON_FOLDER = shlex.quote(str(Path(sys.executable).parent))
+CLEAN = f"env -i PATH={PYTHON_FOLDER}:/usr/bin:/bin"  # stands for a runtime
 
 
 def run_shell(*lines):
@@ -57,7 +60,7 @@ def test_failing_setup_lines_are_reported_and_all_keep_their_meaning(setup, fail
     ("line", "is_expected", "status"), [("false", True, 0), ("false", False, 1), ("true", False, 0)]
 )
 def test_a_job_stops_if_a_failure_leaves_another_python(line, is_expected, status):
-    expected = sys.executable if is_expected else "/project/bin/python"
+    expected = PYTHON if is_expected else "/project/bin/python"
     done = run_shell(*write_setup([line]), f"check_python mpidl {expected}")
     assert done.returncode == status and str(Path(sys.executable).parent) in done.stderr
 
@@ -108,7 +111,7 @@ def test_an_unusable_image_is_rejected(container, term, tmp_path, monkeypatch):
     for name in ("old", "bare", "site"):
         Path(name).mkdir()
     Path("old/mpidl.py").write_text('__version__ = "0.7.0"')
-    executable(tmp_path / "bare/python", f'#!/bin/sh\nexec {sys.executable} -S "$@"\n')
+    executable(tmp_path / "bare/python", f'#!/bin/sh\nexec {PYTHON} -S "$@"\n')
     executable(tmp_path / "hide", '#!/bin/sh\nmv site hidden; mkdir site; exec "$@"\n')
     with raises(ConfigError, setting="cluster.container", match=term):
         check(container=container)
