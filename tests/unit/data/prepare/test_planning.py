@@ -243,7 +243,8 @@ def test_look_prints_a_command_that_works(run, writer, pattern, expected):
     write_layout(writer)
     output = run(f"look {' '.join(map(str, sorted(Path().glob(pattern))))} --json")
     result = json.JSONDecoder().raw_decode(output)[0]
-    assert expected in result["index"] and sum(len(part["fields"]) for part in result["parts"]) < 12
+    # All arrays are scanned, but the layout lists each repeated one once.
+    assert expected in result["index"] and len(result["layout"]) < 12
     run(result["index"].removeprefix("mpidl"))
 
 

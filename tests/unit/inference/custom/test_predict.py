@@ -105,9 +105,15 @@ def test_padded_output_has_the_length_of_each_sample(command):
         np.testing.assert_array_equal(padded[1:], forces)
 
 
-@pytest.mark.parametrize(
-    ("fault", "name"), [("scalar", "loss"), ("square", "pairs"), ("reserved", "sample")]
-)
+def test_output_may_vary_in_several_axes(command):
+    command(f"{LISTED} --set model.fault=square --set train.epochs=1")
+    outputs = mpidl.load("run").predict("data.py:Clouds")
+    for pairs, forces in zip(outputs["pairs"], outputs["forces"], strict=True):
+        assert pairs.ndim == 2
+        np.testing.assert_allclose(pairs[1:, 1:], forces @ forces.T, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize(("fault", "name"), [("scalar", "loss"), ("reserved", "sample")])
 def test_output_that_cannot_be_stored_is_named(command, fault, name):
     command(f"{LISTED} --set model.fault={fault} --set train.epochs=1")
     assert repr(name) in command("predict run data.py:Clouds --out all.h5", fails=True)
