@@ -169,7 +169,7 @@ def test_a_task_learns_evaluates_predicts_and_resumes(task: str, tmp_path: Path)
                 assert other[key] == pytest.approx(value, rel=1e-12), key
     picture = tmp_path / "confusion.png"
     job = mpidl(2, "evaluate", str(tmp_path / "run"), "--plot", str(picture))
-    if "confusion_matrix" in found[0]:
+    if "confusion_matrix" in found[0] or task in ("regression", "rollout"):
         assert job.status == 0 and picture.stat().st_size > 10_000, job.err
     else:
         assert job.status != 0 and "confusion matrix" in job.err
