@@ -40,7 +40,9 @@ class Faults:
 def container(tmp_path, monkeypatch):
     """Build an image that holds mpidl's code and mounts the rest; return its cluster.container."""
     require("torch")
-    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{sys.prefix}/apptainer/bin")
+    # The link's target may be under /tmp, which the hosts see only if the PATH names it.
+    programs = Path(sys.prefix, "apptainer/bin").resolve()
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{programs}")
     if not shutil.which("apptainer"):
         pytest.skip("Apptainer is not installed (scripts/setup.sh apptainer)")
     root = tmp_path / "image"
