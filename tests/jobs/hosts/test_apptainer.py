@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.helpers import require
+from tests.jobs.helpers import BEGINNING, require
 from tests.jobs.hosts.inputs import read_parameters
 from tests.paths import ROOT
 from tests.support.cluster.slurm import until
@@ -43,6 +43,7 @@ def container(tmp_path, monkeypatch):
     # The link's target may be under /tmp, which the hosts see only if the PATH names it.
     programs = Path(sys.prefix, "apptainer/bin").resolve()
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{programs}")
+    monkeypatch.setitem(BEGINNING, "PATH", f"{BEGINNING['PATH']}:{programs}")
     if not shutil.which("apptainer"):
         pytest.skip("Apptainer is not installed (scripts/setup.sh apptainer)")
     root = tmp_path / "image"
