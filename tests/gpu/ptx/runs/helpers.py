@@ -1,6 +1,7 @@
 """Start programs in the environment that has the real CuPy."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -18,6 +19,8 @@ def interpret(*args, architecture=80, ranks=1):
     """Run `python ARGS` with one interpreted GPU per rank, and return the finished process."""
     if not PYTHON.exists():
         pytest.skip("needs the real CuPy: scripts/setup.sh cuda")
+    if shutil.which("gcc") is None:
+        pytest.skip("the PTX interpreter needs gcc")
     variables = environment(MPIDL_SOFTGPU=f"{architecture},{ranks}", PYTHONPATH=str(ROOT))
     library = Path(sys.prefix, "lib", "libmpi.so.40")
     if library.exists():  # the MPI that belongs to mpirun
