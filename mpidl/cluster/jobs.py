@@ -198,14 +198,15 @@ def _status(
 ) -> Status:
     # SLURM 24.05 and later report a finished job as PREEMPTED if it was preempted earlier.
     has_ended = state.phase in ("failed", "canceled", "time limit")
-    if has_ended and submission.notes(task).read("status") == "0\n":
+    has_succeeded = submission.notes(task).read("status") == "0\n"
+    if has_ended and has_succeeded:
         state = JobState("done", "exit status 0")
     if submission.is_program:
         folder, progress, state, finished = _inspect_script_job(submission, task, state)
     else:
         folder = str(submission.run_folder(task))
-        progress = read_progress(Path(folder))
-        finished = progress.finished
+        progress = read_progress(Path(folder), has_succeeded=has_succeeded)
+        finished = has_succeeded or progress.finished  # early stopping leaves epochs undone
     array = task if scheduler.ARRAYS else ""
     log = scheduler.find_log(Path(submission.folder), submission.name, job, array)
     alive = state.phase in ("running", "waiting") or state is SILENT
@@ -253,8 +254,12 @@ def _inspect_script_job(
     return folder, progress, state, state.phase == "done"
 
 
-def read_progress(folder: Path) -> RunProgress:
-    """Read a run's progress from config.json and the end of metrics.jsonl."""
+def read_progress(folder: Path, *, has_succeeded: bool = False) -> RunProgress:
+    """Read a run's progress from config.json and the end of metrics.jsonl.
+
+    Args:
+        has_succeeded: Whether the job has ended with status 0, which completes its last epoch.
+    """
     step, epochs, metric = 0, 0, ""
     for line in _tail(folder / "metrics.jsonl").splitlines():
         record = _parse_object(line)
@@ -262,6 +267,8 @@ def read_progress(folder: Path) -> RunProgress:
         if record.get("kind") == "evaluation":
             epochs = int(record.get("epoch", epochs))
             metric = _describe(record)
+        elif record.get("kind") == "step" and isinstance(record.get("epoch"), int):
+            epochs = record["epoch"] + int(has_succeeded)  # steps count the epochs from 0
     train = _parse_object(_tail(folder / "config.json")).get("train", {})
     total, most = (int(train.get(key, 0)) for key in ("epochs", "max_steps"))
     if steps := int(train.get("steps", 0)):

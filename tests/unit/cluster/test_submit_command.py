@@ -14,6 +14,7 @@ import pytest
 
 from mpidl.check.device import SAMPLE
 from mpidl.cli.main import main
+from mpidl.cluster.records import load_records
 from scripts.netns.file_server import FileServer
 from tests.support.cluster.mock_scheduler import (
     calls,
@@ -166,6 +167,20 @@ def test_a_sweep_is_an_array_and_each_task_is_followed(
         ("102_1", False),
     ]
     assert main(["jobs", "102_1", "--continue"]) == 1
+
+
+@pytest.mark.parametrize(("status", "epochs"), [(0, 3), (1, 2)])
+def test_a_run_without_evaluations_is_finished_if_it_has_succeeded(folder, capsys, status, epochs):
+    config = folder / "run.toml"
+    config.write_text(re.sub("test = .*", "", config.read_text()))
+    assert main(["submit", "run.toml"]) == 0
+    assert main(["train", "run.toml"]) == 0
+    notes = next(load_records()).notes("")
+    notes.create_folder()
+    notes.write("status", f"{status}\n")
+    (job,) = listed(capsys)
+    assert job["stopped"] == bool(status)
+    assert job["progress"]["epochs"] == epochs
 
 
 def test_without_job_arrays_each_task_has_its_own_chain(
