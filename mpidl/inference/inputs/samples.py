@@ -72,11 +72,9 @@ class RawSamples:
         self._task = task
         self._spec = spec = task.spec
         fields = (*spec.features, *spec.target.fields)
-        source = order_columns(source, {field.name: field.columns for field in fields})
-        self.source = source
+        self.source = source = order_columns(source, {each.name: each.columns for each in fields})
         self._where = where
         self._latest = LatestSample(source.read)
-        self.varies = any((sizes != sizes[:1]).any() for sizes in source.sizes.values())
         first = source.fields
         if spec.tiles:
             first = with_shapes(first, _measure_raw(source, 0))
@@ -90,6 +88,8 @@ class RawSamples:
             self._renumbered = self._renumber()
             task.check(new_manifest("in-place", self._describe(), ()), where)
         kinds = {name: (field.shape, np.dtype(field.dtype).str) for name, field in first.items()}
+        used = [sizes for name, sizes in source.sizes.items() if name in self._names.values()]
+        self.varies = any((sizes != sizes[:1]).any() for sizes in used)
         taken = {*self._names.values(), *spec.field_names}
         self._key = "" if source.keys else find_key(kinds, taken)
         self._width = max(map(len, map(name_bytes, source.keys or ())), default=0)

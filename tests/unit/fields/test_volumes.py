@@ -14,10 +14,11 @@ import torch
 from safetensors.torch import load_file
 
 from mpidl.data import Reader
-from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.storage.hdf5 import h5py, open_file
 from mpidl.data.volumes import VolumeReader
 from mpidl.inference.results.spilled import SpilledArray
 from mpidl.report.stored import COMPARISON
+from mpidl.storage.sealed import is_sealed
 from tests.support.data.gridded import (  # noqa: F401
     command,
     draw_array,
@@ -26,6 +27,7 @@ from tests.support.data.gridded import (  # noqa: F401
     shuffled,
     train,
 )
+from tests.support.security.keys import keys as keys
 
 SIZES = [(9, 14, 11), (5, 20, 12), (16, 7, 10), (6, 6, 30)]
 TILED = "augment.patch.size = [4, 5, 6]; data.tile = [7, 7, 8]; data.tile_margin = 2"
@@ -84,6 +86,49 @@ def test_volumes_of_different_sizes_give_the_results_of_pytorch(classes, store, 
     np.testing.assert_allclose(np.load("one.npz")[name][0], expected[1], atol=1e-4)
     command("evaluate run --data data-files --out scores.json")
     assert json.loads(Path("scores.json").read_text())[metric] == pytest.approx(score, rel=1e-4)
+
+
+def assert_equal_files(first, second, tolerance=0):
+    with open_file(first) as actual, open_file(second) as expected:
+        assert set(actual) == set(expected)
+        np.testing.assert_allclose(actual["value"], expected["value"], rtol=0, atol=tolerance)
+
+
+def test_maps_of_different_sizes_give_the_same_result_on_a_gpu(gpu_ops):
+    write_scans([(9, 14, 4), (12, 10, 4)])
+    settings = "augment.patch.size = [4, 4]; data.tile = [8, 8]; data.tile_margin = 2"
+    for name in ("numpy", "cupy"):
+        train("unet", f"{settings}; model.channels = [8, 8]; backend.name = '{name}'")
+        command(f"predict run data --backend {name} --out {name}.h5")
+    assert_equal_files("cupy.h5", "numpy.h5", tolerance=1e-3)
+
+
+def test_encrypted_volumes_are_not_spilled_in_plaintext(keys, monkeypatch):
+    monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", 5000)
+    write_scans(SIZES, store="shard")
+    train("net.py:Local", TILED)
+    command("predict run data --out plain.h5")
+    monkeypatch.delattr(SpilledArray, "__setitem__")
+    write_scans(SIZES, store="shard --seal-for alice", name="sealed")
+    train("net.py:Local", f"{TILED}; security.seal_for = ['alice']", data="sealed")
+    command("predict run sealed --out sealed.h5")
+    assert is_sealed(Path("sealed.h5"))
+    assert_equal_files("sealed.h5", "plain.h5")
+
+
+@pytest.mark.parametrize("data", ["more", "data-files --sample-per file"])
+def test_the_sizes_of_an_unused_field_do_not_change_the_output(data):
+    write_scans([(8, 9, 10)] * 3)
+    train("net.py:Local", TILED)
+    command("predict run data --out before.h5")
+    for number in range(3):
+        with h5py.File(f"data-files/{number}.h5", "a") as file:
+            del file["label"]
+            file["label"] = np.zeros((4, 5, 6 + number), "f4")
+    command("index data-files --sample-per file --feature raw --label label --out more")
+    command(f"predict run {data} --feature raw --label label --out after.h5")
+    with h5py.File("before.h5") as before, h5py.File("after.h5") as after:
+        np.testing.assert_array_equal(after["value"], before["value"])
 
 
 def test_patches_reach_all_of_each_volume_and_resume(monkeypatch):
