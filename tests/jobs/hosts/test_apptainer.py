@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from glob import glob
 from pathlib import Path
 
 import pytest
@@ -79,7 +80,9 @@ def survive(hosts, container, arguments, is_ready):
         return "".join(path.read_text(errors="replace") for path in hosts.folder.glob("*.out"))
 
     def has_ended():
-        return any(hosts.folder.glob("**/.jobs/*.status")) or "cluster.container:" in read_log()
+        # Path.glob fails if the job removes a folder during the search.
+        ended = glob("**/.jobs/*.status", root_dir=hosts.folder, recursive=True)  # noqa: PTH207
+        return bool(ended) or "cluster.container:" in read_log()
 
     hosts.start_slurm()
     options = "--nodes=2", "--ranks-per-node=1", "--cores-per-rank=1", "--container", container

@@ -69,7 +69,8 @@ def contents(folder):
 
 
 @pytest.mark.parametrize("folder", ["out/{}", "../other/{}", "{home}/other/{}"])
-def test_no_write_reaches_the_files_of_the_user(tmp_path, project, folder):
+def test_no_write_reaches_the_files_of_the_user(tmp_path, project, folder, monkeypatch):
+    monkeypatch.delenv("COVERAGE_PROCESS_START", raising=False)  # its data file would be blocked
     before, root = contents(project.parent), tmp_path / "mirror"
     work = mirror.build_mirror(project, root)
     (records := tmp_path / "records").mkdir()

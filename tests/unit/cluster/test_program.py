@@ -383,7 +383,7 @@ def test_arguments_before_the_dashes_are_explained(
 
 
 SELF_RESUMING = """
-import os, sys, time
+import glob, os, sys, time
 from pathlib import Path
 first, path = 0, Path("state.json")
 {start}
@@ -393,8 +393,10 @@ for step in range(first + 1, 5):
     if step == 3 and not Path("warned").exists():
         Path("warned").touch()
         os.kill(os.getppid(), 10)
-        while "requeued" not in "".join(map(Path.read_text, Path().rglob("verification.json"))):
+        names = []
+        while not any("requeued" in Path(name).read_text() for name in names):
             time.sleep(0.05)
+            names = glob.glob("**/verification.json", recursive=True)
 print("from", first)
 """
 
