@@ -206,7 +206,7 @@ def _status(
     else:
         folder = str(submission.run_folder(task))
         progress = read_progress(Path(folder), has_succeeded=has_succeeded)
-        finished = has_succeeded or progress.finished  # early stopping leaves epochs undone
+        finished = progress.finished
     array = task if scheduler.ARRAYS else ""
     log = scheduler.find_log(Path(submission.folder), submission.name, job, array)
     alive = state.phase in ("running", "waiting") or state is SILENT

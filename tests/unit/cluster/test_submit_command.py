@@ -181,6 +181,9 @@ def test_a_run_without_evaluations_is_finished_if_it_has_succeeded(folder, capsy
     (job,) = listed(capsys)
     assert job["stopped"] == bool(status)
     assert job["progress"]["epochs"] == epochs
+    # With epochs left, as after a callback's stop, it can continue whatever its status.
+    (folder / "run/config.json").write_text('{"train": {"epochs": 5}}')
+    assert main(["jobs", "101", "--continue"]) == 0
 
 
 def test_without_job_arrays_each_task_has_its_own_chain(
