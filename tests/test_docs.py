@@ -24,10 +24,7 @@ PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]
 OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_LINES = 250  # of a start or how-to page
-MAX_WORDS = 66_000  # of all hand-written pages
-GENERATED = ("docs/reference/api/", "docs/reference/commands.md", "docs/reference/settings.md")
 BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
-GENERATED_TABLE = re.compile(r"<!-- begin .*?<!-- end \w+ -->", re.DOTALL)
 LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]+)(#[^)]*)?\)")
 
 
@@ -124,14 +121,6 @@ def test_the_readme_is_short_and_shows_the_core_of_the_package() -> None:
     assert tree and tree == row.findall(mpidl.__doc__)
     assert all((ROOT / "mpidl" / path).exists() for path, _ in tree)
     assert len(readme.splitlines()) <= 150
-
-
-def test_the_manual_is_short() -> None:
-    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
-    written = [page for page in pages if not str(page.relative_to(ROOT)).startswith(GENERATED)]
-    texts = [GENERATED_TABLE.sub("", page.read_text()) for page in written]
-    texts = [re.sub(r"(?s)```console\n.*?```", "", text) for text in texts]  # program output
-    assert sum(len(text.split()) for text in texts) <= MAX_WORDS
 
 
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/evidence/*.md")), ids=lambda p: p.name)

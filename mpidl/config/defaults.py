@@ -123,6 +123,7 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             depends_on_data=True,
         ),
     ),
+    "0.9": (),
 }
 NEWEST = [*DEFAULTS][-1]
 

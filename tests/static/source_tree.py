@@ -20,10 +20,10 @@ def parse(source: str) -> ast.Module:
 
 
 def tracked(*suffixes: str) -> list[Path]:
-    """Files of the project; those of the working tree where it is no repository."""
+    """Return the project's files, including new ones that have not been added to git yet."""
     try:
         listed = subprocess.run(
-            ["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True
+            ["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=ROOT, check=True, capture_output=True, text=True
         ).stdout.split("\n")
         files = [ROOT / name for name in listed if name]
     except (OSError, subprocess.CalledProcessError):

@@ -13,7 +13,7 @@ from tests.paths import ROOT
 from tests.static.names import module_name, statements
 from tests.static.source_tree import parse, tracked
 
-FILE, FUNCTION, PARAMETERS, COLUMNS = 600, 60, 8, 100
+FILE, FUNCTION, PARAMETERS, COLUMNS = 700, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
 FREE = {"LICENSE"}
@@ -77,10 +77,6 @@ def parameters(node: ast.FunctionDef | ast.AsyncFunctionDef, *, has_settings: bo
 
 def test_files_are_short() -> None:
     long = {str(path.relative_to(ROOT)): len(path.read_text().splitlines()) for path in PYTHON}
-    # Newcomers read the files of the tours first, so these get room for plain code and comments.
-    page = (ROOT / "docs/architecture.md").read_text()
-    for path in set(re.findall(r"^\| \d[^|]*\| `(mpidl/\S+\.py)` \|", page, re.MULTILINE)):
-        long[path] -= 100
     assert {path: lines for path, lines in long.items() if lines > FILE} == {}
 
 

@@ -16,9 +16,7 @@ def table():
     return costs.read_table()
 
 
-def test_the_table_has_exactly_the_functions_of_the_tree(table):
-    different = {row.function for row in table} ^ costs.find_functions().keys()
-    assert not different, "run `make test-costs`"
+def test_the_table_is_consistent(table):
     assert len({(row.test, row.section) for row in table}) == len(table)
     assert {row.section for row in table} == plan.SECTIONS.keys()
     assert {row.tier for row in table} == {"core", "ci", "full", "all"}

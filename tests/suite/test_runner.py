@@ -105,7 +105,7 @@ def run_script(tmp_path):
 def test_the_summary_and_exit_status(run_script, variables, status, line):
     done = run_script("core", **variables)
     assert done.returncode == status, done.stdout + done.stderr
-    assert line in done.stdout  # exact: the columns of the summary
+    assert line in done.stdout
 
 
 def test_a_run_continues_with_the_unfinished_batches_until_a_file_changes(run_script, tmp_path):

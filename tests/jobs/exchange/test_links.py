@@ -23,7 +23,7 @@ KEEPALIVE = {  # as in mpidl/cluster/job.sh, but sooner
     "PRTE_MCA_oob_tcp_keepalive_intvl": "2",
     "PRTE_MCA_oob_tcp_keepalive_probes": "3",
 }
-LOST = "lost communication with a remote daemon"  # exact: a message of Open MPI
+LOST = "lost communication with a remote daemon"  # a message of Open MPI
 
 
 @dataclass(frozen=True)

@@ -34,7 +34,7 @@ def _example_files(terminal):
 @checks(PAGE, record='"messages"', train="shard chat.jsonl", export="--merge")
 def test_chat(terminal, record, train, export):
     assert terminal.text(record) in (terminal.folder / "chat.jsonl").read_text()
-    assert "next: mpidl generate runs/chat" in terminal.run_pooled(train)  # exact: a command
+    assert "next: mpidl generate runs/chat" in terminal.run_pooled(train)
     terminal.run_pooled(export)
     assert terminal.read_json("adapter/adapter_config.json")["r"] == 8
     terminal.prepare("init data/chat --model merged --out again.toml")

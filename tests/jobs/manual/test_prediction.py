@@ -16,7 +16,7 @@ from tests.support.tiny_models import draw_texts, save_tiny
 
 PAGE = "docs/how-to/prediction.md"
 REFERENCE = "docs/reference/inference.md"
-PROMPT = "In the beginning"  # exact: the prompt of the examples
+PROMPT = "In the beginning"
 
 
 @checks(PAGE, book="book.txt", overview="mpidl quantize", shown="before: accuracy")

@@ -40,7 +40,7 @@ def test_first_script(terminal, slurm, script, launch, state, check, submit):
 @checks(PAGE, commands="mpidl top", metrics="log_metrics")
 def test_launch_and_inspect(terminal, commands, metrics):
     terminal.save("train.py", metrics)
-    assert "validation loss 0.35" in terminal.run(commands)  # exact: the values of the page
+    assert "validation loss 0.35" in terminal.run(commands)
     assert "accuracy" in (terminal.folder / "runs/mine/report.html").read_text()
 
 

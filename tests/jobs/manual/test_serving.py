@@ -63,7 +63,7 @@ def test_from_a_chat_file_to_a_reply(terminal, commands, client):
     terminal.save("chat.jsonl", *map(json.dumps, chats))
     *training, serve = terminal.text(commands).splitlines()
     output = terminal.run_pooled("\n".join(training))
-    assert "next: mpidl generate runs/chat " in output  # exact: a command
+    assert "next: mpidl generate runs/chat " in output
     terminal.prepare("export runs/chat adapter")
     model = peft.PeftModel.from_pretrained(base, terminal.folder / "adapter")
     question = [{"role": "user", "content": "What is a rank?"}]

@@ -148,4 +148,4 @@ def test_restart_names_a_lost_optimizer_and_another_split(wrap, shared_folder, c
         with pytest.raises(Killed):
             loader = data.DataLoader(data.Subset(range(8), indices))
             train(shared_folder, wrap(loader), last, saves_optimizer=False)
-    assert "optimizer and sample order NOT" in capfd.readouterr().err  # exact: the list of losses
+    assert "optimizer and sample order NOT" in capfd.readouterr().err

@@ -111,10 +111,10 @@ def test_the_help_is_what_the_docstring_says(capsys: pytest.CaptureFixture[str])
         parse("--help")
     shown = " ".join(capsys.readouterr().out.split())
     assert "FILE HDF5 files" in shown
-    assert "--out OUT a folder, 100 % new" in shown  # exact: docstring in this file
-    assert "--count COUNT number of samples (default: 4)" in shown  # exact: docstring in this file
-    assert "--no-fold do not fold them" in shown  # exact: docstring in this file
+    assert "--out OUT a folder, 100 % new" in shown
+    assert "--count COUNT number of samples (default: 4)" in shown
+    assert "--no-fold do not fold them" in shown
     with pytest.raises(SystemExit):
         parse("--help", Several)
     shown = " ".join(capsys.readouterr().out.split())
-    assert "sample draw samples" in shown  # exact: docstring in this file
+    assert "sample draw samples" in shown

@@ -119,9 +119,9 @@ def test_look_knows_coordinates_and_missing_values(
     assert main(["look", str(tmp_path / "a.nc")]) == 0
     out = capsys.readouterr().out
     assert "y: float64, coordinate" in out and "label" not in out
-    assert "min 1, mean 1, std 0, max 1; 20 NaN" in out  # exact: a table of data
-    assert "1 samples\n  depth: float32[3, 4], feature" in out  # exact: a table of data
-    assert "sst  (time, y, x)  feature" in out  # exact: a table of data
+    assert "min 1, mean 1, std 0, max 1; 20 NaN" in out
+    assert "1 samples\n  depth: float32[3, 4], feature" in out
+    assert "sst  (time, y, x)  feature" in out
 
 
 def test_look_shows_each_column_of_a_table(
@@ -130,8 +130,8 @@ def test_look_shows_each_column_of_a_table(
     (tmp_path / "a.csv").write_text("depth,pressure,kind\n1,1000,a\n,1020,b\n")
     assert main(["look", str(tmp_path / "a.csv"), "--label", "kind"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert "    depth     min 1, mean 1, std 0, max 1; 1 NaN" in lines  # exact: table row
-    assert "    pressure  min 1000, mean 1010, std 10, max 1020; no NaN" in lines  # exact: table
+    assert "    depth     min 1, mean 1, std 0, max 1; 1 NaN" in lines
+    assert "    pressure  min 1000, mean 1010, std 10, max 1020; no NaN" in lines
 
 
 def test_look_needs_something_to_look_at(tmp_path: Path, mpidl: Run) -> None:

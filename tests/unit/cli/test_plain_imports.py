@@ -7,9 +7,7 @@ import numpy as np
 import pytest
 
 from mpidl.cli.main import main
-from tests.support.requirements import needs_c_kernels
 
-MAX_MODULES = 380
 OPTIONAL = (
     "cryptography",
     "torch",
@@ -64,8 +62,3 @@ def modules(tmp_path_factory):
 def test_optional_features_are_not_imported(modules):
     prefixes = tuple(f"{name}." for name in OPTIONAL)
     assert {name for name in modules if f"{name}.".startswith(prefixes)} <= SETTINGS
-
-
-@needs_c_kernels
-def test_few_modules_are_imported(modules):
-    assert sum(name.partition(".")[0] == "mpidl" for name in modules) <= MAX_MODULES

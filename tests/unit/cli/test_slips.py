@@ -30,7 +30,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("train data/train", DESCRIBED),
         ("train trees.csv", DESCRIBED),
         ("shard tress.csv --out x", "'trees.csv'?"),
-        ("shard trees.csv --out x --label knid", "a, b, kind\n"),  # exact: the columns of TABLE
+        ("shard trees.csv --out x --label knid", "a, b, kind\n"),
         ("init trees.csv --out r.toml", "mpidl shard trees.csv --out FOLDER"),
         ("init dat --out r.toml", "'data'?"),
         ("train run.toml --set data.train=data", "data/test, data/train"),

@@ -63,5 +63,5 @@ def test_a_stopped_run_prints_the_command_that_resumes_it(capsys, monkeypatch):
         )
         assert main() == STOPPED
     command = capsys.readouterr().err.splitlines()[-1]
-    assert command == "next: mpirun -n 1 mpidl train run.toml --auto-resume"  # exact: a command
+    assert command == "next: mpirun -n 1 mpidl train run.toml --auto-resume"
     assert main(command.split()[5:]) == 0

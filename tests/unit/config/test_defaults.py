@@ -27,7 +27,8 @@ def configure(note=lambda text: None, **settings):
 
 
 def test_the_entries_of_a_release_never_change():
-    assert {name: [each.describe() for each in DEFAULTS[name]] for name in DEFAULTS} == {
+    released = DEFAULTS.keys() - {NEWEST}
+    assert {name: [each.describe() for each in DEFAULTS[name]] for name in released} == {
         "0.8": [
             "sync.recipe = true",
             "sync.by_node = true",
@@ -62,10 +63,10 @@ def test_an_entry_applies_silently_where_it_is_relevant(sync, optimizer, expecte
     plain = configure(**settings)
     assert apply_defaults(plain) == plain
     notes = list(RunPlan(plain, 100, 2).find_unused())
-    assert len(notes) == (expected is True) and all('defaults = "0.8"' in note for note in notes)
+    assert len(notes) == (expected is True) and all(f'defaults = "{NEWEST}"' in note for note in notes)
 
 
-@pytest.mark.parametrize("value", ["0.9", "0.7", "0.8.0", "", 1, True, ["0.8"], {"a": 1}])
+@pytest.mark.parametrize("value", ["9.9", "0.7", "0.8.0", "", 1, True, ["0.8"], {"a": 1}])
 def test_an_unknown_value_is_rejected_before_the_settings_that_it_may_explain(value):
     with raises(ConfigError, setting="defaults", match='"0.8"'):
         configure(defaults=value, train={"of_a_later_release": 1})

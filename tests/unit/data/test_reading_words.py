@@ -88,7 +88,7 @@ def test_people_see_what_becomes_of_columns_and_arrays() -> None:
     lines = describe_plan(WHOLE)
     assert lines[0].split() == ["a", "b", "number", "[m/s]", "feature", "all", "numbers"]
     assert lines[1].split()[:3] == ["kind=of", "word", "label"]
-    assert "(time, channel, y, x)" in lines[2]  # exact: the axis names of the plan
+    assert "(time, channel, y, x)" in lines[2]
     assert re.search("^series.*date.*station", lines[3]) and WHOLE.series.why in lines[3]
 
 

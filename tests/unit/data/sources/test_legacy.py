@@ -54,7 +54,7 @@ def test_an_importer_with_all_old_arguments_is_sharded(mpidl, tmp_path, monkeypa
     with pytest.warns(DeprecationWarning, match="class_names"):
         status, result, messages = mpidl("shard", tmp_path / "a.wind", *options)
     assert status == 0, messages
-    assert "read by hand" in result["notes"]  # exact: the note of the custom importer
+    assert "read by hand" in result["notes"]
     with Reader(tmp_path / "data/test") as reader:
         fields, arrays = reader.manifest.fields, reader.read([(0, len(reader))])
     # The two samples that share steps with the training split are in neither split.

@@ -72,7 +72,7 @@ def test_bad_records_stop_the_job_or_go_to_the_error_file(command, request, seal
     Path("in.jsonl").write_text("\n" + "\n".join(lines))
     Path("fail-at-50").touch()
     line = f"predict net.py:Echo in.jsonl --batch-size 8 --out out.jsonl {seal}"
-    assert "in.jsonl, line 52, id '0050'" in command(line, fails=True)  # exact: names the record
+    assert "in.jsonl, line 52, id '0050'" in command(line, fails=True)
     computed()
     assert command(f"{line} --errors bad.jsonl")["errors"] == 3
     assert not set(range(15, 28)) & set(computed())  # finished before, and not among the probes

@@ -35,7 +35,7 @@ def test_a_signal_tells_what_is_saved_and_how_to_go_on(
         hint.close()
     text = shown.read_text()
     assert stop.stop_requested and text.count("step 40") == 1
-    assert "mpirun -n 2 mpidl train 'my run.toml' --auto-resume\n" in text  # exact: a command
+    assert "mpirun -n 2 mpidl train 'my run.toml' --auto-resume\n" in text
     assert f"kill -USR1 {os.getppid()}" in text
 
 

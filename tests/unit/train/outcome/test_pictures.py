@@ -36,7 +36,7 @@ def test_maps_have_their_values_and_coordinates():
     train(model={"name": "fno", "size": "tiny", "modes": 2}, data=fields)
     assert len(pictures().maps) == 4
     maps = pictures().maps[1]
-    assert "level=500 (K)" in maps.title  # exact: the name of a level
+    assert "level=500 (K)" in maps.title
     time = re.search(r"2020-[-\d]+( [:\d]+)?", maps.title)[0]
     true = data[ATTACK].sel(time=np.datetime64(time), level=500, lat=maps.y.values)
     np.testing.assert_array_equal(maps.true, true)
@@ -46,7 +46,7 @@ def test_maps_have_their_values_and_coordinates():
     text = page()
     assert ATTACK not in text and "onerror" in text
     assert text.index("Result") < text.index("<image") < text.index("learning rate</b>")
-    assert "<th>rmse</th>" not in text  # exact: it would pool kelvins with pascals
+    assert "<th>rmse</th>" not in text
     png = base64.b64decode(re.findall(r"base64,([^\"]+)", text)[8])
     codes = np.array(image.open(io.BytesIO(png)))
     np.testing.assert_array_equal(codes == 255, np.isnan(true))
