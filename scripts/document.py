@@ -29,7 +29,7 @@ import tomllib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
-from itertools import groupby
+from itertools import groupby, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -500,35 +500,42 @@ def formats() -> str:
     return "\n".join(lines) + "\n"
 
 
-SUBJECTS = {
-    "Commands and Python API": "__main__ cli api doctor check config testing step",
-    "Jobs and scripts": "cluster launch fault observe report",
-    "Training": "train modeling task finetune optim augment privacy checkpoint",
-    "Models and kernels": "models nn pretrained backend accelerator usercode patches",
-    "Communication": "torch fleet distributed sync compression parallel collectives comm "
-    "performance autoload",
-    "Inference": "serving inference generation",
-    "Data and files": "data storage security files",
-    "Foundations": "registry options environment compat migrations extras errors log messages "
-    "installed",
-}
+TIERS = (  # the layers of the first import contract in pyproject.toml
+    "commands",
+    "training",
+    "inference",
+    "runs",
+    "data and gradients",
+    "models",
+    "ranks and devices",
+    "foundations",
+)
+
+
+def draw_tiers(tiers: dict[str, list[str]]) -> str:
+    """Return the tiers as a stack of boxes."""
+    border = f"+{'-' * 20}+{'-' * 66}+"
+    lines = [f"{border} imports"]
+    for tier, names in tiers.items():
+        for title, row in zip_longest([tier], textwrap.wrap("  ".join(names), 64), fillvalue=""):
+            lines.append(f"| {title:18} | {row:64} |    |")
+    return "\n".join(["```text", *lines, f"{border}    v", "```", ""])
 
 
 def packages() -> str:
-    """Return a table of the top-level packages and modules for each subject."""
+    """Return a picture of the tiers, and a table of the packages and modules of each."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     layers = project["tool"]["importlinter"]["contracts"][0]["layers"]
-    if unmatched := set(layers) ^ set(" ".join(SUBJECTS.values()).split()):
-        raise SystemExit(f"SUBJECTS must list the import layers, but differs in {unmatched}")
-    tables = []
-    for subject, names in SUBJECTS.items():
-        lines = [f"### {subject}", "", "| layer | name | purpose |", "| --- | --- | --- |"]
-        for name in sorted(names.split(), key=layers.index):
+    tiers = {tier: layer.split(" : ") for tier, layer in zip(TIERS, layers, strict=True)}
+    tables = [draw_tiers(tiers)]
+    for tier, names in tiers.items():
+        lines = [f"### {tier.capitalize()}", "", "| name | purpose |", "| --- | --- |"]
+        for name in names:
             source = ROOT / "mpidl" / f"{name}.py"
             if not source.exists():
                 source = ROOT / "mpidl" / name / "__init__.py"
             purpose = (ast.get_docstring(ast.parse(source.read_text())) or "").splitlines()[0]
-            lines.append(f"| {len(layers) - layers.index(name)} | `mpidl.{name}` | {purpose} |")
+            lines.append(f"| `mpidl.{name}` | {purpose} |")
         tables.append("\n".join(lines) + "\n")
     return "\n".join(tables)
 

@@ -5,7 +5,7 @@
 # ONLY=. runs all of `make test`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-SAMPLE='tests/(suite/|test_|unit/(cluster|doctor|scripts)/|jobs/manual/|static/)'
+SAMPLE='tests/(suite/|(unit/)?test_|unit/(cluster|doctor|files|scripts)/|jobs/manual/|static/)'
 
 fail() { echo "FAILED $*"; exit 1; }
 

@@ -23,7 +23,11 @@ def tracked(*suffixes: str) -> list[Path]:
     """Return the project's files, including new ones that have not been added to git yet."""
     try:
         listed = subprocess.run(
-            ["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=ROOT, check=True, capture_output=True, text=True
+            ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
+            cwd=ROOT,
+            check=True,
+            capture_output=True,
+            text=True,
         ).stdout.split("\n")
         files = [ROOT / name for name in listed if name]
     except (OSError, subprocess.CalledProcessError):

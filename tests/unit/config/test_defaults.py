@@ -63,7 +63,9 @@ def test_an_entry_applies_silently_where_it_is_relevant(sync, optimizer, expecte
     plain = configure(**settings)
     assert apply_defaults(plain) == plain
     notes = list(RunPlan(plain, 100, 2).find_unused())
-    assert len(notes) == (expected is True) and all(f'defaults = "{NEWEST}"' in note for note in notes)
+    assert len(notes) == (expected is True) and all(
+        f'defaults = "{NEWEST}"' in note for note in notes
+    )
 
 
 @pytest.mark.parametrize("value", ["9.9", "0.7", "0.8.0", "", 1, True, ["0.8"], {"a": 1}])

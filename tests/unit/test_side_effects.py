@@ -86,6 +86,7 @@ print(json.dumps([pages, sum(type(each) is FlatParameters for each in gc.get_obj
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("model", ["mlp", "module"])
+@pytest.mark.usefixtures("curves")
 def test_repeated_fits_do_not_accumulate_memory(model, tmp_path):
     pytest.importorskip("torch")
     command = [sys.executable, "-c", REPEATED_FIT, model]
