@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import dataclasses
 import gc
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
+from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.checkpoint.origin import code_digest
 from mpidl.comm import phases
@@ -31,6 +31,8 @@ from mpidl.modeling.build import fill_model
 from mpidl.modeling.evaluate import EpochAverage
 from mpidl.optim import RunState
 from mpidl.storage import Operation, check_open, site_security
+from mpidl.sync import SynchronousStrategy
+from mpidl.train.assemble import Parts
 from mpidl.train.assembler import Assembler
 from mpidl.train.final_test import run_final_test, summarize_run
 from mpidl.train.loop import TrainingLoop
@@ -45,15 +47,18 @@ from mpidl.train.observers.events import (
 from mpidl.train.outcome import OutcomeObserver
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
-from mpidl.train.step.guard import ReplicaGuard
+from mpidl.train.timetable import Timetable
 from mpidl.train.torch_flags import torch_flags
 from mpidl.train.trial_batches import try_last_batches
+
+if TYPE_CHECKING:
+    from mpidl.train.callbacks.runner import CallbackRunner
 
 T = TypeVar("T")
 
 
 @with_former_names
-class Trainer(TrainingLoop):
+class Trainer:
     """Train a model as described by a configuration.
 
     Every rank constructs a trainer and calls `prepare`, `run` and `close`, in this order.
@@ -86,6 +91,14 @@ class Trainer(TrainingLoop):
         4
         >>> trainer.close()
     """
+
+    config: Config
+    context: Context
+    parts: Parts
+    position: Position
+    saver: Saver
+    observers: list[Observer]
+    callbacks: CallbackRunner | NoCallbacks
 
     def __init__(
         self,
@@ -130,8 +143,6 @@ class Trainer(TrainingLoop):
 
             nodes = NodeSnapshots(config, context, self.take_snapshot, lambda: self.position.step)
             self.observers.append(nodes)
-        self._started = time.monotonic()
-        self._first = 0
 
     def _assemble(self) -> None:
         """Build the components of the run. Collective."""
@@ -143,13 +154,12 @@ class Trainer(TrainingLoop):
         self._average = EpochAverage(parts.task)
         self.saver = Saver(self.config, self.context, parts, self._average, self.observers)
         self.saver.add_callbacks = self.callbacks.add_state
-        self._guard = ReplicaGuard(parts.step)
 
     def _reassemble(self) -> None:
         """Replace the components after the assembler has revised its choices. Collective."""
         self.parts.feed.loader.close()
         self._release_parts()
-        del self.parts, self.saver, self._guard, self._average
+        del self.parts, self.saver, self._average
         gc.collect()  # free the old model before the new one is allocated
         self._assemble()
 
@@ -230,9 +240,10 @@ class Trainer(TrainingLoop):
         Args:
             state: The run state from a checkpoint or snapshot; None for a new run.
         """
-        self.position.warming = self._is_warming(self.position.evaluated)
+        timetable = Timetable(self)
+        self.position.warming = timetable.is_warming(self.position.evaluated)
         # train.max_steps may have ended the run here, with an evaluation that no longer counts.
-        if self._is_warming(self.position.step) and not self.parts.starts_linear:
+        if timetable.is_warming(self.position.step) and not self.parts.starts_linear:
             self.position.forget_best()
         self.parts.step.optimizer.count = self.position.step
         self.parts.strategy.start()
@@ -287,11 +298,10 @@ class Trainer(TrainingLoop):
 
     def _run(self) -> RunResult:
         sampler, first = self.parts.feed.sampler, self.position.step
-        self._first = first
         start = RunStart(
             first,
             self.context.size,
-            sampler.seen(self._total),
+            sampler.seen(Timetable(self).last_step),
             sampler.seen(first),
             self.parts.data.readers,
             self.saver.files.saved,
@@ -306,19 +316,19 @@ class Trainer(TrainingLoop):
             for observer in self.observers:
                 observer.run_started(start)
             # Start the clock only now: observers import packages and open files.
-            self._started = time.monotonic()
+            loop = TrainingLoop(self, self._average, self._lock)
             with self.saver.finishing_writes():
-                stopped = self._run_epochs()
+                loop.run_epochs()
                 self.callbacks.raise_failure()
             phases.enter("finish")
             self._lock.verify()
-            result = self._result(sampler.seen(self.position.step) - sampler.seen(first), stopped)
-            if not stopped:
+            result = self._result(sampler.seen(self.position.step) - sampler.seen(first), loop)
+            if not loop.is_stopped:
                 self.saver.select_final(self.position)
                 test = run_final_test(self.parts.evaluator, self.saver, self.position.step)
                 result = dataclasses.replace(result, test=test)
                 for judge in judges:  # after the last checkpoint, so that it can lose no work
-                    comparison = judge.judge(result, lambda: self._stop_requested)
+                    comparison = judge.judge(result, lambda: loop.stop_requested)
                     result = dataclasses.replace(result, comparison=comparison)
             self.callbacks.finish(result)
             for observer in self.observers:
@@ -328,10 +338,35 @@ class Trainer(TrainingLoop):
             self._close_observers()
         return result
 
-    def _result(self, samples: int, stopped: bool) -> RunResult:
-        seconds = time.monotonic() - self._started
+    def _result(self, samples: int, loop: TrainingLoop) -> RunResult:
         run = self.parts, self.position, self._average.seen, self.saver.files.saved
-        return summarize_run(*run, samples, seconds, stopped=stopped)
+        return summarize_run(*run, samples, loop.seconds, stopped=loop.is_stopped)
+
+    @property
+    def planned_steps(self) -> int:
+        """Total number of steps of the run, unless it stops early."""
+        return Timetable(self).plan.last_step
+
+    def take_snapshot(self) -> Snapshot:
+        """Return a host copy of this rank's part of the training state. Collective."""
+        with self.replicas_kept() as state:
+            self.parts.step.synchronize(self.position.step)
+            selected = self.saver.select(self.position, self.parts.steps, state)
+            return selected.copy(self.parts.model.ops.to_host)
+
+    @contextmanager
+    def replicas_kept(self) -> Iterator[RunState]:
+        """Yield the run state, and undo any averaging of the replicas that the block performs.
+
+        This makes the result of a run independent of when checkpoints are written.
+        """
+        strategy = self.parts.strategy
+        differ = isinstance(strategy, SynchronousStrategy) and strategy.replicas_differ
+        differ = differ or self.parts.step.shared.replicas_differ
+        state = self.saver.state()
+        yield state
+        if differ:  # the schedule must keep what it has learned from an evaluation
+            self.saver.load_state(state, kept="rate")
 
 
 provide_former_names(__name__)

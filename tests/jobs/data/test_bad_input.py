@@ -233,7 +233,7 @@ def test_resuming_with_another_model_or_order_of_data(run_folder: Path) -> None:
 CRASH = """
 import sys, mpidl.cli.main
 from mpidl.train.step.parts.batch_passes import ModelPasses
-from mpidl.train.trainer import Trainer
+from mpidl.train.loop import TrainingLoop
 from mpidl.comm.context import init
 original, calls = {method}, []
 def broken(self, *args, **kw):
@@ -258,7 +258,7 @@ STRATEGIES = [
     ("method", "error", "strategy"),
     [
         ("ModelPasses.run_pass", "ValueError('a bug')", "allreduce"),
-        ("Trainer._report", "MemoryError()", "allreduce"),
+        ("TrainingLoop._report", "MemoryError()", "allreduce"),
         *(("ModelPasses.run_pass", "MemoryError()", strategy) for strategy in STRATEGIES),
     ],
 )

@@ -1,0 +1,134 @@
+"""States when a run evaluates, saves and ends.
+
+* It evaluates after each epoch, every `train.validate_every` steps, and after its last step. A
+  model that starts as a linear fit is also evaluated before its first step.
+* It saves after each of these evaluations, even without a validation set, and when it is stopped.
+* In between, it saves every `checkpoint.every_steps` steps and `checkpoint.every_minutes` minutes.
+
+For example, 2 epochs of 100 steps with `every_steps = 80` evaluate at steps 100 and 200, and save
+at steps 80, 100, 160 and 200. Each answer is the same on all ranks, and needs no communication.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Protocol
+
+from mpidl.comm.context import Context
+from mpidl.config import Config
+from mpidl.config.plan import RunPlan
+from mpidl.optim import RunState
+from mpidl.train.assemble import Parts
+from mpidl.train.observers.defaults import NoCallbacks
+from mpidl.train.observers.events import Observer
+from mpidl.train.state.position import Position
+from mpidl.train.state.saver import Saver
+
+if TYPE_CHECKING:
+    from mpidl.train.callbacks.runner import CallbackRunner
+
+
+class RunComponents(Protocol):
+    """The public members of a `Trainer` that its loop uses.
+
+    They are looked up at each use, because programs may assign or override them.
+    """
+
+    config: Config
+    context: Context
+    parts: Parts
+    position: Position
+    saver: Saver
+    observers: list[Observer]
+    callbacks: CallbackRunner | NoCallbacks
+
+    @property
+    def planned_steps(self) -> int:
+        """Total number of steps of the run, unless it stops early."""
+
+    def replicas_kept(self) -> AbstractContextManager[RunState]:
+        """Provide the run state, and undo any averaging of the replicas afterward."""
+
+
+class Timetable:
+    """Determines what is due at the current step of a run."""
+
+    def __init__(self, run: RunComponents) -> None:
+        self._run = run
+
+    @property
+    def plan(self) -> RunPlan:
+        """The plan for the run's configuration, which a program may have replaced."""
+        plan = self._run.parts.plan
+        if plan.config is self._run.config:
+            return plan
+        return dataclasses.replace(plan, config=self._run.config)
+
+    @property
+    def last_step(self) -> int:
+        """The step at which the run ends. After early stopping, this is the current step."""
+        run = self._run
+        if run.position.has_stalled(run.config.train.patience) or run.callbacks.has_stopped:
+            return run.position.step
+        return run.planned_steps
+
+    @property
+    def next_pause(self) -> int:
+        """The next step after which the run evaluates and saves."""
+        return min(self.plan.next_validation(self._run.position.step), self.last_step)
+
+    @property
+    def has_steps_left(self) -> bool:
+        """Whether training continues, unless a signal stops it."""
+        return self._run.position.step < self.last_step and not self._run.callbacks.has_failed
+
+    @property
+    def is_mid_epoch(self) -> bool:
+        """Whether the current epoch has further steps."""
+        return self._run.position.step % self._run.parts.steps > 0
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the current step ends an epoch or a `train.validate_every` interval."""
+        return self.plan.validates_at(self._run.position.step)
+
+    @property
+    def needs_initial_evaluation(self) -> bool:
+        """Whether the untrained model is a linear fit that has not been evaluated."""
+        position = self._run.position
+        return self._run.parts.starts_linear and position.step == 0 and position.evaluated < 0
+
+    @property
+    def needs_evaluation(self) -> bool:
+        """Whether an evaluation (without a validation set: `on_epoch_end`) is pending."""
+        position = self._run.position
+        if self._run.parts.evaluator is None:
+            return self._run.callbacks.is_epoch_due(position.step)
+        is_due = self.is_scheduled or position.step == self.last_step
+        return is_due and position.evaluated != position.step
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the newest checkpoint has the current step and its evaluation."""
+        return self._run.saver.is_current(self._run.position)
+
+    @property
+    def needs_epoch_checkpoint(self) -> bool:
+        """Whether an epoch or the run ends at this step, and its checkpoint is not written."""
+        is_due = not self.is_mid_epoch or self._run.position.step == self.last_step
+        return is_due and not self.is_saved
+
+    def needs_periodic_checkpoint(self, *, is_time: bool) -> bool:
+        """Return whether to save now. If an evaluation is scheduled, the checkpoint follows it.
+
+        Args:
+            is_time: The ranks have agreed that the clock calls for a checkpoint.
+        """
+        every = self._run.config.checkpoint.every_steps
+        is_due = is_time or (every > 0 and self._run.position.step % every == 0)
+        return is_due and not self.is_scheduled
+
+    def is_warming(self, step: int) -> bool:
+        """Return whether a step is part of the learning rate warm-up."""
+        return 0 < step <= self._run.parts.rate.warmup and step < self.last_step
