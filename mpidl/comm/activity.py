@@ -1,6 +1,6 @@
 """Records which collective is in progress on each communicator.
 
-The watchdog (`mpidl.collectives.watchdog`) reads these records to find the ranks that are missing
+The watchdog (`mpidl.comm.watchdog`) reads these records to find the ranks that are missing
 from a collective. A communicator wrapped by `watched` records its collectives automatically. For
 collectives that are enqueued on a GPU, CUDA events show when they complete.
 """

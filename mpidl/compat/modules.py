@@ -10,9 +10,9 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from mpidl.compat.moved import MOVED_IN_FIFTH, MOVED_IN_FOURTH, current_path
+from mpidl.compat.moved import MOVED_IN_FIFTH, MOVED_IN_FOURTH, MOVED_IN_NINTH, current_path
 from mpidl.compat.names import warn
-from mpidl.compat.rows import FIFTH, FOURTH, SECOND, THIRD, find
+from mpidl.compat.rows import FIFTH, FOURTH, NINTH, SECOND, THIRD, find
 from mpidl.compat.tables import names_of
 
 Table = tuple[tuple[str, str, str], ...]
@@ -172,7 +172,11 @@ def every_module(table: Table = MOVED_IN_SECOND + MOVED_IN_THIRD) -> Iterator[tu
 
 def find_module(name: str) -> ModuleSpec | None:
     """Return the import spec (PEP 451) of a deprecated module name, or None."""
-    for since, moved in ((FOURTH, MOVED_IN_FOURTH), (FIFTH, MOVED_IN_FIFTH)):
+    for since, moved in (
+        (FOURTH, MOVED_IN_FOURTH),
+        (FIFTH, MOVED_IN_FIFTH),
+        (NINTH, MOVED_IN_NINTH),
+    ):
         if name in moved:
             return ModuleSpec(name, _Loader([current_path(name)], since), is_package=True)
     for since, table in ((SECOND, MOVED_IN_SECOND), (THIRD, MOVED_IN_THIRD)):

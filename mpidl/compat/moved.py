@@ -97,7 +97,7 @@ mpidl.collectives.engine.simulate mpidl.collectives.simulate
 mpidl.collectives.point_to_point mpidl.collectives.api
 mpidl.collectives.safety mpidl.collectives
 mpidl.collectives.safety.checks mpidl.collectives.checks
-mpidl.collectives.safety.watchdog mpidl.collectives.watchdog
+mpidl.collectives.safety.watchdog mpidl.comm.watchdog
 mpidl.collectives.window mpidl.collectives.api
 mpidl.comm.channels mpidl.comm.protected
 mpidl.comm.clocks mpidl.comm.context
@@ -405,9 +405,11 @@ mpidl.torch.backend.untraced mpidl.patches.untraced
 
 MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())
 MOVED_IN_FIFTH: dict[str, str] = dict(row.split() for row in _FIFTH_ROWS.strip().splitlines())
+MOVED_IN_NINTH = {"mpidl.collectives.watchdog": "mpidl.comm.watchdog"}
 
 
 def current_path(module: str) -> str:
     """Return the current path of a module of release 0.3.0 or later."""
     module = MOVED_IN_FOURTH.get(module, module)
-    return MOVED_IN_FIFTH.get(module, module)
+    module = MOVED_IN_FIFTH.get(module, module)
+    return MOVED_IN_NINTH.get(module, module)

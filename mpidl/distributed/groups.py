@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpidl.collectives import Group, checks, watchdog
+from mpidl.collectives import Group, checks
 from mpidl.comm import context as ranks
-from mpidl.comm import mpi
+from mpidl.comm import mpi, watchdog
 from mpidl.comm.context import Context
 from mpidl.distributed import devices
 from mpidl.distributed.channel import Channel, Handle, Operation

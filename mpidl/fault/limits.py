@@ -16,8 +16,7 @@ from typing import Literal
 
 import msgspec
 
-from mpidl.collectives import watchdog
-from mpidl.comm import phases
+from mpidl.comm import phases, watchdog
 from mpidl.comm.context import Context
 from mpidl.errors import UNDECODABLE
 from mpidl.fault.flight import FOLDER

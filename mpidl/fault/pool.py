@@ -14,8 +14,7 @@ from typing import Any
 
 import msgspec
 
-from mpidl.collectives import watchdog
-from mpidl.comm import losses, mpi, objects
+from mpidl.comm import losses, mpi, objects, watchdog
 from mpidl.comm.activity import Activity, watched
 from mpidl.comm.context import Context, renew
 from mpidl.errors import PlatformError

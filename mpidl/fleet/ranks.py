@@ -7,10 +7,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Ops
-from mpidl.collectives import watchdog
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
-from mpidl.comm import launcher
+from mpidl.comm import launcher, watchdog
 from mpidl.comm.context import Context
 from mpidl.compat import differences, with_former_names
 from mpidl.compat.names import warn

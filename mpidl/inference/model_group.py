@@ -22,8 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.backend import Ops
-from mpidl.collectives import watchdog
-from mpidl.comm import mpi, objects
+from mpidl.comm import mpi, objects, watchdog
 from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Arrays

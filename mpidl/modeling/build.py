@@ -24,6 +24,7 @@ from mpidl.collectives import Group, all_gather
 from mpidl.collectives.backend import create_ops_together
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, SyncConfig, TrainConfig
 from mpidl.config.features import RunFeatures, describe_layers
 from mpidl.config.sync import add_warmup
@@ -87,7 +88,7 @@ def connect_shards(
     from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks
     from mpidl.sync.synchronous.zero.mesh import ShardMesh
 
-    group = Group(context.comm, name="sharded module")
+    group = free_with_run(Group(context.comm, name="sharded module"))
     group.is_in_step = True
     replica, gather_requests = group, None
     if (mesh := ShardMesh.of(context, shard_ranks)).replicas > 1:

@@ -16,6 +16,7 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.errors import FrozenWeightsError
 from mpidl.log import logger
 from mpidl.nn import FlatParameters, Loss, Model
@@ -311,7 +312,7 @@ class PythonReplicas:
             return
         local = [*checksums.values(), *(zlib.crc32(export.data) for export in exports.values())]
         extremes = np.array([local, [-value for value in local]], np.int64)
-        self._group = self._group or Group(self._context.comm, name="statistics")
+        self._group = self._group or free_with_run(Group(self._context.comm, name="statistics"))
         all_reduce(extremes.reshape(-1), comm=self._group, op="max", name="state checksums")
         differs = (extremes[0] != -extremes[1]).tolist()
         if not any(differs):

@@ -14,6 +14,7 @@ from mpidl.backend import Ops
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.models import Split
@@ -298,4 +299,4 @@ def _split(context: Context, mesh: Mesh, fixed: MeshCoordinates, place: int) -> 
 def divide_ranks(config: ParallelConfig, context: Context) -> Division | None:
     """Return the model-parallel state, or None without model parallelism. Collective."""
     mesh = Mesh.over(context.size, data=config.data, **config.sizes)
-    return Division.of(config, context) if mesh.model > 1 else None
+    return free_with_run(Division.of(config, context)) if mesh.model > 1 else None

@@ -18,6 +18,7 @@ from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.compat import provide_former_names, with_former_names
 from mpidl.compat.rows import find
 from mpidl.nn import FlatParameters, ParameterShard
@@ -240,7 +241,7 @@ class Strategy(ABC):
         on_host = parameters.ops.name == "numpy"
         self.run = run or RunInfo(ranks=context.size, host_memory=on_host)
         self.check(self.options, self.run)
-        self.group = Group(context.comm, name=type(self).__name__)
+        self.group = free_with_run(Group(context.comm, name=type(self).__name__))
         self.group.mixed |= self.run.mixed
         self.group.is_concurrent = self.run.concurrent
         self.group.is_in_step = self._is_in_step

@@ -23,9 +23,8 @@ import torch.distributed as c10d
 from mpidl import autoload
 from mpidl import distributed as dist
 from mpidl.autoload import BACKEND
-from mpidl.collectives import watchdog
 from mpidl.comm import context as job
-from mpidl.comm import mpi
+from mpidl.comm import mpi, watchdog
 from mpidl.distributed.groups import communicator_of_members, world
 from mpidl.environment import WATCHDOG
 from mpidl.errors import ConfigError

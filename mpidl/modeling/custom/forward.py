@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.data.custom.dropping import open_batch
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.step.gather import (
@@ -96,7 +97,9 @@ class BatchPeers:
         self._before = before
         has_peers = context is not None and context.size > 1 and context.is_connected
         self._context = context if has_peers else None
-        self._group = Group(self._context.comm, name="custom step") if self._context else None
+        self._group = (
+            free_with_run(Group(self._context.comm, name="custom step")) if self._context else None
+        )
         self._exact = exact
         self.is_expected = False
 

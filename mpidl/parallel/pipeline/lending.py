@@ -14,6 +14,7 @@ from mpidl.backend import Array
 from mpidl.collectives import Group
 from mpidl.collectives.schedule import segments
 from mpidl.comm import objects
+from mpidl.comm.resources import free_with_run
 from mpidl.nn import FlatParameters
 from mpidl.parallel.pipeline.neighbors import ACTIVATIONS as VALUES
 from mpidl.parallel.pipeline.neighbors import GRADIENTS, Neighbors
@@ -51,7 +52,7 @@ class TiedCopies:
             for name in self.names
         ]
         if self.names:
-            group = Group(stages.comm, name="tied parameters")
+            group = free_with_run(Group(stages.comm, name="tied parameters"))
             self._messages = Neighbors(group, parameters.ops)
 
     def renew(self) -> None:

@@ -14,8 +14,7 @@ from msgspec.structs import replace
 from mpidl.checkpoint import Snapshot
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.checkpoint.stores.partner import PartnerStore, SnapshotKey, hand_over
-from mpidl.collectives import watchdog
-from mpidl.comm import mpi, objects, phases
+from mpidl.comm import mpi, objects, phases, watchdog
 from mpidl.comm.context import Context, init
 from mpidl.config import Config, SyncConfig
 from mpidl.config.features import RunFeatures, describe_encryption

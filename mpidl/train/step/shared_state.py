@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
 from mpidl.nn import Model
 from mpidl.optim import RunState
@@ -50,7 +51,9 @@ class SharedState:
         model.runtime.seed = seed
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
         self.group = (
-            Group(context.comm, name="statistics") if several and context.is_connected else None
+            free_with_run(Group(context.comm, name="statistics"))
+            if several and context.is_connected
+            else None
         )
         self._has_local_statistics = any(layer.state_differs for layer in model.walk())
         self.python = PythonReplicas(model, context, self.group)

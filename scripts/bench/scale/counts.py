@@ -46,8 +46,8 @@ mode = "sync"
 def run_rank() -> int:
     """Run `mpidl train` as one rank, with markers and a short timeout for the hang."""
     from mpidl.cli.main import main
-    from mpidl.collectives import group, watchdog
-    from mpidl.comm import phases
+    from mpidl.collectives import group
+    from mpidl.comm import phases, watchdog
 
     def mark(phase: str, step: int) -> None:
         if phase == "read" and step == HANG_STEP:

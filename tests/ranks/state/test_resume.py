@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
-from mpidl.collectives import watchdog
+from mpidl.comm import watchdog
 from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.events import Observer
 from tests.ranks.counts import on_ranks

@@ -7,8 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from mpidl.collectives import watchdog
-from mpidl.comm import mpi, phases
+from mpidl.comm import mpi, phases, watchdog
 from mpidl.comm.activity import Activity, CollectiveCall
 
 CALL = CollectiveCall("all_reduce")

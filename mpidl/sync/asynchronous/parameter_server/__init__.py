@@ -12,6 +12,7 @@ from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
@@ -186,7 +187,7 @@ class ParameterServer(ServerStrategy):
         if self.is_bulk_synchronous and servers > 1:
             comm = self.group.comm.Split(int(self.serves), context.rank)
             if self.server is not None:
-                self.server.servers = Group(comm, name="servers")
+                self.server.servers = free_with_run(Group(comm, name="servers"))
             comm.Free()
 
     def load_values(self, whole: Any) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from mpidl.collectives import Group
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
+from mpidl.comm.resources import free_with_run
 from mpidl.errors import ConfigError
 from mpidl.log import logger
 
@@ -68,4 +69,4 @@ class ShardMesh:
         group = Group(comm, name=f"{name} of rank {objects.bcast(comm, self.context.rank, int)}")
         group.is_in_step = True
         comm.Free()  # the group has a clone
-        return group
+        return free_with_run(group)
