@@ -245,3 +245,16 @@ VARIABLES = tuple(value for value in globals().values() if isinstance(value, Var
 
 # Set while an NCCL communicator is being aborted. Freeing GPU memory then would wait for its calls.
 nccl_abort = threading.Event()
+
+
+JOB_VARIABLE = "--job-variable="  # see mpidl/cluster/carry.py
+
+
+def restore_job_variables(arguments: list[str]) -> None:
+    """Remove the variables that a supervisor has passed from `arguments`, and set missing ones."""
+    end = [*arguments, "--"].index("--")
+    for argument in arguments[:end]:
+        if argument.startswith(f"{JOB_VARIABLE}MPIDL_"):
+            name, _, value = argument.removeprefix(JOB_VARIABLE).partition("=")
+            os.environ.setdefault(name, value)
+            arguments.remove(argument)

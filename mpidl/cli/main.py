@@ -24,7 +24,7 @@ from mpidl.cli.command import Command, describe_command
 from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment, start_checks
-from mpidl.environment import SAVED
+from mpidl.environment import SAVED, restore_job_variables
 from mpidl.errors import STOPPED, MpidlError, is_memory_error, nearest, wrap
 from mpidl.log import highlight_error, logger, print_traceback
 from mpidl.messages import SAME_COMMAND, parts_of
@@ -316,6 +316,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         The exit status.
     """
     name = ""
+    if argv is None:
+        restore_job_variables(sys.argv)
     if isinstance(sys.stdout, io.TextIOWrapper):  # its encoding may not cover names in the data
         sys.stdout.reconfigure(errors="backslashreplace")
     try:

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 import mpidl
+from mpidl.cluster.carry import carry_as_arguments, carry_through_env
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.work import SavedWork
 from mpidl.compat import differences
@@ -50,6 +51,7 @@ NOT_REQUEUED = (
 )
 CAUSE_DESCRIPTOR = 3
 _LOST_STATUSES = (14, 16, 17, LOST)  # the first three: MPI has lost a rank on another node
+_BAD_ARGUMENTS = 2
 _INTERRUPTED = 128 + signal.SIGINT
 
 
@@ -72,6 +74,8 @@ class AllocationOptions(msgspec.Struct, frozen=True):
         ranks: The requested number of ranks.
         nodes: The requested number of nodes.
         wrapper: "container", "launcher" for the user's own launcher, or "".
+        rank_words: If the launcher may clear variables, the number of words at the end of
+            `command` that are the rank's own command.
     """
 
     scheduler: str
@@ -89,6 +93,7 @@ class AllocationOptions(msgspec.Struct, frozen=True):
     ranks: int = 1
     nodes: int = 1
     wrapper: str = ""
+    rank_words: int = 0
 
 
 class SupervisorState(msgspec.Struct, frozen=True):
@@ -330,13 +335,8 @@ class SubmittedJob:
         self._write_request()
         self._before = self._work.read_progress()
         files = self._work.identify_files()
-        self._printed = 0
         self._store(history, self._before)
-        with tempfile.TemporaryFile("a+b") as output:
-            stdout = None if self._options.run else output
-            process = subprocess.Popen(self._options.command, stdout=stdout)
-            status = self._wait(process, output, history)
-            self._print(output)
+        status = self._run_ranks(history)
         if split := self._notes.read("split"):
             logger.error(split)
             return AttemptResult("exception", 1, split.partition("\n")[0], is_final=True)
@@ -353,6 +353,28 @@ class SubmittedJob:
             if result.cause.startswith("SystemExit") and not result.is_final:
                 differences.EXCEPTION_RESTARTS.warn(result.cause)
         return result
+
+    def _run_ranks(self, history: AttemptHistory) -> int:
+        options = self._options
+        if not options.rank_words:
+            return self._run_launcher(options.command, history)
+        launcher = options.command[: -options.rank_words]
+        rank = options.command[-options.rank_words :]
+        status = self._run_launcher(carry_as_arguments(launcher, rank), history)
+        has_started = any(self._notes.read(kind) is not None for kind in ("leader", "ending"))
+        if status == _BAD_ARGUMENTS and not has_started:
+            logger.notice("the ranks may have an earlier mpidl: starting them through /usr/bin/env")
+            status = self._run_launcher(carry_through_env(launcher, rank), history)
+        return status
+
+    def _run_launcher(self, command: list[str], history: AttemptHistory) -> int:
+        self._printed = 0
+        with tempfile.TemporaryFile("a+b") as output:
+            stdout = None if self._options.run else output
+            process = subprocess.Popen(command, stdout=stdout)
+            status = self._wait(process, output, history)
+            self._print(output)
+        return status
 
     def _write_request(self) -> None:
         options = self._options
@@ -546,7 +568,7 @@ def _parse_options(words: Sequence[str]) -> AllocationOptions:
     parser.add_argument("--probes", nargs=2)
     for name in ("run", "rank-command", "wrapper"):
         parser.add_argument(f"--{name}")
-    for name in ("ranks", "nodes"):
+    for name in ("ranks", "nodes", "rank-words"):
         parser.add_argument(f"--{name}", type=int)
     parser.add_argument("--option", action="append")
     parser.add_argument("--service", action="store_true")

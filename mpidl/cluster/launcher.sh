@@ -82,16 +82,6 @@ adapt_to_flux() {
     esac
 }
 
-# carry_settings LAUNCHER: set the array $carry to a command that restores mpidl's variables, which
-# the user's own launcher may remove. Omit those that it sets, and one that may hold a secret.
-carry_settings() {
-    local name
-    carry=(/usr/bin/env)
-    for name in $(compgen -e MPIDL_); do
-        [[ $1 = *$name* || $name = *PASSPHRASE_COMMAND ]] || carry+=("$name=${!name}")
-    done
-}
-
 # forward_environment: let the ranks on all nodes inherit this shell's variables. Hydra, PALS and
 # Flux do that by default, and srun unless the job was submitted with --export=NONE. Open MPI needs
 # the options in the array $forward, because ssh starts its remote ranks with a login environment.

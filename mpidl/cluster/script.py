@@ -140,8 +140,7 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
         pieces["@OVER@\n"] = OVER
     may_clear_variables = is_custom_launcher(script.launcher) and not script.container
     if may_clear_variables and not _RUNS_PYTHON.search(script.launcher):
-        pieces["@COMMAND@"] += f"\ncarry_settings {shlex.quote(script.launcher)}"
-        pieces["@LAUNCH@"] += ' "${carry[@]}"'
+        pieces["@COMMAND@"] += "\noptions+=(--rank-words=$#)"
     text = read_template("job.sh")
     # In one pass, because a user's path within a piece may look like a mark
     text = re.sub("|".join(pieces), lambda mark: pieces[mark[0]], text)

@@ -22,14 +22,24 @@ export SLURM_WAIT=${SLURM_WAIT:-0}
 
 # check_setup STATUS COMMAND: report a command of cluster.setup that has failed, and keep its
 # status. The trap finds the failure in `a; b`, and STATUS the one in `a && b`.
+# $setup_suspect is a failed command that may have left the wrong Python. Once a command has
+# selected a Python, earlier failures are harmless, and so are later ones such as that of `mkdir`.
 setup_failures=() setup_status=0 setup_depth=${BASH_SOURCE[*]:-}
-trap 'setup_last=$?; [ "${BASH_SOURCE[*]:-}" != "$setup_depth" ] || setup_status=$setup_last' ERR
+setup_suspect='' setup_selected='' setup_python=$(type -P python || :)
+trap 'setup_last=$?; [ "${BASH_SOURCE[*]:-}" != "$setup_depth" ] ||
+    setup_status=$setup_last setup_failed=$BASH_COMMAND' ERR
 check_setup() {
     local guard='^ *(\[|\(\(|(test|type|hash|which|command -v|if|for|while|case) )'
-    [[ $1 = 0 || $2 =~ $guard ]] || setup_status=$1
+    local selects='activate|PATH|(^|[ ;&])(source|\.|eval|load|module|ml|workon|return) '
+    local python=$(type -P python || :)
+    [[ $1 = 0 || $2 =~ $guard ]] || setup_status=$1 setup_failed=$2
+    [ "$python" = "$setup_python" ] || setup_python=$python setup_selected=yes setup_suspect=''
     if [ "$setup_status" != 0 ]; then
         setup_failures+=("'$2' (exit status $setup_status)")
         echo "mpidl: warning: a line of cluster.setup has failed: ${setup_failures[*]: -1}" >&2
+        if [[ -z $setup_selected || $setup_failed =~ $selects ]]; then
+            setup_suspect=${setup_suspect:-${setup_failures[*]: -1}}
+        fi
     fi
     setup_status=0
     return "$1"
@@ -44,13 +54,13 @@ find_python() {
     if [ -x "$path" ]; then echo "$path"; else command -v python || :; fi
 } 2>/dev/null </dev/null
 
-# check_python PROGRAM EXPECTED: log the job's Python. After a failure, exit if it is not EXPECTED.
+# check_python PROGRAM EXPECTED: log the job's Python. Exit if a failure may have left another one.
 check_python() {
     local path
     path=$(find_python "$1")
     echo "mpidl: the job's Python is ${path:-missing}" >&2
-    [[ -n ${setup_failures:-} && -n $2 && ! ${path%/*} -ef ${2%/*} ]] || return 0
-    echo "mpidl: error: cluster.setup has failed at $setup_failures," \
+    [[ -n $setup_suspect && -n $2 && ! ${path%/*} -ef ${2%/*} ]] || return 0
+    echo "mpidl: error: cluster.setup has failed at $setup_suspect," \
         "and the job's Python is ${path:-missing} instead of $2" >&2
     echo "  what to do: correct that line in cluster.toml, and submit again" >&2
     exit 1
@@ -153,16 +163,6 @@ adapt_to_flux() {
     pmix:*) flux_pmi=pmix ;;
     missing:mpidl:1) [ "$ranks" = 1 ] || choose_launcher flux mpirun ;;
     esac
-}
-
-# carry_settings LAUNCHER: set the array $carry to a command that restores mpidl's variables, which
-# the user's own launcher may remove. Omit those that it sets, and one that may hold a secret.
-carry_settings() {
-    local name
-    carry=(/usr/bin/env)
-    for name in $(compgen -e MPIDL_); do
-        [[ $1 = *$name* || $name = *PASSPHRASE_COMMAND ]] || carry+=("$name=${!name}")
-    done
 }
 
 # forward_environment: let the ranks on all nodes inherit this shell's variables. Hydra, PALS and

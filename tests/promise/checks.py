@@ -316,7 +316,7 @@ def finish_maps(run):
     }
 
 
-def finish_submitted(run):
+def finish_submitted(run, variable="SELF"):
     """List a requeued job, run its stored job script, and list it again."""
 
     def describe(job):
@@ -324,7 +324,7 @@ def finish_submitted(run):
 
     slurm = "bash programs/with_slurm.sh"
     (waiting,) = run(f"env JOB_STATE=PENDING {slurm} mpidl jobs --json")["jobs"]
-    result = run(f"env SELF=1 SLURM_RESTART_COUNT=1 {slurm} --job")
+    result = run(f"env {variable}=1 SLURM_RESTART_COUNT=1 {slurm} --job")
     (ended,) = run(f"env {slurm} mpidl jobs --json")["jobs"]
     return result | {"/keys": waiting, "waiting": describe(waiting), "ended": describe(ended)}
 
@@ -346,6 +346,96 @@ def restart(run, line, ranks=1):
     }
 
 
+def list_baselines(result):
+    scores = result.get("baselines", {}).get("scores", {})
+    return {name: each.get("rmse", each.get("macro_f1")) for name, each in scores.items()}
+
+
+def evaluate_baselines(run, arguments):
+    result = run(f"evaluate {arguments}")
+    return result | list_baselines(result)
+
+
+def read_outcome(run):
+    """Test the contents of the result files, since a reader ignores those that it cannot decode."""
+    (row,) = run("runs finished/weather")["runs"]
+    run("report finished/weather --out with.html")
+    Path("finished/weather/pictures.bin").unlink()
+    run("report finished/weather --out without.html")
+    has_pictures = Path("with.html").stat().st_size > Path("without.html").stat().st_size + 500
+    return row["baselines"] | list_baselines(row) | {"has pictures": has_pictures}
+
+
+def predict_column(run, arguments, column):
+    result = predict_rows(run, arguments, column)
+    return result | {"rows": str(result["rows"])}
+
+
+def read_temperature(path):
+    import xarray
+
+    values = xarray.load_dataset(path, engine="h5netcdf", decode_timedelta=False)["value_t"]
+    return {name: str(values[name].values.tolist()) for name in values.dims[1:]} | {
+        "sizes": str(dict(values.sizes)),
+        "masked": str(int(values.isnull().sum())),
+        "value": weigh_by_position(values.fillna(0)),
+    }
+
+
+def predict_selection(run):
+    run("predict finished/weather place/b.nc --out maps.nc")
+    return read_temperature("maps.nc")
+
+
+def shard_selection(run):
+    run("shard place/b.nc --like place/weather/train --out again")
+    return evaluate_baselines(run, "finished/weather --data again")
+
+
+def finish_fields(run, line, name):
+    """Finish a prediction, and compare it with an uninterrupted one."""
+    result = run(f"{line} --json --out jobs/{name}")
+    if passes := run(f"{line} --out {name}").get("passes"):
+        result["keeps results"] = result["passes"] < passes
+    with open_file(Path("jobs", name)) as resumed, open_file(Path(name)) as whole:
+        pairs = [(resumed[key], whole[key]) for key in resumed if key.startswith("value")]
+        result["equal"] = all(np.allclose(*pair, atol=1e-3, equal_nan=True) for pair in pairs)
+        if name.endswith(".h5"):
+            result["value"] = weigh_by_position(resumed["value"])
+    if name.endswith(".nc"):
+        result |= read_temperature(f"jobs/{name}")
+    return result | {"left over": len(list(Path("jobs").glob(f"{name}.*")))}
+
+
+def resume_on_nodes(run, name):
+    """The checkpoint's defaults apply, although the settings have lost that line."""
+    path = Path(f"configs/{name}.toml")
+    path.write_text(path.read_text().replace('defaults = "0.8"', ""))
+    result = run(f"env python programs/two_nodes.py train {path} --resume --json", 4)
+    assert "on 2 node(s)" in result["log"]
+    return result | {"step": Path(result["checkpoint"]).name}
+
+
+def query_stored_endpoint(run):
+    """The stored file, with the address of a new server, needs that server's instance id too."""
+    line = "mpidl serve finished/table --http-port 0 --grpc-port 0 --endpoint live.json"
+    options = "--input raw/table.csv --output answers.npz --overwrite"
+    with subprocess.Popen(line.split(), env=environment()) as server:
+        try:
+            run(f"query live.json {options} --wait {LIMIT}")
+            live = json.loads(Path("live.json").read_text())
+            stored = json.loads(Path("endpoint.json").read_text())
+            stored |= {key: live[key] for key in ("host", "http_port", "grpc_port", "pid")}
+            for status, instance in enumerate([live["instance"], stored["instance"]]):
+                Path("endpoint.json").write_text(json.dumps(stored | {"instance": instance}))
+                run(f"query endpoint.json {options}", status=status)
+        finally:
+            server.terminate()
+    return {"/keys": live, "probability": weigh_by_position(np.load("answers.npz")["probability"])}
+
+
+WEATHER = "predict finished/weather data/weather --batch-size 1"
+SCANS = "env python programs/count_passes.py predict runs/scans data/scans"
 LAUNCH = "env mpidl launch --run-dir launched"
 SCRIPT = "--checkpoints script/out/*.pt --restart-args {checkpoint} programs/own_checkpoints.py"
 SWEEP = (
@@ -356,6 +446,20 @@ ORDERS = "raw/orders.csv --missing mean"
 ADAM = "optim.name=adam optim.lr=0.002"
 # A pattern for the end of "RELEASE: NAME", the function, and its arguments. The first match wins.
 CHECKS = [
+    (r"selection of a run .*", predict_selection),
+    (r"selection of a dataset", shard_selection),
+    (r"transforms of a table .*", predict_column, "finished/table raw/table.csv", "probability"),
+    (r"transforms of a series .*", predict_column, "runs/gauge raw/gauge.csv", "value"),
+    (r"permuted label .*", predict_column, "runs/pairs place/coarse.nc", "value"),
+    (r"quantized model with transforms", evaluate_baselines, "quantized.h5"),
+    (r"baselines of a table", evaluate_baselines, "finished/table"),
+    (r"comparison and pictures", read_outcome),
+    (r"job of variables", finish_fields, f"{WEATHER} --metrics", "variables.nc"),
+    (r"job of a forecast", finish_fields, f"{WEATHER} --output forecast:3", "forecast.nc"),
+    (r"job of tiles", finish_fields, SCANS, "scans.h5"),
+    (r"resume (\w+) on 2 nodes", resume_on_nodes, r"\1"),
+    (r"endpoint of a server", query_stored_endpoint),
+    (r"0.8.0: submitted job", finish_submitted, "FIRST_ATTEMPT"),
     (r"0.7.0: job of replies", finish_kept_replies),
     (r"0.7.0: script in .*", restart, f"env mpidl launch --run-dir script/run-0.05 {SWEEP}"),
     (

@@ -42,7 +42,7 @@ def _relocate(folder: Path) -> None:
         manifest.write_text(json.dumps(tree))
     for name in ("script", "submitted"):
         for file in (folder / name).rglob("*"):
-            if file.is_file() and file.suffix != ".flight":
+            if file.is_file() and file.suffix not in (".flight", ".h5"):
                 content = file.read_bytes()
                 if STORED_IN.encode() in content:
                     file.write_bytes(content.replace(STORED_IN.encode(), bytes(folder)))

@@ -31,7 +31,7 @@ TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name i
 READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
 PACKAGES = {
     "peft": "chat|reviews|replies|template|alpaca|plain|titles|tuned",
-    "xarray": "coordinates|job of maps",
+    "xarray": "coordinates|job of maps|^0.8.0",
     "lightning": "lightning",
     "accelerate": "transformers",
     "torch": r"^0\.[3-9]\.0: (?!data|resume blocks|run dir)",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from msgspec import structs
 
 from mpidl.comm.context import Context, together
 from mpidl.data.formats.merging import group_files, merge_sources
+from mpidl.data.formats.mixed_folders import FolderChoice
 from mpidl.data.formats.recipes import RECIPES_PAGE, reject_recipe_format
 from mpidl.data.formats.roles import (
     apply_roles,
@@ -25,7 +25,6 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
-from mpidl.data.sources.image_decoding import IMAGE_SUFFIXES
 from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
@@ -36,11 +35,11 @@ from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
-from mpidl.data.tables.folders import ARROW_SUFFIXES
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
-from mpidl.files import meant, reading
+from mpidl.files import meant
+from mpidl.log import logger
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -109,8 +108,44 @@ def open_source(
         DataError: A file is malformed, lacks a named field, or has an ambiguous channel order.
         ConfigError: The format is unknown, or an option is invalid.
     """
+    labels = (label,) if isinstance(label, str) else tuple(label or ())
+    roles = Roles(tuple(features), labels, missing, known or {}, plan)
+    context: Context | None = options.get("context")
+    folders = FolderChoice()
+    try:
+        source = _open_inputs(paths, roles, format, channels, folders, dict(options))
+    except DataError as error:
+        if not folders.skips_hdf5 or not _is_on_all_ranks(error, context):
+            raise
+        folders = FolderChoice(failure=error.what)
+        try:
+            source = _open_inputs(paths, roles, format, channels, folders, dict(options))
+        except DataError:
+            raise error from None
+    if context is None or context.is_root:
+        for warning in folders.warnings:
+            logger.warning(warning)
+    return source
+
+
+def _is_on_all_ranks(error: DataError, context: Context | None) -> bool:
+    return context is None or context.size == 1 or error.agreed
+
+
+def _open_inputs(
+    paths: Sequence[Path],
+    roles: Roles,
+    format: str | None,
+    channels: Channels | None,
+    folders: FolderChoice,
+    options: dict[str, Any],
+) -> Source:
     from mpidl.data.records.record import expand_folders  # imports pyarrow
 
+    features = roles.features
+    labels = roles.labels
+    known = roles.known
+    plan = roles.plan
     if options.pop("real_labels", False):
         plan = plan.with_words(ReadingPlan(labels="number"))
     context: Context | None = options.pop("context", None)
@@ -120,18 +155,15 @@ def open_source(
     with together(context, f"opening {where}"):
         current_operation().authorize_data(*filter(Path.exists, paths))
         paths = expand_folders(paths)
-        labels = (label,) if isinstance(label, str) else tuple(label or ())
-        skipped: list[str] = []
         if "sample_per" not in options:  # that reader lists folders itself
-            names = *features, *labels, *(known or ())
+            names = *features, *labels, *known
             wanted = "hdf5" if flags.get("in_place") else format
-            paths = [file for path in paths for file in _list_folder(path, names, wanted, skipped)]
+            paths = [file for path in paths for file in folders.list_files(path, names, wanted)]
         format = format or _find_hdf5(paths, (*features, *labels), options | flags)
         importer, given = _choose_importer(paths, format, options)
         if not importer.HEEDS_ROLES:  # table importers read roles from the column plans
             labels += tuple(name for name in user_roles(plan, "label") if name not in labels)
-        roles = Roles(tuple(features), labels, missing, known or {}, plan, False, few, training)
-        roles = replace(roles, **flags)
+        roles = replace(roles, labels=labels, plan=plan, few=few, training=training, **flags)
         check_roles(roles, where)
         roles, past = (roles, ()) if importer.HEEDS_ROLES else find_past_fields(roles)
         if not format and (other := _format_by_content(importer, paths[0], roles)):
@@ -147,12 +179,8 @@ def open_source(
         source = source if importer.HEEDS_ROLES else apply_roles(source, roles, where)
         source = real_labels(source, roles.plan, where)
         in_table = issubclass(importer, TableImporter)
-        notes = (
-            *skipped,
-            *source.notes,
-            *doubtful_words(source.class_names or (), in_table=in_table),
-        )
-        source = replace(source, notes=notes, missing=missing)
+        notes = *source.notes, *doubtful_words(source.class_names or (), in_table=in_table)
+        source = replace(source, notes=notes, missing=roles.missing)
         source = channels_last(
             source, channels, where, roles.plan, training, in_place=roles.in_place
         )
@@ -163,57 +191,6 @@ def open_source(
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)
-
-
-def _list_folder(
-    path: Path, names: Sequence[str], format: str | None, notes: list[str]
-) -> list[Path]:
-    """Return the HDF5 files of a folder, or the path itself if another importer reads it.
-
-    Args:
-        names: The fields that the user or a trained model names.
-    """
-    from mpidl.data.formats.hdf5_samples import SUFFIXES, list_hdf5_files
-
-    with reading(path):
-        entries = list(path.iterdir()) if path.is_dir() else []
-    if any(entry.is_dir() or entry.name == "manifest.json" for entry in entries):
-        return [path]
-    if not any(entry.suffix.lower() in SUFFIXES for entry in entries):
-        return [path]
-    files = list(map(Path, list_hdf5_files([path])))
-    if format is not None:
-        return files if format in ("hdf5", "hdf5-table", "netcdf", "matlab") else [path]
-    tables = [entry for entry in entries if entry.suffix.lower() in ARROW_SUFFIXES]
-    images = [entry for entry in entries if entry.suffix.lower() in IMAGE_SUFFIXES]
-    if not (tables or images):
-        return files
-    if names:
-        is_hdf5_folder = _has_array(files[0], names)
-    else:  # a few plots may outnumber the files that they show
-        with reading(path):
-            is_hdf5_folder = len(files) > len(tables) and _total_size(files) > _total_size(images)
-    if is_hdf5_folder:
-        return files
-    notes.append(f"{path}: skipped {len(files):,} HDF5 file(s); --format hdf5 reads them instead")
-    return [path]
-
-
-def _total_size(files: Sequence[Path]) -> int:
-    return sum(file.stat().st_size for file in files)
-
-
-def _has_array(path: Path, names: Sequence[str]) -> bool:
-    """Return whether an HDF5 file may have one of the named arrays or columns."""
-    from mpidl.data.formats.hdf5 import needs_slices
-    from mpidl.data.sources.hdf5_discovery import list_variables, match_paths
-
-    if needs_slices([path], names) or IMPORTERS["hdf5-table"].accepts(path):
-        return True
-    with suppress(DataError):
-        stored = [name for group in list_variables(path) for name in group]
-        return any(match_paths(name.strip("/"), stored) for name in names)
-    return False
 
 
 def _find_hdf5(
@@ -331,7 +308,7 @@ def _open_or_merge(
             return _open_files(importer, paths, roles, options, context)
     except DataError as error:
         has_rows = getattr(options, "sample_per", None) in (None, "row")
-        is_shared = context is None or context.size == 1 or error.agreed
+        is_shared = _is_on_all_ranks(error, context)
         if len(paths) == 1 or not (has_rows and is_shared and _format_name(importer) in _NAMED):
             raise
         with together(context, activity):

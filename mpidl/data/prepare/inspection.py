@@ -276,6 +276,7 @@ def _is_hdf5(path: Path) -> bool:
 
 def _data_set(folder: Path) -> FieldGroup:
     reader = Reader(folder, driver="posix", verify=False)
+    reader.check_all_files()
     manifest = reader.manifest
     first = manifest.shards[0]
     layouts, slow = {}, {}

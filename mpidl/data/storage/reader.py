@@ -66,10 +66,11 @@ class Reader:
             often), or "auto" (posix).
         verify: Check the SHA-256 of each block when it is first read. Datasets up to 64 MiB, and
             those from before 0.6.0, are checked at once, with the work split among the ranks.
-            With more than 32 files per rank, most files are checked when they are first read.
+            The size of every file is checked at once.
         fields: Names of the fields to read; None for all.
         verification: Lets a training run defer the checksums of a large dataset, or skip those
-            that an earlier job has verified.
+            that an earlier job has verified. With more than 32 files per rank, most files are
+            then checked when they are first read.
 
     Attributes:
         digest: The SHA-256 of the manifest, which has the checksums of all files.
@@ -124,6 +125,9 @@ class Reader:
                 stored = self._read_manifest()
             self._open(stored, driver, fields)
             self._check_shards(stored, verify, verification)
+            if verify and verification is None:
+                is_small = sum(shard.bytes for shard in self.manifest.shards) <= EAGER_BYTES
+                self.check_all_files(checksums=is_small)
             if self.driver != "posix":
                 self._shared_file = self._open_shard(0)
                 self._shared_file.verify_metadata()
@@ -203,6 +207,28 @@ class Reader:
             elif is_original:
                 verify_shard(path, shard, checksum=verify)
             check_layout(path, shard, self._stored)
+
+    def check_all_files(self, *, checksums: bool = False) -> None:
+        """Check this rank's share of the files now, if only a sample has been checked.
+
+        Raises:
+            DataError: A file is missing, truncated or changed.
+        """
+
+        def check(index: int) -> None:
+            path = self.path(index)
+            shard = self.manifest.shards[index]
+            if self.verifies_on_read and not checksums:
+                check_shard_size(path, shard)
+            elif verify_shard(path, shard, checksum=checksums).bytes != shard.bytes:
+                check_layout(path, shard, self._stored)  # it may be encrypted or repacked
+
+        if not self._checks_on_open:
+            return
+        indices = range(len(self.manifest.shards))
+        if self.context is not None:
+            indices = indices[self.context.rank :: self.context.size]
+        run_tasks((partial(check, index) for index in indices), WAITING_THREADS)
 
     @property
     def verifies_on_read(self) -> bool:

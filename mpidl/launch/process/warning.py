@@ -6,6 +6,9 @@ them drop it, and srun also sends it to the process that serves an image, which 
 One rank per node polls the note. It holds a socket in Linux's abstract namespace, on which the
 node's other ranks block. They wake when it closes the socket or dies, and then read the note
 themselves. The socket carries no data, so another user's process cannot stop a job through it.
+
+`exec` ends the thread that waits. A script's rank therefore starts this module as a separate
+process just before it, which then sends the signal.
 """
 
 from __future__ import annotations
@@ -14,6 +17,8 @@ import hashlib
 import os
 import signal
 import socket
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -37,6 +42,9 @@ class WarningWatch:
 
     def __init__(self, notes: JobNotes, attempt: str, nodes: int) -> None:
         self._notes = notes
+        self._arguments = [notes.prefix, attempt, str(nodes)]
+        self._rank_process = os.getpid()
+        self._is_pending = True  # False after the signal, or once a separate process has the task
         self._address = f"\0mpidl-{hashlib.sha256(attempt.encode()).hexdigest()[:32]}"
         self._interval = max(POLL_SECONDS, nodes / MAX_POLL_RATE)
         self._socket: socket.socket | None = None
@@ -46,10 +54,34 @@ class WarningWatch:
         # An early warning may also come as a signal. Raising it before the program has installed
         # its handler keeps that handler from running twice.
         if self._has_note():
-            _raise_warning()
+            self._warn()
             return
         os.register_at_fork(after_in_child=self._close_in_child)
         threading.Thread(target=self._run, name="mpidl-warning", daemon=True).start()
+
+    def outlast_exec(self) -> None:
+        """Hand the watch to a separate process if this one replaces its program."""
+        command = [sys.executable, "-P", "-m", __name__, *self._arguments, str(self._rank_process)]
+        folder = Path.cwd()
+        variables = dict(os.environ)
+
+        def audit(event: str, arguments: object) -> None:
+            if event != "os.exec" or not self._is_pending or os.getpid() != self._rank_process:
+                return
+            # The shell exits at once, so the new program has no child that it does not know.
+            detached = ["/bin/sh", "-c", '"$@" >/dev/null 2>&1 &', "sh", *command]
+            with suppress(OSError):
+                subprocess.run(detached, cwd=folder, env=variables, check=False)
+                self._is_pending = False
+
+        sys.addaudithook(audit)
+
+    def relay(self, rank_process: int) -> None:
+        """Warn another process in place of this one, and return when it has ended."""
+        self._rank_process = rank_process
+        self.start()
+        while Path(f"/proc/{rank_process}").exists():
+            time.sleep(POLL_SECONDS)
 
     def wait(self) -> None:
         """Return when the note exists."""
@@ -66,7 +98,12 @@ class WarningWatch:
         # Signals must keep going to the program's own threads, which may block or await them.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1, signal.SIGTERM, signal.SIGINT])
         self.wait()
-        _raise_warning()
+        self._warn()
+
+    def _warn(self) -> None:
+        if self._is_pending:
+            self._is_pending = False
+            _raise_warning(self._rank_process)
 
     def _poll_or_follow(self, endpoint: socket.socket) -> None:
         try:
@@ -93,13 +130,13 @@ class WarningWatch:
             self._socket.close()
 
 
-def _raise_warning() -> None:
-    """Signal this process, and those of its subprocesses that handle the signal."""
-    for process in _list_descendants(os.getpid()):
+def _raise_warning(rank_process: int) -> None:
+    """Signal a rank, and those of its subprocesses that handle the signal."""
+    for process in _list_descendants(rank_process):
         if catches_signal(process, signal.SIGUSR1):
             with suppress(OSError):
                 os.kill(process, signal.SIGUSR1)
-    os.kill(os.getpid(), signal.SIGUSR1)
+    os.kill(rank_process, signal.SIGUSR1)
 
 
 def _list_descendants(ancestor: int) -> Iterator[int]:
@@ -113,3 +150,7 @@ def _list_descendants(ancestor: int) -> Iterator[int]:
         process = pending.pop()
         yield process
         pending += children.pop(process, [])
+
+
+if __name__ == "__main__":
+    WarningWatch(JobNotes(sys.argv[1]), sys.argv[2], int(sys.argv[3])).relay(int(sys.argv[4]))

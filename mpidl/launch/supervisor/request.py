@@ -66,7 +66,10 @@ class SupervisedRank:
 
     def watch_warning(self) -> None:
         """Raise SIGUSR1 in this process when the allocation is about to end."""
-        WarningWatch(self.notes, self.request.attempt, self.request.nodes).start()
+        watch = WarningWatch(self.notes, self.request.attempt, self.request.nodes)
+        watch.start()
+        if self.request.command == "launch":
+            watch.outlast_exec()
 
     def check_job(self, ranks: int, nodes: int) -> None:
         """Warn if the job differs from its request. Call it on rank 0, before any output.

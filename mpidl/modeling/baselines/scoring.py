@@ -19,6 +19,7 @@ from mpidl.errors import DataError, wrap
 from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
 from mpidl.modeling.baselines.persistence import Forecast, find_persistence
 from mpidl.modeling.baselines.ridge import LinearModel
+from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.evaluate import CheckedSamples, read_pieces
 from mpidl.nn import LossResult
 from mpidl.task import Evaluation, Scored, Task, regrid
@@ -90,7 +91,7 @@ class BaselineScorer:
     """
 
     def __init__(self, task: Task, fitted: FittedBaselines) -> None:
-        self._task = task
+        self._task = task = isolate_metrics(task)
         self._fitted = fitted
         self._predictors: dict[str, Forecast] = {}
         self.problem: Exception | None = None
@@ -115,7 +116,8 @@ class BaselineScorer:
         with self.noting_failure():
             predictors = self._predictors
             if task.spec.tiles:  # the samples may differ in size
-                task = regrid(task, {name: array.shape[1:] for name, array in arrays.items()})
+                shapes = {name: array.shape[1:] for name, array in arrays.items()}
+                task = isolate_metrics(regrid(task, shapes))
                 predictors = _list_predictors(task, self._fitted)
             targets = task._metric_targets(arrays)
             for sums, predict in zip(self._sums, predictors.values(), strict=True):

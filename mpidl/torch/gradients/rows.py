@@ -8,9 +8,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from mpidl import collectives
 from mpidl import distributed as dist
 from mpidl.comm.context import Context
-from mpidl.distributed.groups import ProcessGroup
+from mpidl.distributed.arrays import checked_buffer
+from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.nn.rows import unique_ids
 from mpidl.patches import private
 
@@ -87,5 +89,8 @@ def sum_sparse_gradients(parameter: Tensor, factor: float, group: ProcessGroup |
     if local is not None and factor:
         rows = private.sparse_values(local).to(values)
         values.index_add_(0, places.to(values.device), rows, alpha=factor)
-    dist.all_reduce(values, "sum", group=group)
+    # Joined ranks run this code too, so it must not be announced to them as `dist.all_reduce` is.
+    buffer = checked_buffer(values, "all_reduce", "")
+    collectives.all_reduce(buffer.array, comm=resolve_group(group).group())
+    buffer.store()
     return make_sparse(parameter, indices, values)

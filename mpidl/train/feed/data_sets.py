@@ -176,6 +176,8 @@ class DataSets:
             folder, context=context, driver="posix", verify=data.verify, verification=at_once
         )
         self.held_out[split] = reader
+        with context.fail_together(f"checking the dataset {place}"):
+            reader.check_all_files()  # their first read may follow the whole training
         check_opened(reader, signed, context)
         if spec is not None and spec.tiles:
             reader = self._view_volumes(reader)

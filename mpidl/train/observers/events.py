@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import InitVar, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -210,7 +210,11 @@ class RunResult:
     epsilon: float | None = None
     delta: float | None = None
     test: FinalTest | None = None
-    comparison: BaselineComparison | None = None
+    comparison: InitVar[BaselineComparison | None] = None
+
+    def __post_init__(self, comparison: BaselineComparison | None) -> None:
+        # It is no field, so that `dataclasses.asdict` gives values that `json` can encode.
+        object.__setattr__(self, "comparison", comparison)
 
     def record(self) -> dict[str, Any]:
         """Return the result as plain values, for --json."""

@@ -1,0 +1,50 @@
+"""Keeps the outputs of baselines out of the state of a user's `Metric`."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+
+from mpidl.task import Task
+from mpidl.task.metrics import Metric
+from mpidl.usercode.inspection import is_open
+
+
+def isolate_metrics(task: Task) -> Task:
+    """Return the task with copies of the user's metrics, omitting those that a copy would share."""
+    isolated = copy.copy(task)
+    isolated.metrics = list(_copy_metrics(task))
+    return isolated
+
+
+def _copy_metrics(task: Task) -> Iterator[Metric]:
+    for metric in task.metrics:
+        if _is_built_in(type(metric)):
+            yield metric
+        elif not _may_share_state(type(metric)):
+            with suppress(Exception):  # for example, it holds an open file
+                yield copy.deepcopy(metric, {id(task): task, id(metric.join): metric.join})
+
+
+def _is_built_in(kind: type) -> bool:
+    return kind.__module__.partition(".")[0] in ("mpidl", "abc", "builtins")
+
+
+def _may_share_state(kind: type[Metric]) -> bool:
+    """Return whether a class has a container, or its methods refer to one or to the class."""
+    reached: list[object] = []
+    for base in kind.__mro__:
+        if _is_built_in(base):
+            continue
+        for name, value in vars(base).items():
+            if inspect.isfunction(value):
+                variables = inspect.getclosurevars(value)
+                outer = {**variables.globals, **variables.nonlocals}
+                outer.pop("__class__", None)  # for `super()`
+                reached += outer.values()
+            elif not name.startswith("__"):
+                reached.append(value)
+    # A global that is None is usually a placeholder, which a method assigns.
+    return any(value is kind or value is None or is_open(value) for value in reached)
