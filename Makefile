@@ -15,6 +15,7 @@ MPI_ENV := OMPI_MCA_mpi_yield_when_idle=1 OMPI_MCA_btl=^ofi \
 export MPI_ENV
 RANKS ?= 2
 LIMIT ?= 900
+SLICE ?= 1/1
 MPIRUN := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun -n $(RANKS)
 SAMPLE := data/fashion-mnist
 ALL_VERSIONS := oldest 2.8@3.12 2.14@3.13
@@ -24,7 +25,7 @@ ALL_VERSIONS := oldest 2.8@3.12 2.14@3.13
         test-gpu test-arm test-peer test-faults test-starts test-promise coverage soak fuzz lint \
         style types docs bench bench-gpu kernel-report lock mpi-env clean distclean test-interpreter \
         test-wheels test-versions test-all test-cluster test-pretrained shards setup-tests \
-        train-config test-cuda
+        train-config test-cuda rules
 
 MAIN_TARGETS := train|test|setup-torch|docs|bench
 list_targets = grep -hE '^[a-z-]+:.*\#\# ' $(MAKEFILE_LIST) | $(1) | \
@@ -89,9 +90,9 @@ test: setup-tests ## the core of the tests, in five minutes (SEED=N: random orde
 test-full: setup setup-tests ## every test but the largest matrices; continues if interrupted
 	@scripts/test.sh --resume full
 
-test-all: setup setup-tests ## every test, also with other PyTorch versions; continues if interrupted
-	@VERSIONS="$(ALL_VERSIONS)" scripts/test.sh --resume all
-	@$(MAKE) --no-print-directory types TYPES_FOR=3.12
+test-all: setup setup-tests ## every test, or a part of them (SLICE=3/12); continues if interrupted
+	@VERSIONS="$(ALL_VERSIONS)" scripts/test.sh --resume all --slice $(SLICE)
+	$(if $(filter 1/%,$(SLICE)),@$(MAKE) --no-print-directory types TYPES_FOR=3.12)
 
 test-costs: setup-peers ## record the costs of new tests, or of those that match TESTS=PATTERN
 	@scripts/test.sh --record $(if $(TESTS),all --only '$(TESTS)',new)
@@ -211,7 +212,10 @@ bench: setup-peers data ## run the benchmarks and update docs/evidence (NAMES=".
 docs: setup ## build the manual into build/site; fails on broken links
 	$(VENV)/bin/properdocs build --strict --quiet
 
-lint: style types docs ## all static checks
+lint: style rules types docs ## all static checks
+
+rules: setup setup-tests ## the tests marked static: sizes, names, the interface and the manual
+	$(PY) -m pytest -q -m static $$(grep -rl --include='test_*.py' 'mark\.static' tests)
 
 style: setup ## ruff and import-linter
 	$(VENV)/bin/ruff format --check .

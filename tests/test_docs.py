@@ -18,6 +18,8 @@ from mpidl.config import build_config
 from tests.jobs.manual import pages as manual
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.static
+
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*.md")])
 PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]
 # tests/jobs/manual runs the shell and Python blocks of the README, docs/start and docs/how-to

@@ -4,18 +4,20 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * 0" # `make test-all` on Sundays
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 60 }}
     strategy:
       fail-fast: false
       matrix:
@@ -52,4 +54,9 @@ jobs:
         with:
           path: ~/.cache/mpidl # kernels, parallel h5py, environments, builds of the tests
           key: setup-${{ hashFiles('requirements/dev.txt', 'scripts/setup*.sh', 'kernels/**') }}
-      - run: .ci/run ${{ matrix.parts }}
+      - if: github.event_name != 'schedule'
+        run: .ci/run ${{ matrix.parts }}
+      - if: github.event_name == 'schedule' # each job of the matrix takes one slice
+        run: |
+          make setup-peers
+          make test-all SLICE=$((${{ strategy.job-index }} + 1))/${{ strategy.job-total }}

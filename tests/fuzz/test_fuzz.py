@@ -69,6 +69,7 @@ INSIDE = {
 }
 
 
+@pytest.mark.static
 def test_each_parser_has_a_target() -> None:
     """A module that decodes something is fuzzed, or it is said why not."""
     found = set()

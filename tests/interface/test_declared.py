@@ -11,6 +11,8 @@ from tests.interface import declared, facts, lists, python
 from tests.jobs.helpers import environment, require
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.static
+
 HINT = "see tests/interface/public.toml"
 NAMES = set(declared.places("names", "deprecated"))
 

@@ -21,11 +21,13 @@ HINT = (
 
 
 @pytest.mark.parametrize("name", lists.NAMES)
+@pytest.mark.static
 def test_nothing_public_is_lost(name: str) -> None:
     lost = lists.losses(name)
     assert not lost, "\n".join([f"lost since {name}:", *lost, HINT])
 
 
+@pytest.mark.static
 def test_what_is_left_out_has_a_reason_and_is_still_needed() -> None:
     pytest.importorskip("torch")
     found = lists.left_out()
@@ -34,6 +36,7 @@ def test_what_is_left_out_has_a_reason_and_is_still_needed() -> None:
     assert [start for start in found if not any(line.startswith(start) for line in lines)] == []
 
 
+@pytest.mark.static
 def test_lists_hold_nothing_of_this_machine() -> None:
     paths = list(lists.FOLDER.iterdir())
     assert paths

@@ -22,6 +22,7 @@ from mpidl.data.storage.described.origins_file import load_origins
 from mpidl.launch.files.record import RunFiles
 from mpidl.launch.identity import read_run_record
 from mpidl.models.weights.safetensors import read_tensors
+from mpidl.report.stored import COMPARISON, FITTED, PICTURES
 from mpidl.serving.settings import load_settings
 from tests.jobs.helpers import LIMIT, Job, environment, finish, require, start
 from tests.promise.checks import find_check
@@ -36,6 +37,7 @@ PACKAGES = {
     "accelerate": "transformers",
     "torch": r"^0\.[3-9]\.0: (?!data|resume blocks|run dir)",
 }
+OUTCOMES = {file.name: file for file in (COMPARISON, FITTED, PICTURES)}
 FRACTIONS = "accuracy", "macro_f1", "mean_iou"  # which one sample changes by a whole step
 
 
@@ -98,6 +100,8 @@ def open_stored_file(path, run):
             assert reader.read([(0, len(reader))]).keys() == reader.fields.keys()
     elif path.name == "origins.bin":
         assert load_origins(path.parent, load_manifest(path.parent))
+    elif path.name in OUTCOMES:
+        assert OUTCOMES[path.name].read(path.parent) is not None
     elif path.name == "file-events":
         assert RunFiles(path.parent).refresh().written
     elif path.match("submitted/records"):

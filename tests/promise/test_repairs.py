@@ -1,6 +1,7 @@
-"""Programs of 0.6.0 that 0.7.0 broke. If both were right, there is a warning and MPIDL_COMPAT."""
+"""Programs that a later release broke. If both were right, a warning names the option."""
 
 import json
+import os
 from pathlib import Path
 
 import numpy as np
@@ -136,9 +137,35 @@ def test_an_hdf5_file_does_not_hide_the_tables_of_a_folder(run, label):
     Path("raw").mkdir()
     parquet.write_table(table({"a": normal(9), "label": np.arange(9) % 2}), "raw/part.parquet")
     write_arrays("raw/weights.h5", {"w": normal(4, 3)})
-    assert "--format hdf5" in run(f"shard raw {label} --out tables")
-    run("shard raw --feature w --out arrays")
+    output = run(f"shard raw {label} --out tables")
+    assert "warning" in output and "weights.h5; --format hdf5" in output
+    assert "part.parquet; --format parquet" in run("shard raw --feature w --out arrays")
+    assert "warning" not in run("shard raw --format parquet --out selected")
     assert [load_manifest(name).samples for name in ("tables", "arrays")] == [9, 4]
+
+
+def test_a_large_plot_does_not_hide_the_hdf5_file_of_a_folder(run):
+    image = pytest.importorskip("PIL.Image")
+    Path("raw").mkdir()
+    write_arrays("raw/a.h5", {"x": normal(40, 3)})
+    image.fromarray(normal(100, 50).view("u1")).save("raw/plot.png")
+    assert "plot.png" in run("shard raw --out data")
+    assert load_manifest("data").samples == 40
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: os.truncate(path, 100)])
+def test_each_of_many_files_is_checked(run, damage):
+    np.savez("a", x=normal(80, 3), y=np.arange(80) % 2)
+    run("shard a.npz --out train")
+    run("shard a.npz --shards 40 --out test")
+    damage(Path("test/shard-00002.h5"))
+    assert "shard-00002" in run("look test", fails=True)
+    with raises(DataError, match="shard-00002"):
+        mpidl.Reader("test")
+    data = '[data]\ntrain = "train"\nvalidation = "train"\ntest = "test"'
+    Path("run.toml").write_text(f'model.name = "mlp"\ntrain.global_batch = 8\n{data}')
+    assert "shard-00002" in run("train run.toml", fails=True)
+    assert not list(Path().rglob("step-*.h5"))
 
 
 def test_a_few_plots_do_not_hide_the_hdf5_file_of_a_folder(run):

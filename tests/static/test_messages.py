@@ -2,9 +2,13 @@
 
 import ast
 
+import pytest
+
 from mpidl.api.progress import ARGUMENTS, PHRASES
 from tests.paths import ROOT
 from tests.static.source_tree import parse
+
+pytestmark = pytest.mark.static
 
 
 def test_every_reference_in_the_source_has_a_python_form() -> None:

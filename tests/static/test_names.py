@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.static import names
+
+pytestmark = pytest.mark.static
 
 
 def test_a_public_name_has_one_meaning() -> None:

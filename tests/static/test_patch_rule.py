@@ -6,6 +6,8 @@ import pytest
 
 from tests.static import patch_rule
 
+pytestmark = pytest.mark.static
+
 pytest.importorskip("torch")
 
 REJECTED = """

@@ -9,9 +9,13 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 from tests.paths import ROOT
 from tests.static.names import module_name, statements
 from tests.static.source_tree import parse, tracked
+
+pytestmark = pytest.mark.static
 
 FILE, FUNCTION, PARAMETERS, COLUMNS = 700, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}

@@ -30,6 +30,14 @@ def make_batches(rows):
     return sorted(batches, key=plan.estimate_seconds, reverse=True)
 
 
+def take_slice(rows, text):
+    """Return the rows of every Nth batch, from batch K on, for the text "K/N"."""
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count:
+        raise SystemExit(f"--slice must be K/N with K from 1 to N, got {text}")
+    return [row for batch in make_batches(rows)[number - 1 :: count] for row in batch]
+
+
 def write_batches(selection, table, folder):
     (folder / "setups").write_text("".join(f"{name}\n" for name in plan.find_setups(selection)))
     for number, batch in enumerate(make_batches(selection), 1):
@@ -44,6 +52,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.suite", description=__doc__)
     parser.add_argument("parts", nargs="*", help="see tests/README.md")
     parser.add_argument("--only", default="", help='a pattern that "SECTION TEST" must contain')
+    parser.add_argument("--slice", default="1/1", help="K/N: the Kth of N slices of similar cost")
     parser.add_argument("--list", action="store_true", help="also print each row")
     parser.add_argument("--write", type=Path, help="write the batches into this folder")
     parser.add_argument("--record", action="store_true", help="add the reference tests")
@@ -57,6 +66,7 @@ def main():
     for part in options.parts:
         rows = plan.select(part, table)
         rows = [row for row in rows if re.search(options.only, f"{row.section} {row.test}")]
+        rows = take_slice(rows, options.slice)
         budget = plan.BUDGETS.get(part.rstrip("0123456789"), "none")
         cases, seconds = sum(row.cases for row in rows), plan.estimate_seconds(rows)
         print(f"--- {part}: {cases} cases, about {seconds:.0f} CPU seconds (budget: {budget})")

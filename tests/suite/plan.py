@@ -1,12 +1,14 @@
 """Select the rows of each part of the plan; tests/README.md describes the parts."""
 
 import itertools
+import os
 import re
 import subprocess
 from collections import defaultdict
+from dataclasses import replace
 
 from tests.paths import ROOT
-from tests.suite.costs import CHEAP, SHARDS, Row, find_functions, split_functions
+from tests.suite.costs import CHEAP, SHARDS, SLOW, Row, find_functions, split_functions
 
 COUNTER = ".ci/counter"
 BUDGETS = {"core": 570, "fixed": 2300, "changed": 450, "shard": 1300}  # CPU seconds
@@ -55,12 +57,16 @@ RELATED = {
     "mpidl/(checkpoint|storage|migrations|compat)/": "ranks/state|promise",
     "mpidl/(torch|nn|accelerator|patches)/": "ranks/(pytorch|large|devices)|versions",
     "mpidl/(inference|generation|pretrained)/": "jobs/models",
+    "mpidl/(modeling|report|observe)/": "unit/(modeling|report|train)",
+    "mpidl/files/": "unit/(storage|checkpoint)|jobs/hosts",
+    "mpidl/options/": "unit/(config|cli)",
     "mpidl/parallel/": "ranks/divided",
     "mpidl/fault/": "jobs/(faults|hosts)",
     "mpidl/backend/|kernels/": "unit/(backend|nn)|gpu|arm",
     "requirements/|setup.py|scripts/|Makefile": "unit/scripts|suite|versions",
     "docs/|examples/|README.md": "jobs/manual",
 }
+GENERAL = "jobs/training"  # for a package without slow tests of its own
 
 
 def read_counter():
@@ -87,6 +93,10 @@ def is_core(row):
     if row.tier == "ci" and row.section in CORE_SECTIONS:
         return row.seconds <= CHEAP * row.cases
     return row.tier == "core"
+
+
+def is_fixed(row):
+    return not row.is_slow and not is_core(row)
 
 
 def make_placeholders(rows, only_new):
@@ -116,11 +126,26 @@ def git(*arguments):
     return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True).stdout
 
 
-def find_change():
-    """Return the changed paths and test functions, from the commit that advanced the counter."""
-    base = git("log", "-1", "--format=%P", "--", COUNTER).partition(" ")[0].strip()
+def find_base():
+    """Return the commit before the change.
+
+    For a pull request, it is the merge base with the target branch. On that branch itself, it is
+    the parent of the commit that advanced the counter.
+    """
+    target = os.environ.get("GITHUB_BASE_REF") or "main"
+    is_branch = git("branch", "--show-current").strip() not in ("", target)
+    for name in (f"upstream/{target}", f"origin/{target}", target):
+        base = git("merge-base", "HEAD", name)
+        if base and (is_branch or base != git("rev-parse", "HEAD")):
+            return base.strip()
     if git("status", "--porcelain", "--", COUNTER):
-        base = "HEAD"
+        return "HEAD"
+    return git("log", "-1", "--format=%P", "--", COUNTER).partition(" ")[0].strip()
+
+
+def find_change():
+    """Return the changed paths and test functions."""
+    base = find_base()
     if not base:
         raise SystemExit("the part 'changed' needs the git history: git fetch --unshallow")
     paths = git("diff", "--name-only", "--no-renames", base).splitlines()
@@ -135,10 +160,12 @@ def find_change():
 def select_changed(rows, paths, edited):
     """Return slow rows within the budget: edited functions first, then each package in turn."""
     slow = sorted((row for row in rows if row.is_slow), key=lambda row: (row.seconds, row))
-    packages = {match[1] for path in paths if (match := re.match(r"mpidl/(\w+)", path))}
-    patterns = [rf"(unit/|jobs/|ranks/|test_){package}\b" for package in sorted(packages)]
+    packages = {match[1] for path in paths if (match := re.match(r"mpidl[/_](\w+)", path))}
+    patterns = [rf"(unit/|jobs/|ranks/|unit/test_){package}\b" for package in sorted(packages)]
     patterns += [RELATED[key] for key in RELATED if any(re.match(key, path) for path in paths)]
     queues = [[row for row in slow if re.match(f"tests/({p})", row.test)] for p in patterns]
+    if not all(queues):
+        queues.append([row for row in slow if row.test.startswith(f"tests/{GENERAL}")])
     in_turn = filter(None, itertools.chain(*itertools.zip_longest(*queues)))
     selected, paid, seconds = [], {}, 0.0
     for row in dict.fromkeys([*(row for row in slow if row.function in edited), *in_turn]):
@@ -152,9 +179,12 @@ def select_changed(rows, paths, edited):
 def select(part, rows):
     """Return the rows of a part of the plan."""
     if part == "core":
+        if os.environ.get("CI") == "true":  # a new test may need what only `fixed` installs
+            return list(filter(is_core, rows))
         return [*filter(is_core, rows), *make_placeholders(rows, only_new=True)]
     if part == "fixed":
-        return [row for row in rows if not row.is_slow and not is_core(row)]
+        new = make_placeholders(rows, only_new=True)
+        return [*filter(is_fixed, rows), *(replace(row, tier="ci", seconds=SLOW) for row in new)]
     if part == "shard":
         return select_shard(rows, read_counter())
     if re.fullmatch(r"shard\d", part):

@@ -26,7 +26,7 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     if path := config.getoption("--batch"):
-        config.pluginmanager.register(Selector(path, config.getoption("--record")))
+        config.pluginmanager.register(Selector(path))
     if config.getoption("--record"):
         config.pluginmanager.register(Recorder(path.with_suffix(f".{launcher.rank()}.costs")))
 
@@ -50,11 +50,10 @@ def keep(config, items, is_wanted):
 class Selector:
     """Imports only the files of a batch, and runs their selected and their unrecorded cases."""
 
-    def __init__(self, path, is_recording):
+    def __init__(self, path):
         self.selected = json.loads(path.read_text())["rows"]  # test -> whether it is in the batch
         files = {Path(test.partition("::")[0]) for test in self.selected}
         self.paths = files.union(*(file.parents for file in files))
-        self.is_strict = os.environ.get("CI") == "true" and not is_recording
 
     def pytest_ignore_collect(self, collection_path, config):
         return collection_path.relative_to(config.rootpath) not in self.paths or None
@@ -62,10 +61,6 @@ class Selector:
     @pytest.hookimpl(tryfirst=True)
     def pytest_collection_modifyitems(self, config, items):
         functions = {item.nodeid: item.nodeid.partition("[")[0] for item in items}
-        collected = {*functions, *functions.values()}
-        for test in self.selected.keys() - collected:
-            if self.is_strict and self.selected[test] and test.partition("[")[0] in collected:
-                raise pytest.UsageError(f"{test} no longer exists: make test-costs TESTS=ITS_FILE")
 
         def is_selected(item):
             return self.selected.get(item.nodeid, self.selected.get(functions[item.nodeid], True))

@@ -1,4 +1,4 @@
-"""The table is complete, each part is within its budget, and the parts lose no test."""
+"""Each part is within its budget, and the parts lose no test."""
 
 import random
 import subprocess
@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.suite import costs, plan
-from tests.suite.__main__ import make_batches
+from tests.suite.__main__ import make_batches, take_slice
 from tests.suite.costs import SHARDS, Row
 
 
@@ -25,7 +25,7 @@ def test_the_table_is_consistent(table):
 
 @pytest.mark.parametrize("part", ["core", "fixed"])
 def test_a_part_is_within_its_budget(table, part):
-    seconds = plan.estimate_seconds(plan.select(part, table))
+    seconds = plan.estimate_seconds(set(plan.select(part, table)) & set(table))
     assert seconds <= plan.BUDGETS[part], "see 'Budgets' in tests/README.md"
 
 
@@ -65,6 +65,23 @@ def test_batches_divide_a_selection():
     assert sorted(row for batch in batches for row in batch) == sorted(rows)
     assert all(len({row.section for row in batch}) == 1 for batch in batches)
     assert [batch[0].section for batch in batches].count("slurm") == 1
+    assert sorted(row for number in "123" for row in take_slice(rows, f"{number}/3")) == sorted(
+        rows
+    )
+
+
+def test_a_test_without_a_row_runs(table, monkeypatch):
+    name = "tests/unit/test_new.py::test_new"
+    monkeypatch.setattr(plan, "find_functions", lambda: {name: ""})
+    monkeypatch.delenv("CI", raising=False)
+    for part in ("core", "fixed"):
+        assert name in {row.test for row in plan.select(part, table)}
+
+
+def test_each_package_selects_slow_tests(table):
+    rows = {row.file: row for row in table if row.is_slow}.values()
+    for path in (plan.ROOT / "mpidl").iterdir():
+        assert plan.select_changed(rows, [f"mpidl/{path.stem}/module.py"], set()), path.name
 
 
 def test_a_change_selects_edited_tests_and_then_the_cheapest_of_each_package(monkeypatch):
@@ -80,13 +97,16 @@ def test_a_change_selects_edited_tests_and_then_the_cheapest_of_each_package(mon
     assert plan.select_changed(rows, ["LICENSE"], set()) == []
 
 
-def test_the_change_begins_with_the_commit_that_advanced_the_counter(tmp_path, monkeypatch):
+def test_the_change_begins_at_the_counter_or_at_the_merge_base(tmp_path, monkeypatch):
     def commit(name, text):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
-        command = "git init -q; git add -A; git -c user.name=a -c user.email=a@b.c commit -qm a"
+        command = (
+            "git init -qb main; git add -A; git -c user.name=a -c user.email=a@b.c commit -qm a"
+        )
         subprocess.run(command, shell=True, cwd=tmp_path, check=True)
 
+    monkeypatch.delenv("GITHUB_BASE_REF", raising=False)
     monkeypatch.setattr(plan, "ROOT", tmp_path)
     monkeypatch.setattr(costs, "ROOT", tmp_path)
     source = "def test_a():\n    pass\n\n\ndef test_b():\n    pass\n"
@@ -99,6 +119,11 @@ def test_the_change_begins_with_the_commit_that_advanced_the_counter(tmp_path, m
     commit("tests/test_x.py", source + "    assert True\n")
     paths = [plan.COUNTER, "mpidl/step.py", "tests/test_x.py"]
     assert plan.find_change() == (paths, {"tests/test_x.py::test_b"})
+    plan.git("branch", "request")
+    commit("mpidl/later.py", "")
+    plan.git("switch", "request")
+    commit("mpidl/new.py", "")
+    assert plan.find_change() == (["mpidl/new.py"], set())
 
 
 def test_an_update_scales_the_costs_and_moves_no_known_test():

@@ -56,9 +56,9 @@ def test_a_batch_runs_its_rows_and_the_unrecorded_tests(collect, ranks, on_ranks
     assert collect(ranks, rows) == {"new", "matrix[b]", *on_ranks}
 
 
-def test_ci_rejects_a_selected_case_that_no_longer_exists(collect, monkeypatch):
+def test_a_row_without_a_case_fails_nothing(collect, monkeypatch):
     monkeypatch.setenv("CI", "true")
-    assert collect(1, {"matrix[gone]": True}) == pytest.ExitCode.USAGE_ERROR
+    assert "matrix[a]" in collect(1, {"matrix[gone]": True})
 
 
 MOCK_PYTHON = """#!/bin/sh

@@ -65,6 +65,7 @@ def test_the_listing_finder_agrees_with_python() -> None:
     assert all(name.endswith(installed.RANK_SUFFIXES) for name in RANK_VARIABLES)
 
 
+@pytest.mark.static
 def test_every_page_that_the_source_names_opens_from_another_folder(tmp_path, monkeypatch):
     sources = "".join(path.read_text() for path in (ROOT / "mpidl").rglob("*.py"))
     monkeypatch.chdir(tmp_path)

@@ -29,6 +29,8 @@ from mpidl.sync import STRATEGIES, Strategy
 from tests.paths import ROOT
 from tests.support.requirements import needs_torch
 
+pytestmark = pytest.mark.static
+
 REGISTRIES: dict[str, Registry[Any]] = {
     registry.kind: registry
     for registry in (

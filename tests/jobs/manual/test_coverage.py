@@ -20,6 +20,8 @@ from tests.jobs.manual.pages import (
 from tests.jobs.manual.terminal import Terminal
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.static
+
 BLOCKS = [block for page in PAGES for block in read_blocks(page) if block.language != "toml"]
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tests.paths import ROOT
 from tests.promise.generated.comparison import COMMITS, LAST_RELEASE, Tree, compare, extract_release
+from tests.promise.generated.programs import FAMILIES, find_family
 
 MIN_SUCCEEDED = 0.7
 
@@ -21,8 +22,11 @@ def main():
     parser.add_argument("--new", choices=COMMITS, help="a release, in place of this tree")
     parser.add_argument("--keep", type=Path, help="a new folder for the files of all programs")
     parser.add_argument("--verbose", action="store_true", help="also print why programs fail")
+    parser.add_argument("--family", choices=FAMILIES, help="run only the seeds of this family")
     options = parser.parse_args()
     seeds = range(options.first, options.stop)
+    if options.family:
+        seeds = [seed for seed in seeds if find_family(seed) == options.family]
     verdicts = Counter()
     succeeded = 0
     with (

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import h5py
 import numpy as np
 
-from tests.jobs.helpers import Job, environment
+from tests.jobs.helpers import LIMIT, Job, environment
 from tests.jobs.pool import Pools
 from tests.paths import ROOT
 from tests.promise.generated.programs import draw_program
@@ -62,9 +62,8 @@ class Tree:
     def run(self, step, folder):
         """Return the job of a step, and its results: its JSON object, and the files it writes."""
         before = set(folder.iterdir())
-        pool = self._pools.get(step.ranks, self._environment)
-        job = Job(*pool.run(tuple(step.words), folder=folder))
-        if job.status:
+        job = self._start(step, folder)
+        if job.status or not step.compares_results:
             return job, {}
         job.out = job.out.replace(str(folder), ".")
         results = {"json": job.result}
@@ -79,6 +78,17 @@ class Tree:
                 if record["kind"] == "evaluation"
             ]
         return job, results
+
+    def _start(self, step, folder):
+        if not step.is_command:
+            pool = self._pools.get(step.ranks, self._environment)
+            return Job(*pool.run(tuple(step.words), folder=folder))
+        command = ["timeout", "--kill-after=10", str(LIMIT)]
+        if step.ranks > 1:
+            command += ["mpirun", "-n", str(step.ranks)]
+        options = {"env": self._environment, "stdin": subprocess.DEVNULL, "capture_output": True}
+        done = subprocess.run([*command, *step.words], cwd=folder, text=True, **options)
+        return Job(done.returncode, done.stdout, done.stderr)
 
     def close(self):
         self._pools.close()
@@ -150,7 +160,7 @@ def compare(seed, old, new, folder, release=LAST_RELEASE):
     (folder / "old").mkdir(parents=True)
     with chdir(folder / "old"):
         steps = draw_program(seed)
-    shutil.copytree(folder / "old", folder / "new")
+    shutil.copytree(folder / "old", folder / "new", symlinks=True)
     program = "\n".join(map(str, steps))
     details = {}  # the first line of each verdict
     is_comparable = True

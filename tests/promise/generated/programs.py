@@ -10,7 +10,7 @@ import numpy as np
 
 from tests.jobs.sweep import cases
 from tests.jobs.sweep.runs import toml
-from tests.promise.generated import files
+from tests.promise.generated import edits, files, jobs, loops
 from tests.roundtrip.truth import weighted
 
 # These need keys or other launchers, or their results depend on timing.
@@ -19,14 +19,25 @@ MODELS = {"built-in": "mlp", "module": "probes.py:Net", "step": "probes.py:Step"
 
 
 class Step(NamedTuple):
-    """The arguments of `mpidl`, or the name and the argument of a function in rank.py."""
+    """The arguments of `mpidl`, a function of rank.py with its argument, or a command.
+
+    Attributes:
+        compares_results: If false, the step must only succeed.
+    """
 
     words: list
     ranks: int = 1
+    compares_results: bool = True
+
+    @property
+    def is_command(self):
+        return self.words[0] in ("python", "bash")
 
     @property
     def has_dependents(self):
-        return self.words[0] in ("shard", "index", "read", "train", "fit")
+        if self.words[0] == "train":
+            return self.compares_results
+        return self.words[0] in ("shard", "index", "read", "init", "fit")
 
     def __str__(self):
         return f"[{self.ranks}] {' '.join(self.words)}"
@@ -34,7 +45,38 @@ class Step(NamedTuple):
 
 def draw_program(seed):
     """Write the inputs of a program into the working directory, and return its steps."""
-    rng = Random(seed)
+    return FAMILIES[find_family(seed)](Random(seed))
+
+
+def find_family(seed):
+    return {3: "loops", 6: "submit", 9: "init"}.get(seed % 10, "commands")
+
+
+def draw_loops(rng):
+    shutil.copy(loops.__file__, ".")
+    return [
+        Step(["python", "loops.py", kind, str(rng.randrange(1 << 30))], rng.choice((1, 2, 2, 3)))
+        for kind in rng.sample([*loops.KINDS], 2)
+    ]
+
+
+def draw_submit(rng):
+    return [Step(jobs.draw_job(rng))]
+
+
+def draw_init(rng):
+    """Return `init` and edited runs. What `init` writes may change, so they must only succeed."""
+    shutil.copy(Path(__file__).with_name("probes.py"), ".")
+    commands = [
+        write_configuration(edits.EARLIER).words,
+        ["init", "data", "--out", "init.toml"],
+        *map(edits.write_command, rng.sample(edits.EDITS, 6)),
+    ]
+    shard = Step(["shard", *edits.draw_table(rng), "--out", "data"])
+    return [shard, *(Step(words, compares_results=False) for words in commands)]
+
+
+def draw_commands(rng):
     draw = weighted(
         rng, (12, files.draw_arrays), (5, files.draw_table), (1, files.draw_hdf5_layout), (3, None)
     )
@@ -117,3 +159,11 @@ def draw_sweep(rng):
         Step(["evaluate", "run"], ranks),
         Step(["predict", "run", "validation.npz", "--out", "predicted.npz"], ranks),
     ]
+
+
+FAMILIES = {
+    "commands": draw_commands,
+    "loops": draw_loops,
+    "submit": draw_submit,
+    "init": draw_init,
+}

@@ -15,7 +15,7 @@ from tests.promise.generated.comparison import (
     extract_release,
     find_difference,
 )
-from tests.promise.generated.programs import draw_program
+from tests.promise.generated.programs import draw_program, find_family
 from tests.promise.stored import RESULTS
 
 
@@ -23,25 +23,32 @@ def test_the_last_release_is_that_of_the_stored_files():
     assert max(RESULTS) == LAST_RELEASE
 
 
-@pytest.mark.parametrize(("ranks", "programs"), [(1, 8), (3, 3)])
-def test_a_sample_of_programs_is_unchanged(ranks, programs, tmp_path):
+def check_programs(seeds, tmp_path):
     for package in ("torch", "xarray"):
         require(package)
     try:
         release = extract_release(LAST_RELEASE)
     except LookupError as error:
         pytest.skip(str(error))
+    with closing(Tree(release)) as old, closing(Tree(ROOT)) as new:
+        outcomes = {seed: compare(seed, old, new, tmp_path / str(seed)) for seed in seeds}
+    assert not {seed: each for seed, each in outcomes.items() if each.verdict == "different"}
+    assert any(each.has_succeeded for each in outcomes.values())
 
+
+@pytest.mark.parametrize(("ranks", "programs"), [(1, 8), (3, 3)])
+def test_a_sample_of_programs_is_unchanged(ranks, programs, tmp_path):
     def has_ranks(seed):
         (tmp_path / f"drawn-{seed}").mkdir()
         with chdir(tmp_path / f"drawn-{seed}"):
             return {1, *(step.ranks for step in draw_program(seed))} == {1, ranks}
 
-    seeds = islice(filter(has_ranks, count()), programs)
-    with closing(Tree(release)) as old, closing(Tree(ROOT)) as new:
-        outcomes = {seed: compare(seed, old, new, tmp_path / str(seed)) for seed in seeds}
-    assert not {seed: each for seed, each in outcomes.items() if each.verdict == "different"}
-    assert any(each.has_succeeded for each in outcomes.values())
+    seeds = (seed for seed in count() if find_family(seed) == "commands" and has_ranks(seed))
+    check_programs(islice(seeds, programs), tmp_path)
+
+
+def test_a_loop_a_job_and_edits_after_init_are_unchanged(tmp_path):
+    check_programs([3, 6, 9], tmp_path)
 
 
 @pytest.mark.parametrize(

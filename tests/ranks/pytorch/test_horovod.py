@@ -285,6 +285,22 @@ def test_ranks_join_at_any_point_of_a_loop_with_two_optimizers(overlap):
         torch.testing.assert_close(weight.detach(), -sum(gradients) / hvd.size())
 
 
+@pytest.mark.parametrize("as_dense", [False, True])
+def test_ranks_with_sparse_gradients_join(as_dense):
+    tables = []
+    for sparse in (False, True):
+        table = torch.nn.Embedding.from_pretrained(draw(0, 9, 2), False, sparse=sparse)
+        optimizer = torch.optim.SGD(table.parameters(), 0.1)
+        optimizer = hvd.DistributedOptimizer(optimizer, sparse_as_dense=as_dense)
+        for step in range(2 * hvd.rank()):  # rank 0 has no data
+            optimizer.zero_grad()
+            table(torch.tensor([step, hvd.rank()])).square().sum().backward()
+            optimizer.step()
+        hvd.join()
+        tables.append(table.weight)
+    torch.testing.assert_close(*tables)
+
+
 def test_sparse_tensors_are_averaged():
     inputs = [x * (x > 1) * rank for rank, x in enumerate(of_all(5, 2))]  # empty on rank 0
     result = hvd.sparse_allreduce_async(inputs[hvd.rank()].to_sparse(), "s", hvd.Average)()

@@ -142,12 +142,14 @@ def test_what_a_verdict_says() -> None:
     assert GpuVerdict("gpu", (TrialResult(name="kernel adam_step", problem="lost"),)).problem
 
 
+@pytest.mark.static
 def test_all_fast_paths_of_the_sources_have_a_line() -> None:
     text = "".join(path.read_text() for path in (ROOT / "mpidl").rglob("*.py"))
     asked = re.findall(r'fast_paths(?:", \{\}\))?(?:\.get\(|\[)"(\w+)"', text)
     assert asked and set(asked) - {"NAME"} <= set(FAST_PATHS)
 
 
+@pytest.mark.static
 def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that only operations have, too."""
     fake_cupy.install()

@@ -11,6 +11,8 @@ from mpidl.cli.main import COMMANDS, load_command
 from mpidl.extras import EXTRAS
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.static
+
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("**/*.md"))]
 TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}
 FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)  # other tests run these

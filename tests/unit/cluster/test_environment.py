@@ -65,6 +65,24 @@ def test_a_job_stops_if_a_failure_leaves_another_python(line, is_expected, statu
     assert done.returncode == status and str(Path(sys.executable).parent) in done.stderr
 
 
+@pytest.mark.parametrize(
+    ("setup", "status"),
+    [
+        (["mkdir /", "SELECT"], 0),
+        (["SELECT", "mkdir /"], 0),
+        (["mkdir /; SELECT"], 0),
+        (["SELECT", "source missing/activate"], 1),
+        (["SELECT; . missing.sh; echo"], 1),
+        (["mkdir / && SELECT"], 1),
+    ],
+)
+def test_a_failure_is_harmless_if_another_command_selects_the_python(setup, status, tmp_path):
+    executable(tmp_path / "python", "#!/bin/sh\n")
+    lines = [line.replace("SELECT", f"PATH={tmp_path}:$PATH") for line in setup]
+    done = run_shell(*write_setup(lines), "check_python python /project/bin/python")
+    assert done.returncode == status
+
+
 def test_another_python_and_a_failed_activation_are_named(tmp_path):
     for name in ("python", "mpidl"):
         executable(tmp_path / name, "#!/bin/sh\n")

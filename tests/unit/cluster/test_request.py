@@ -52,6 +52,43 @@ def test_each_handler_runs_once_without_a_signal_from_outside(capfd):
     assert capfd.readouterr().out == 2 * "calls: 1\n" and not Path("signaled").exists()
 
 
+@pytest.mark.parametrize(
+    "call",
+    [
+        "os.execv(sys.executable, [sys.executable, 'inner.py'])",
+        "os.execlp('sh', 'sh', '-c', '\"$0\" inner.py; exit', sys.executable)",
+    ],
+    ids=["python", "shell"],
+)
+def test_the_warning_reaches_a_script_after_exec(call, capfd):
+    Path("inner.py").write_text(WARNED)
+    supervise(f"import os, sys; {call}")
+    assert capfd.readouterr().out == 2 * "calls: 1\n" and not Path("signaled").exists()
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "expected"),
+    [
+        ('MPIDL_WATCHDOG=900 exec "$@"', "900"),
+        ('exec env -i "$@"', "600"),
+        (f'shift; exec {shlex.quote(sys.executable)} "$@"', "600"),
+        ('case $* in *job-variable*) exit 2 ;; esac; exec env -i "$@"', "600"),
+    ],
+    ids=["sets", "clears", "replaces python", "earlier mpidl"],
+)
+def test_variables_pass_a_wrapper_unless_it_sets_them(wrapper, expected, monkeypatch, capfd):
+    monkeypatch.setenv("MPIDL_WATCHDOG", "600")
+    Path("wrapper.sh").write_text(wrapper)
+    Path("train.py").write_text(
+        "import os, sys; print(os.environ['MPIDL_WATCHDOG'], *sys.argv[1:])"
+    )
+    rank = shlex.split(RANK.replace("train.py", "-- train.py a"))
+    common = "pbs", "unknown", "job", 120, ":", ["sh", "wrapper.sh", *rank]
+    options = AllocationOptions(*common, run="run", rank_command="launch", rank_words=len(rank))
+    assert SubmittedJob(options, deque()).run() == (0, "")
+    assert capfd.readouterr().out == f"{expected} a\n"
+
+
 def test_independent_copies_do_not_train(capfd):
     code = f"{RANK} & a=$!; {RANK} & trap 'kill $a $!' TERM; wait"
     assert supervise("open('trained', 'w')", code, ranks=2, wrapper="launcher") == (1, "")

@@ -308,6 +308,7 @@ def sections(kind: type[Section] = Config) -> list[type[Section]]:
 
 
 @pytest.mark.parametrize("kind", sections(), ids=lambda kind: kind.__qualname__)
+@pytest.mark.static
 def test_every_setting_is_documented_and_needs_what_there_is(kind: type[Section]) -> None:
     if not issubclass(kind, Selection):  # its keys are names; their options are sections
         assert set(kind.keys()) <= set(documented(kind))

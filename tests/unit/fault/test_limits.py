@@ -18,6 +18,7 @@ class Clock:
         return self.now
 
 
+@pytest.mark.static
 def test_every_phase_of_a_run_is_known() -> None:
     texts = (path.read_text() for path in (ROOT / "mpidl").rglob("*.py"))
     phases = {phase for text in texts for phase in re.findall(r'phases\.enter\("(\w+)"', text)}

@@ -1,10 +1,15 @@
 """The baselines of a run equal those of NumPy and scikit-learn."""
 
+import dataclasses
+import json
+
 import numpy as np
 import pytest
 
 from mpidl.data.storage.reader import Reader
 from mpidl.modeling.baselines.ridge import PENALTIES, fit_ridge
+from mpidl.task.metrics import Metric
+from mpidl.task.regression import Regression
 from tests.support.training.outcome import (
     LEVELS,
     command,
@@ -170,3 +175,33 @@ def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
     found = scores(train(train={"global_batch": 1024})[0])
     assert sum(counts) == 256
     assert found["mean"]["rmse"] == pytest.approx(rmse(y[:3990].mean(), y[3990:]), rel=1e-3)
+
+
+def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
+    class Keeping(Metric):
+        size = 1
+
+        def __init__(self):
+            self.outputs = []
+
+        def add(self, sums, scored):
+            self.outputs.extend(scored.outputs)
+            sums += scored.count
+
+        def values(self, sums):
+            return {type(self).__name__: float(sums[0])}
+
+    class Sharing(Keeping):
+        def add(self, sums, scored):
+            shared.extend(scored.outputs)
+
+    shared = []
+    keeping = Keeping()
+    usual = Regression.make_metrics
+    monkeypatch.setattr(Regression, "make_metrics", lambda task: [*usual(task), keeping, Sharing()])
+    x = np.random.default_rng(0).normal(size=(50, 3)).astype("f4")
+    shard_arrays({"x": x, "y": x[:, 0]}, 40)
+    result, _ = train()
+    assert len(keeping.outputs) == len(shared) == 10
+    assert scores(result)["mean"]["Keeping"] == 10
+    assert json.loads(json.dumps(dataclasses.asdict(result)))["steps"] == 5

@@ -15,6 +15,7 @@ from tests.support.raising import raises
 torch = pytest.importorskip("torch")
 
 
+@pytest.mark.static
 def test_the_manual_lists_exactly_the_patches():
     page = (ROOT / "docs/reference/process.md").read_text()
     before, table = page.split("| replaced |")

@@ -33,6 +33,7 @@ def public_objects(with_torch):
             yield f"{package}.{name}", api_reference.load(package, name)
 
 
+@pytest.mark.static
 def test_every_name_of_the_interface_is_on_a_page():
     text = "".join(page.read_text() for page in api_reference.FOLDER.glob("*.md"))
     names = [name.replace(":", ".") for name in declared.places("names")]
@@ -45,6 +46,7 @@ def test_the_pages_are_up_to_date():
     assert stale == [], "run scripts/document.py"
 
 
+@pytest.mark.static
 def test_public_names_have_docstrings_and_the_most_used_have_examples():
     pytest.importorskip("torch")
     docstrings = {

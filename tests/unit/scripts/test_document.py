@@ -23,6 +23,7 @@ def document(monkeypatch: pytest.MonkeyPatch) -> Any:
     return document
 
 
+@pytest.mark.static
 def test_the_pages_are_up_to_date(document: Any) -> None:
     for page in document.PAGES:
         text = page.read_text()
@@ -36,6 +37,7 @@ def test_a_page_that_is_not_is_found(document: Any) -> None:
     assert document.update(re.sub(r"<!-- begin .*", "", text, flags=re.DOTALL)) != text
 
 
+@pytest.mark.static
 def test_every_loss_and_environment_variable_is_on_it(document: Any) -> None:
     from mpidl.environment import VARIABLES
     from mpidl.nn import LOSSES
