@@ -14,8 +14,7 @@
 | docs/architecture.md | the docstrings of the packages; their order in pyproject.toml |
 | kernels/README.md | mpidl.backend.table |
 
-The text between two markers of a page is replaced. scripts/slurm/train.sbatch is generated from the
-script of `mpidl submit`.
+The text between two markers of a page is replaced.
 """
 
 from __future__ import annotations
@@ -48,7 +47,6 @@ from mpidl.backend.table import KERNELS
 from mpidl.cli.command import describe_command
 from mpidl.cli.main import COMMANDS, load_command
 from mpidl.cluster.profile import ClusterConfig
-from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.schedulers.base import Partition
 from mpidl.compat.differences import DIFFERENCES
 from mpidl.compat.rows import Call
@@ -64,7 +62,6 @@ from mpidl.registry import Choice, Selection
 from mpidl.serving.settings import ModelSettings, SecuritySettings, ServerSettings
 from mpidl.task.metrics import is_larger_better
 from mpidl.train.observers.events import RunTotals, StepRecord
-from scripts.slurm.samples import sample_script, sample_server_script
 from tests.interface import declared
 
 ROOT = Path(__file__).parent.parent
@@ -83,7 +80,6 @@ PAGES = (
     ROOT / "docs" / "architecture.md",
     ROOT / "kernels" / "README.md",
 )
-SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
 BLOCK = re.compile(r"(<!-- begin (\w+) -->\n).*?(<!-- end \2 -->)", re.DOTALL)
 Row = tuple[str, str, str]  # key, default, meaning
 IMPLIED = {  # a run with one of these features also has the listed ones
@@ -115,8 +111,6 @@ def main() -> None:
     parser.add_argument("--check", action="store_true", help="only check that it is up to date")
     args = parser.parse_args()
     files = {page: update(page.read_text()) for page in PAGES} | api_reference.pages()
-    files[SBATCH] = sample_script(SCHEDULERS["slurm"]())
-    files[SBATCH.with_name("serve.sbatch")] = sample_server_script(SCHEDULERS["slurm"]())
     for page, text in files.items():
         if args.check and text != page.read_text():
             sys.exit(f"{page} is not up to date: run {sys.argv[0]}")

@@ -1,7 +1,4 @@
-"""Generates batch scripts.
-
-scripts/document.py also generates scripts/slurm/train.sbatch with this module.
-"""
+"""Generates batch scripts."""
 
 from __future__ import annotations
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from mpidl.cluster.sbatch import render_body
 from mpidl.cluster.schedulers import SCHEDULERS, JobRequest
 from mpidl.cluster.script import Script, render, set_arguments
 from mpidl.launch.supervisor.rule import MAX_IDLE
-from scripts.slurm.samples import sample_script, sample_server_script
 from tests.paths import ROOT
 from tests.support.cluster.batch_scripts import (
     AGAIN,
@@ -49,11 +49,12 @@ def test_scripts_are_as_stored(name: str) -> None:
     subprocess.run(["bash", "-n", str(STORED / f"{name}.sh")], check=True, timeout=10)
 
 
-def test_the_script_for_sbatch_alone_is_the_same_text() -> None:
-    made = sample_script(SCHEDULERS["slurm"]())
-    assert (ROOT / "scripts" / "slurm" / "train.sbatch").read_text() == made, "scripts/document.py"
-    made = sample_server_script(SCHEDULERS["slurm"]())
-    assert (ROOT / "scripts" / "slurm" / "serve.sbatch").read_text() == made, "scripts/document.py"
+@pytest.mark.parametrize("kind", ["train", "serve"])
+def test_the_scripts_for_sbatch_are_short_and_load_the_rest(kind) -> None:
+    text, body = (ROOT / f"scripts/slurm/{kind}.sbatch").read_text(), render_body(kind)
+    assert len(text.splitlines()) <= 50 and f"mpidl.cluster.sbatch {kind}" in text
+    assert "USR1@120\n" in text and "--notice=120\n" in body and "#SBATCH" not in body
+    subprocess.run(["bash", "-n"], input=text + body, text=True, check=True, timeout=10)
 
 
 def timed_job(name: str, folder: Path) -> Path:
