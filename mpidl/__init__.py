@@ -1,5 +1,13 @@
 """mpidl: distributed deep learning on HPC clusters over MPI.
 
+Where to start:
+
+    fit(x, y), load(path)       train a model on arrays or files, and open a run
+    init(comm)                  join the ranks of an mpi4py program
+    data.ShardWriter, Reader    write and read HDF5 shards
+    collectives.all_reduce      the ring, and other algorithms
+    nn, optim, fleet            layers, optimizers, and strategies for a custom loop
+
 The core, in the order of a job (docs/architecture.md has a tour):
 
     cluster/                    submits a batch script, and requeues the job at its time limit

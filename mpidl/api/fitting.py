@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mpidl.api.earlier import Earlier
 from mpidl.api.inputs.datasets import LazyData, place_lazily
@@ -30,7 +30,9 @@ from mpidl.api.settings import (
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
 from mpidl.checkpoint.retention import list_checkpoints
-from mpidl.comm.context import Context, init
+from mpidl.comm import losses
+from mpidl.comm.context import Context, using_ranks
+from mpidl.comm.resources import RunResources
 from mpidl.compat import provide_former_names
 from mpidl.config import Config, TrainConfig
 from mpidl.config.inputs import make_relative
@@ -55,6 +57,9 @@ from mpidl.storage import Operation, SecurityConfig, current_operation, open_cha
 from mpidl.task.spec import CUSTOM
 from mpidl.train.feed.custom_data import describe_training
 from mpidl.usercode.code import is_code
+
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
 
 
 def has_custom_step(sections: Tree, x: Any, earlier: Earlier | None) -> bool:
@@ -141,6 +146,7 @@ class FitCall:
     verbose: bool
     given: Mapping[str, Any]
     objects: Mapping[str, Any] = field(default_factory=dict)  # see `offer_objects`
+    ranks: MPITypes.Comm | Context | None = None  # None: the default ranks
 
     @property
     def folder(self) -> Path:
@@ -163,6 +169,7 @@ class FinishedRun:
     records: Records
     stopped: bool
     objects: Mapping[str, Any]
+    context: Context | None  # None: the default ranks
 
 
 @dataclass(frozen=True)
@@ -186,8 +193,7 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
     Args:
         earlier: The run to fine-tune, or None to train from scratch.
     """
-    context = init()
-    with python_errors(single_rank=context.size == 1), _operation(call, earlier, context):
+    with _ranks(call) as context, _operation(call, earlier, context):
         call = _name_collate(_expand_paths(call, context))
         with context.fail_together("looking at the output"):  # before any rank writes code
             new_files = NewFiles(call.folder) if context.is_root else None
@@ -218,14 +224,31 @@ def learn(call: FitCall, earlier: Path | None = None) -> FinishedRun:
 
 def go_on(call: FitCall, path: Path) -> FinishedRun:
     """Resume a run on its original data and in its original folder. Collective."""
-    context = init()
-    with python_errors(single_rank=context.size == 1), _operation(call, path, context):
+    with _ranks(call) as context, _operation(call, path, context):
         call = _name_collate(call)
         sections, _, context = _begin(call, context)
         tree = context.on_root(
             partial(_resume_settings, path, call, sections), f"looking into {path}", Tree
         )
         return _train(tree, StartingPoint(resume=True), context, call)
+
+
+@contextmanager
+def _ranks(call: FitCall) -> Iterator[Context]:
+    """Yield the ranks of a call, and then free the communicators that it has created."""
+    resources = RunResources()
+    with using_ranks(call.ranks) as context, python_errors(single_rank=context.size == 1):
+        is_together = context.size == 1  # freeing is collective
+        try:
+            with resources.collect():
+                yield context
+            is_together = True
+        except MpidlError as error:
+            is_together |= error.agreed
+            raise
+        finally:
+            if is_together and not losses.count():
+                resources.free()
 
 
 @contextmanager
@@ -458,7 +481,8 @@ def _train(tree: Tree, start: StartingPoint, context: Context, call: FitCall) ->
         logger.status(result.test.describe())
     if outcome.ended:  # exit, or the script would continue as if training had finished
         raise SystemExit(STOPPED)
-    return FinishedRun(folder, outcome.records, result.stopped, call.objects)
+    ranks = None if call.ranks is None else context
+    return FinishedRun(folder, outcome.records, result.stopped, call.objects, ranks)
 
 
 provide_former_names(__name__)

@@ -17,9 +17,9 @@ from mpidl.api.progress import notebook, python_errors
 from mpidl.api.saved import About, copy_run, copy_run_once, look_at, read_records, wait_for_copy
 from mpidl.api.settings import FitSettings
 from mpidl.api.training import Records
-from mpidl.comm import launcher
-from mpidl.comm.context import current, single_rank
-from mpidl.errors import ConfigError
+from mpidl.comm import launcher, mpi
+from mpidl.comm.context import Context, current, single_rank
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files.lock import check_unlocked
 from mpidl.files.paths import expand_path
 from mpidl.observe.metrics import find_final_test, name_split
@@ -31,6 +31,8 @@ from mpidl.task.metrics import describe_metrics
 
 if TYPE_CHECKING:
     from typing import Unpack
+
+    from mpi4py import MPI as MPITypes
 
     from mpidl.api.settings import FitSettings
     from mpidl.api.trained import Trained
@@ -69,6 +71,7 @@ class Run:
         self, path: Path | str, *, records: Records | None = None, stopped: bool = False
     ) -> None:
         self._objects: Mapping[str, Any] = {}  # the datasets of the `fit` call, see `offer_objects`
+        self._context: Context | None = None  # of the `comm` that was given to `fit`
         self._take(Path(path), records, stopped=stopped)
 
     def _take(self, path: Path, records: Records | None, *, stopped: bool) -> None:
@@ -232,6 +235,7 @@ class Run:
         test: Any = "auto",
         output: str | Path | None = None,
         verbose: bool = True,
+        comm: MPITypes.Comm | None = None,
         **settings: Unpack[FitSettings],
     ) -> Run:
         """Resume training, or fine-tune on new samples. Under mpirun, all ranks must call it.
@@ -247,6 +251,7 @@ class Run:
             test: The test set, as for `mpidl.fit`.
             output: Folder of the new run.
             verbose: Show progress and notes.
+            comm: The ranks that train; by default those of the previous `fit`.
             settings: Further arguments of `mpidl.fit`. Omitted settings keep their values.
 
         Returns:
@@ -257,9 +262,12 @@ class Run:
         given = {**settings, "epochs": epochs}
         continues = x is None and y is None
         objects = {k: v for k, v in self._objects.items() if continues or k == "data.collate"}
-        call = FitCall(x, y, test, None if output is None else str(output), verbose, given, objects)
+        folder = None if output is None else str(output)
+        ranks = self._context if comm is None else comm
+        call = FitCall(x, y, test, folder, verbose, given, objects, ranks)
         finished = go_on(call, self.path) if continues else learn(call, self.path)
         self._objects = finished.objects
+        self._context = finished.context
         self._take(Path(finished.folder), finished.records, stopped=finished.stopped)
         return self
 
@@ -280,7 +288,7 @@ class Run:
             ConfigError: The destination already exists.
             RunLockError: A job is training in the destination folder.
         """
-        target, context = Path(expand_path(str(path), "path")), current()
+        target, context = Path(expand_path(str(path), "path")), self._context or current()
         with python_errors(single_rank=True):
             if context is None or context.is_root:
                 check_unlocked(target)
@@ -302,7 +310,7 @@ class Run:
             The path of the plot.
         """
         folder = self.path if self.path.is_dir() else self.path.parent
-        file, context = Path(path or folder / "training.png"), current()
+        file, context = Path(path or folder / "training.png"), self._context or current()
         if context is not None and not context.is_root:
             return file
         with python_errors(single_rank=True):
@@ -352,6 +360,7 @@ def fit(
     test: Any = "auto",
     output: str | Path | None = None,
     verbose: bool = True,
+    comm: MPITypes.Comm | None = None,
     **settings: Unpack[FitSettings],
 ) -> Run:
     """Train a model. Under mpirun, all ranks must call it, and they train data-parallel.
@@ -375,6 +384,8 @@ def fit(
             is none. Defaults to the "test" split of a folder. None disables it.
         output: The run folder (default: a new folder under runs/).
         verbose: Show progress and notes.
+        comm: The ranks that train, as an mpi4py communicator; only they call `fit`. Defaults to the
+            ranks of the first `mpidl.init`, or to all ranks.
         settings: Further keyword arguments.
             validation: The validation set, in the same forms as `test`. It selects the best
             checkpoint. Defaults to the "validation" split of a folder, or to 0.2 if `test` is not
@@ -410,10 +421,11 @@ def fit(
     from mpidl.api.fitting import FitCall, learn
 
     given = {**settings, "model": model, "epochs": epochs}
-    call = FitCall(x, y, test, None if output is None else str(output), verbose, given)
+    call = FitCall(x, y, test, None if output is None else str(output), verbose, given, ranks=comm)
     finished = learn(call)
     run = Run(finished.folder, records=finished.records, stopped=finished.stopped)
     run._objects = finished.objects
+    run._context = finished.context
     return run
 
 
@@ -437,4 +449,8 @@ def load(path: Path | str) -> Run:
         ['low']
     """
     with python_errors(single_rank=True):
-        return Run(expand_path(str(path), "path"))
+        try:
+            return Run(expand_path(str(path), "path"))
+        except CheckpointError:
+            mpi.require_running()  # parallel HDF5 shuts down with MPI, so files look damaged
+            raise

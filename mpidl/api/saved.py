@@ -94,6 +94,8 @@ def look_at(path: Path) -> About:
     if steps := meta.config["train"].get("steps"):
         complete = meta.step >= steps
     settings = essential(stored_settings(meta, file))
+    if not meta.inputs:  # a custom loop has stored the default in place of its model
+        settings["model"] = {"name": "custom"}
     if (security := settings.get("security", {})).get("seal_for") and is_sealed(file):
         from mpidl.storage import update_names
 

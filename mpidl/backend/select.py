@@ -12,6 +12,7 @@ from typing import Any
 from mpidl import environment
 from mpidl.accelerator import gpus
 from mpidl.accelerator.array import TensorArray
+from mpidl.accelerator.process import current_cupy_gpu, this_process
 from mpidl.backend.ops import Ops
 from mpidl.environment import JOB_ID_VARIABLES
 from mpidl.errors import BackendError
@@ -24,6 +25,7 @@ from mpidl.extras import (
     load_extra,
 )
 from mpidl.log import logger
+from mpidl.options.unset import Unset
 
 DEVICES, DRM = Path("/dev"), Path("/sys/class/drm")
 _PCI_VENDORS = {"0x1002": "AMD", "0x8086": "Intel"}  # NVIDIA is 0x10de
@@ -455,14 +457,15 @@ def _report_cpu(choice: ChosenBackend) -> None:
 
 
 def create_ops(
-    name: str = "auto", local_rank: int = 0, threads: int = 1, *, tf32: bool = False
+    name: str = "auto", local_rank: int = Unset.GPU, threads: int = 1, *, tf32: bool = False
 ) -> Ops:
     """Create a compute backend for this process. Not collective.
 
     Args:
         name: "auto", "numpy" or "cupy". "auto" uses MPIDL_BACKEND if it is set, otherwise a GPU if
             one works, otherwise the CPU. "torch" and "torch-cpu" are for PyTorch modules.
-        local_rank: Index of the GPU, modulo the number of GPUs.
+        local_rank: Index of the GPU, modulo the number of GPUs; pass `Context.gpu`. If it is
+            omitted, CuPy's current GPU is kept.
         threads: Number of threads of the CPU kernels.
         tf32: Run float32 matmuls in TF32 on tensor cores. Ignored on a CPU.
 
@@ -480,9 +483,22 @@ def create_ops(
     """
     # Code that names "numpy" here wants host arrays, also in a job that computes on GPUs.
     speaks = local_rank == 0 and name != "numpy"
+    if local_rank is Unset.GPU:
+        local_rank = current_cupy_gpu() if name in ("auto", "cupy") else 0
     choice = choose(name, local_rank, pytorch=name.startswith("torch"))
     backend = settle(name, choice, speaks=speaks)
+    if backend == "cupy":
+        _warn_if_groups_share(local_rank)
     return build_ops(backend, local_rank, threads, tf32=tf32)
+
+
+def _warn_if_groups_share(gpu: int) -> None:
+    """Warn if `gpu` is the local rank within a communicator that lacks some of the node's ranks."""
+    if gpu == this_process.local_rank and (this_process.node_index - gpu) % count_gpus():
+        logger.warning(
+            f"GPU {gpu} may be shared with ranks outside the communicator, which local_rank does "
+            "not count\n  what to do: pass context.gpu to create_ops"
+        )
 
 
 def build_ops(backend: str, local_rank: int, threads: int, *, tf32: bool = False) -> Ops:

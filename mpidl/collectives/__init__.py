@@ -20,9 +20,11 @@ from mpidl.collectives.api import (
     send,
 )
 from mpidl.collectives.group import Group, get_group
+from mpidl.collectives.schedule import Exchange
 from mpidl.compat import provide_former_names
 
 __all__ = [
+    "Exchange",
     "Group",
     "Window",
     "all_gather",

@@ -1,5 +1,6 @@
 """Collectives, point-to-point messages and one-sided windows on flat buffers.
 
+A C-contiguous array of any shape counts as the flat array (n,) of its elements.
 Collectives work in place and choose their algorithm by default. Invalid arguments raise
 CollectiveError. Mismatched calls among ranks are detected in shared memory, in native MPI calls and
 in rooted collectives (broadcast, reduce, gather, scatter), and everywhere with MPIDL_GUARD=on. In
@@ -40,7 +41,7 @@ from mpidl.collectives.reduction import as_wire, is_half
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
 from mpidl.comm import mpi, transport
-from mpidl.comm.activity import CollectiveCall
+from mpidl.comm.activity import ANY_PEER, CollectiveCall
 from mpidl.comm.journal import signature
 from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import array_module, host_view, is_device
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
 
 
 @with_former_arguments
-def send(buffer: Any, dest: int, *, comm: MPITypes.Intracomm | Group, tag: int = 0) -> None:
+def send(buffer: Any, dest: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -> None:
     """Send an array to another rank. Returns when the buffer can be reused.
 
     Args:
@@ -61,14 +62,15 @@ def send(buffer: Any, dest: int, *, comm: MPITypes.Intracomm | Group, tag: int =
         tag: Non-negative tag, which must match the receiver's.
     """
     group = get_group(comm)
-    checks.buffer(buffer, "send", "", writable=False)
+    buffer = checks.flatten(buffer, "send", "", writable=False)
     wire_tag = _peer_tag(dest, tag, group, "send")
-    with group.during("send", buffer, f"to {dest}"), host_view(buffer, group.gpu_aware) as host:
+    call = CollectiveCall("send", buffer, f"to {dest}")
+    with group.exchanging(int(dest), call), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MAX_COUNT):
             group.comm.Send(as_wire(host[start:stop]), dest, wire_tag)
 
 
-def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int = 0) -> None:
+def recv(buffer: Any, source: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -> None:
     """Receive an array from another rank.
 
     Args:
@@ -80,9 +82,10 @@ def recv(buffer: Any, source: int, *, comm: MPITypes.Intracomm | Group, tag: int
         CollectiveError: The message size differs from the buffer size.
     """
     group = get_group(comm)
-    checks.buffer(buffer, "recv", "")
+    buffer = checks.flatten(buffer, "recv", "")
     wire_tag = _peer_tag(source, tag, group, "recv")
-    with group.during("recv", buffer, f"from {source}"), host_view(buffer, group.gpu_aware) as host:
+    call = CollectiveCall("recv", buffer, f"from {source}")
+    with group.exchanging(int(source), call), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MAX_COUNT):
             _receive(host[start:stop], source, group, wire_tag)
 
@@ -135,14 +138,17 @@ class Window:
     """
 
     def __init__(
-        self, comm: MPITypes.Intracomm, count: int, dtype: DTypeLike, *, shared: bool = False
+        self, comm: MPITypes.Comm, count: int, dtype: DTypeLike, *, shared: bool = False
     ) -> None:
-        MPI = mpi.load()
+        MPI = mpi.initialize()
         comm = unencrypted_comm(comm, "one-sided access to memory", ENCRYPTED)
         self.comm = comm
         self.dtype = np.dtype(dtype)
         allocate = MPI.Win.Allocate_shared if shared else MPI.Win.Allocate
-        self.win = allocate(count * self.dtype.itemsize, self.dtype.itemsize, MPI.INFO_NULL, comm)
+        with mpi.hiding_ucx_error(comm):
+            self.win = allocate(
+                count * self.dtype.itemsize, self.dtype.itemsize, MPI.INFO_NULL, comm
+            )
         if count:
             np.frombuffer(self.win.tomemory(), self.dtype)[...] = 0
         self.win.Lock_all()
@@ -177,11 +183,13 @@ class Window:
 
     def accumulate(self, rank: int, values: NDArray[Any], offset: int = 0) -> None:
         """Add `values` (n,) to the memory of `rank`, starting at element `offset`."""
-        MPI = mpi.load()
+        self._combine(rank, values, offset, mpi.load().SUM)
+
+    def _combine(self, rank: int, values: NDArray[Any], offset: int, op: MPITypes.Op) -> None:
         values = np.ascontiguousarray(values, self.dtype)
         for start, stop in segments((0, values.size), transport.MAX_COUNT):
             target = (offset + start, stop - start)
-            self.win.Accumulate(values[start:stop], rank, target, MPI.SUM)
+            self.win.Accumulate(values[start:stop], rank, target, op)
         self.win.Flush(rank)
 
     def fetch_and_add(self, rank: int, offset: int = 0, increment: int = 1) -> int:
@@ -201,15 +209,14 @@ class Window:
         self.fetch_and_add(rank, offset, -self.fetch(rank, offset))
 
     def replace(self, rank: int, values: NDArray[Any]) -> None:
-        """Set the memory of `rank` to `values` (n,); no other rank may access it meanwhile."""
-        current = np.empty_like(values)
-        self.get(rank, current)
-        self.accumulate(rank, values - current)
+        """Set the memory of `rank` to `values` (n,)."""
+        self._combine(rank, values, 0, mpi.load().REPLACE)
 
     def free(self) -> None:
         """Release the memory. Collective."""
         if self._open:
             self._open = False
+            mpi.cancel_hook(self.free)
             self.win.Unlock_all()
             self.win.Free()
 
@@ -219,7 +226,7 @@ try:
 except ImportError:  # built without Python.h
     _fast_all_reduce = None
 
-Ranks: TypeAlias = "MPITypes.Intracomm | Group"
+Ranks: TypeAlias = "MPITypes.Comm | Group"
 
 SHORT_GATHER = 64 << 10  # bytes below which "auto" takes bruck
 _SLOW: tuple[dict[int, int], int, bytes] = ({}, 0, b"")
@@ -237,8 +244,8 @@ def all_reduce(
     """Reduce `buffer` over all ranks in place. The result is bitwise identical on all ranks.
 
     Args:
-        buffer: C-contiguous, writable (n,) array in host or device memory, with the same length and
-            dtype on every rank. Any real or complex dtype works; float16 and bfloat16 are
+        buffer: C-contiguous, writable array of any shape in host or device memory, with the same
+            size and dtype on every rank. Any real or complex dtype works; float16 and bfloat16 are
             accumulated in float32.
         comm: An mpi4py communicator or a `Group`.
         op: "sum", "mean", "product", "min" or "max".
@@ -273,6 +280,7 @@ def all_reduce(
         and type(buffer) is ndarray
         and buffer.ndim == 1
         and _fast_all_reduce is not None
+        and not mpi.is_finalized
     ):
         codes, op_code, words = FAST.get(op, _SLOW) if type(op) is str else _SLOW
         dtype = buffer.dtype
@@ -291,11 +299,15 @@ def all_reduce(
                 if status:
                     fast.check(status)
             except (BufferError, ValueError) as error:  # not contiguous, or read-only
-                checks.buffer(buffer, "all_reduce", name)
+                checks.array(buffer, "all_reduce", name)
                 raise CollectiveError(str(error), where=name) from error
             finally:
                 group.in_progress = before
             return
+    if getattr(buffer, "ndim", 1) != 1:
+        flat = checks.flatten(buffer, "all_reduce", name)
+        all_reduce(flat, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
+        return
     _all_reduce(buffer, group, op, algorithm, exact, name)
 
 
@@ -304,7 +316,7 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
         with host_view(buffer) as host:
             all_reduce(host, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
         return
-    checks.buffer(buffer, "all_reduce", name)
+    checks.array(buffer, "all_reduce", name)
     checks.operation(op, buffer.dtype, name)
     if algorithm not in ("auto", AUTO_RING):
         checks.known(algorithm, ALL_REDUCE, name)
@@ -344,7 +356,7 @@ def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
 def scatter(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> Any:
     """Scatter the root's `buffer` (n,), one block per rank; return a view of this rank's block."""
     _run_rooted(algorithms.scatter, CollectiveCall("scatter", buffer, "sum", name), comm, root)
-    return _local_block(buffer, get_group(comm))
+    return _local_block(buffer.reshape(-1), get_group(comm))
 
 
 def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "") -> Any:
@@ -362,7 +374,7 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
     Returns:
         A view of this rank's block.
     """
-    checks.buffer(buffer, "reduce_scatter", name)
+    buffer = checks.flatten(buffer, "reduce_scatter", name)
     schedule: Algorithm = (
         algorithms.direct_reduce_scatter if is_half(buffer.dtype) else ring.reduce_scatter
     )
@@ -389,7 +401,7 @@ def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str =
             below 64 KiB and "ring" otherwise.
         name: Name of the buffer in error messages.
     """
-    checks.buffer(buffer, "all_gather", name)
+    buffer = checks.flatten(buffer, "all_gather", name)
     chosen = algorithm
     if algorithm == "auto":
         chosen = "bruck" if buffer.nbytes < SHORT_GATHER else "ring"
@@ -411,8 +423,8 @@ def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
         name: Name of the buffer in error messages.
     """
     group = get_group(comm)
-    checks.buffer(send, "all_to_all", name, writable=False)
-    checks.buffer(receive, "all_to_all", name)
+    send = checks.flatten(send, "all_to_all", name, writable=False)
+    receive = checks.flatten(receive, "all_to_all", name)
     if send.size != receive.size or send.size % group.size or send.dtype != receive.dtype:
         raise CollectiveError(
             f"cannot run all_to_all on {group.size} ranks with a send buffer of {send.size} x "
@@ -439,7 +451,7 @@ def barrier(*, comm: Ranks) -> None:
 def run_rounds(
     rounds: Iterable[Round], buffer: Any, *, comm: Ranks, what: str, name: str = ""
 ) -> None:
-    """Run custom communication rounds that copy, but never reduce, ranges of `buffer`.
+    """Run custom communication rounds (`Exchange`), which copy or add ranges of `buffer`.
 
     Args:
         rounds: This rank's rounds, consumed lazily. The next round is requested while a large
@@ -450,8 +462,8 @@ def run_rounds(
         name: Name of the buffer in error messages.
     """
     group = get_group(comm)
-    checks.buffer(buffer, what, name)
-    with group.during(what, buffer, "", name):
+    buffer = checks.flatten(buffer, what, name)
+    with group.exchanging(ANY_PEER, CollectiveCall(what, buffer, "", name)):
         execute(rounds, buffer, group, tag=tag_of_call(buffer, group))
 
 
@@ -471,8 +483,7 @@ def _run_in_place(
         by_name: Whether the caller chose the algorithm explicitly, which disables NCCL.
     """
     group = get_group(comm)
-    what, buffer, op, name = call
-    checks.buffer(buffer, what, name)
+    _, buffer, op, name = call
     checks.operation(op, buffer.dtype, name)
     rooted = root is not None
     if group.size == 1 or (not buffer.size and not rooted):
@@ -491,6 +502,7 @@ def _run_rooted(
     schedule: Callable[..., Schedule], call: CollectiveCall, comm: Ranks, root: int
 ) -> None:
     checks.peer(root, get_group(comm), call.what)
+    call = call._replace(buffer=checks.flatten(call.buffer, call.what, call.name))
     _run_in_place(_with_root(schedule, int(root)), call, comm, root=int(root))
 
 

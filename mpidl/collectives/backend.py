@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any
 
 from mpidl.accelerator.gpus import current_gpu, hardware_id
+from mpidl.accelerator.process import current_cupy_gpu
 from mpidl.backend import Ops
 from mpidl.backend.select import (
     ChosenBackend,
@@ -17,13 +18,13 @@ from mpidl.backend.select import (
     join,
     settle,
 )
-from mpidl.comm import launcher
 from mpidl.comm.context import Context
 from mpidl.log import logger
 
 # This process's GPU. After a rank failure, survivors keep their GPUs: their arrays are there, and
 # the failed rank's GPU may be faulty.
 _gpu: int | None = None
+_is_selected = False  # whether the program selects the GPUs of this node with CuPy
 _notice_once, _warn_once = cache(logger.notice), cache(logger.warning)
 
 
@@ -69,16 +70,24 @@ def announce_gpus(ops: Ops, context: Context) -> None:
 
 def take_gpu(name: str, context: Context, *, pytorch: bool = False) -> int:
     """Assign GPUs to all ranks and return the index of this rank's GPU. Collective."""
-    global _gpu
+    global _gpu, _is_selected
     gpu_count = 0 if backend_name(name) in ("numpy", "torch-cpu") else count_gpus(pytorch=pytorch)
     # GPU 0 is current in any program that has used a GPU without selecting one.
     if pytorch and (selected := current_gpu()) is not None and selected.index:
         _gpu = selected.index
-    if _gpu is None:  # spares and ranks outside the communicator may use this node's GPUs too
-        whole = context.size == launcher.size()
-        _gpu = context.local_rank if whole else (launcher.local_rank() or 0)
+    uses_cupy = gpu_count > 0 and not pytorch
+    current = current_cupy_gpu() if uses_cupy else 0
+    selects = uses_cupy and (_is_selected or current not in (0, _gpu))
+    if _gpu is None:
+        _gpu = context._node_index
     request = context.node, _gpu % max(1, gpu_count), gpu_count
-    _gpu = divide_gpus(context.allgather_object(request, tuple[int, int, int]))[context.rank]
+    requests = context.allgather_object((request, selects), tuple[tuple[int, int, int], bool])
+    # If one rank of a node has selected a GPU, a rank that is on GPU 0 has selected that.
+    if uses_cupy and any(chose and wish[0] == context.node for wish, chose in requests):
+        _is_selected = True
+        _gpu = current
+    else:
+        _gpu = divide_gpus([wish for wish, _ in requests])[context.rank]
     return _gpu
 
 

@@ -74,15 +74,14 @@ def refuse_read_only(what: str, name: str) -> NoReturn:
     )
 
 
-def buffer(value: Any, what: str, name: str, *, writable: bool = True) -> None:
-    """Raise CollectiveError unless `value` is a contiguous 1-D array that MPI can send."""
+def flatten(value: Any, what: str, name: str, *, writable: bool = True) -> Any:
+    """Return a 1-D view of `value`; raise CollectiveError unless MPI can send it without a copy."""
     array(value, what, name, writable=writable)
-    if value.ndim != 1:
-        raise CollectiveError(
-            f"{what} needs a 1-D array, got shape {value.shape}",
-            where=name,
-            remedy="pass array.reshape(-1)",
-        )
+    if value.ndim == 1:
+        return value
+    if isinstance(value, np.matrix):  # it would stay two-dimensional
+        value = np.asarray(value)
+    return value.reshape(-1)
 
 
 def operation(op: str, dtype: Any, name: str) -> None:
@@ -133,7 +132,7 @@ def wire_tag(tag: int, what: str) -> int:
     Raises:
         CollectiveError: The tag is out of range.
     """
-    MPI = mpi.load()
+    MPI = mpi.initialize()
     most = (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or LEAST_TAG_UB) - TAGS
     if not isinstance(tag, int | np.integer) or not 0 <= tag <= most:
         raise CollectiveError(

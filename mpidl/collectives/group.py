@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import cache
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -14,8 +14,8 @@ from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.gpus import sees_gpus
 from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
-from mpidl.comm import losses, mpi, objects
-from mpidl.comm.activity import Activity, CollectiveCall, DeviceQueue, watched
+from mpidl.comm import losses, mpi, objects, watchdog
+from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue, watched
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
@@ -127,12 +127,14 @@ class Group(Activity):
         checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
-        subgroups: Groups that are freed with this one.
+        cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
     def __init__(self, comm: MPITypes.Comm, *, name: str = "world") -> None:
+        mpi.initialize()
+        watchdog.watch(cast("MPITypes.Intracomm", comm))
         super().__init__(comm, name)
-        with self.during("making the group"):
+        with self.during(CREATION):
             self._connect(comm)
         self.route: Route | None = None
         self._routes: dict[str, Route] = {}  # by PyTorch's device type, or "cupy"
@@ -146,7 +148,8 @@ class Group(Activity):
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
         self.scratch = Scratch()
-        self.subgroups: list[Group] = []
+        self.cleanups: list[Callable[[], None]] = []
+        self.is_freed = False
 
     def _connect(self, comm: MPITypes.Comm) -> None:
         MPI = mpi.load()
@@ -251,9 +254,13 @@ class Group(Activity):
         """Free communicators and shared memory. Collective."""
         global _latest
         _latest = (None, None)
+        if self.is_freed or mpi.is_finalized:
+            return
+        self.is_freed = True
+        while self.cleanups:
+            self.cleanups.pop()()
         self.forget()
-        while self.subgroups:
-            self.subgroups.pop().free()
+        self.fast = None
         if self.shared is not None:
             self.shared.free()
         for route in self._routes.values():
@@ -267,7 +274,7 @@ def _kind_of(array: Any) -> str:
     return str(array.device.type) if type(array) is TensorArray else "cupy"
 
 
-def get_group(comm: MPITypes.Intracomm | Group) -> Group:
+def get_group(comm: MPITypes.Comm | Group) -> Group:
     """Return the `Group` of an mpi4py communicator. A `Group` is returned unchanged.
 
     The first call for a communicator creates its group, and is collective.
@@ -289,11 +296,13 @@ def get_group(comm: MPITypes.Intracomm | Group) -> Group:
             remedy="pass a Group or an mpi4py communicator "
             "(mpidl.comm.context.init().comm has all ranks)",
         )
+    mpi.require_running()
     if _keyval is None:
         _keyval = MPI.Comm.Create_keyval(delete_fn=lambda comm, keyval, group: group.free())
     group: Group | None = comm.Get_attr(_keyval)
     if group is None:
         group = Group(comm)
+        group.is_direct = True
         comm.Set_attr(_keyval, group)
     _latest = (comm, group)
     return group

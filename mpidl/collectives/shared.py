@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend.kernels import load_library
 from mpidl.collectives.reduction import (
@@ -96,7 +96,13 @@ def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8
     Raises:
         CollectiveError: On all ranks, if any rank cannot map the memory.
     """
-    rank, size = comm.Get_rank(), comm.Get_size()
+    size = comm.Get_size()
+    memory = _map_whole(comm, size * nbytes)
+    return [memory[index * nbytes : (index + 1) * nbytes] for index in range(size)]
+
+
+def _map_whole(comm: MPITypes.Intracomm, nbytes: int) -> NDArray[np.uint8]:
+    rank = comm.Get_rank()
     path, problem = "", 0
     if rank == 0:
         descriptor, path = tempfile.mkstemp(prefix="mpidl-", dir=FOLDER)
@@ -105,7 +111,7 @@ def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8
         path = objects.bcast(comm, path, str)
         memory = None
         try:
-            memory = _map(path, size * nbytes)
+            memory = _map(path, nbytes)
         except OSError as error:
             problem = error.errno or 1
         worst = int(objects.largest(comm, problem))
@@ -122,7 +128,22 @@ def map_together(comm: MPITypes.Intracomm, nbytes: int) -> list[NDArray[np.uint8
             remedy=remedy,
             agreed=True,
         )
-    return [memory[index * nbytes : (index + 1) * nbytes] for index in range(size)]
+    return memory
+
+
+def map_one_array(comm: MPITypes.Intracomm, count: int, dtype: DTypeLike) -> NDArray[Any]:
+    """Return (count,) zeros that all ranks of a node share. Collective.
+
+    Unlike the memory of an MPI window, it stays valid for as long as any view of it exists.
+    """
+    nbytes = count * np.dtype(dtype).itemsize
+    if not objects.smallest(comm, int(has_room(nbytes))):
+        raise CollectiveError(
+            f"the ranks of a node cannot share {nbytes:,} bytes: there is no room",
+            file=FOLDER,
+            remedy="free or enlarge this file system (Docker: --shm-size)",
+        )
+    return _map_whole(comm, max(nbytes, 1))[:nbytes].view(dtype)
 
 
 def _map(path: str, nbytes: int) -> NDArray[np.uint8]:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import Counter, deque
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -112,6 +112,10 @@ SENDS = ("Sendrecv", "Isend")  # of the rounds of our own collectives
 _created: Counter[Any] = Counter()
 _activities: weakref.WeakSet[Activity] = weakref.WeakSet()
 _lock = threading.Lock()
+# The key and the final number of collectives of the activities that were forgotten last
+retired: deque[tuple[tuple[Any, ...], int]] = deque(maxlen=64)
+CREATION = "making the group"  # the first collective of a group
+ANY_PEER = -1
 
 
 class CollectiveCall(NamedTuple):
@@ -160,11 +164,17 @@ class Activity:
         timeout: Timeout of its collectives in seconds, or None for the watchdog's timeout.
         is_lockstep: False if it also records waits for single ranks, so that `count` differs
             between healthy ranks.
+        pairwise: How many of the `count` operations have involved only some of the ranks.
+        peer: The rank that such an operation in progress waits for, or `ANY_PEER`; else None.
+        is_direct: Whether it records the collectives that a program runs on its own communicator.
     """
 
     queue: DeviceQueue | None = None
     timeout: float | None = None
     is_lockstep = True
+    pairwise = 0
+    peer: int | None = None
+    is_direct = False
 
     def __init__(self, comm: MPITypes.Comm, name: str) -> None:
         self.name = name
@@ -203,6 +213,17 @@ class Activity:
         """Return a context manager that records `call`."""
         return _Recording(self, call)
 
+    @contextmanager
+    def exchanging(self, peer: int, call: CollectiveCall) -> Iterator[None]:
+        """Record an operation with the rank `peer`, or `ANY_PEER`, that not all ranks join."""
+        self.pairwise += 1
+        self.peer = peer
+        try:
+            with _Recording(self, call):
+                yield
+        finally:
+            self.peer = None
+
     def queueing(self, call: CollectiveCall) -> _Recording:
         """Return a context manager that marks `call` as in progress until the GPU completes it."""
         return _Queueing(self, call)
@@ -211,6 +232,7 @@ class Activity:
         """Remove this communicator's record from the records that the watchdog checks."""
         with _lock:
             _activities.discard(self)
+        retired.append((self.key, self.count - self.pairwise))
 
 
 class _Recording:
@@ -224,6 +246,8 @@ class _Recording:
         self.entry: memoryview | None = None
 
     def __enter__(self) -> None:
+        if mpi.is_finalized:
+            raise mpi.finalized_error()
         activity = self.activity
         self.before = activity.in_progress
         activity.count += 1
@@ -259,8 +283,12 @@ class _Queueing(_Recording):
 def numbers_in_world(comm: MPITypes.Comm) -> list[int]:
     """Translate the ranks of `comm` to ranks in MPI.COMM_WORLD."""
     MPI = mpi.load()
-    ranks, everyone = list(range(comm.Get_size())), MPI.COMM_WORLD.Get_group()
-    return list(MPI.Group.Translate_ranks(comm.Get_group(), ranks, everyone))
+    members = comm.Get_group()
+    everyone = MPI.COMM_WORLD.Get_group()
+    numbers = list(MPI.Group.Translate_ranks(members, range(comm.Get_size()), everyone))
+    members.Free()
+    everyone.Free()
+    return numbers
 
 
 def activities() -> list[Activity]:

@@ -1,4 +1,8 @@
-"""The job context: MPI start-up, rank placement, and raising errors on all ranks together."""
+"""The job context: MPI start-up, rank placement, and raising errors on all ranks together.
+
+This module owns the communicators that mpidl takes from a program. It clones them, gives their
+ranks a watchdog, and knows which one is the default.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,14 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 import numpy as np
 
 from mpidl.accelerator.gpus import explain_invalid_index
-from mpidl.comm import binding, launcher, losses, mpi, objects
-from mpidl.comm.activity import Activity, watched
+from mpidl.accelerator.process import current_cupy_gpu, this_process
+from mpidl.comm import binding, launcher, losses, mpi, objects, watchdog
+from mpidl.comm.activity import Activity, numbers_in_world, watched
 from mpidl.comm.binding import Cores
 from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set_limit
 from mpidl.comm.nodes import handshake
@@ -168,8 +173,15 @@ def clock_offset(
 
 T = TypeVar("T")
 HEAD_START = 2.0  # seconds to wait for all ranks to exit after an error that all of them raised
-# One per process, as MPI itself: it can be initialized once, and the except hook needs to find it.
-_context: Context | None = None
+# Process-wide, as MPI itself
+_context: Context | None = None  # the default: what `init()` returns
+_first: Context | None = None  # the default that each `release` restores
+_latest: Context | None = None  # of any communicator, for the except hook
+_is_released = False  # whether the next communicator becomes the default
+_has_warned = False  # since the last `release`
+_joined: dict[
+    tuple[int, ...], Context
+] = {}  # the results of `join_ranks`, by their ranks in the job
 # Called once on rank 0 with the numbers of ranks and nodes, as soon as MPI has connected them
 start_checks: list[Callable[[int, int], None]] = []
 
@@ -182,7 +194,7 @@ class Context:
     Attributes:
         comm: A private clone of the communicator mpidl was started with.
         rank: Rank of this process in `comm`.
-        local_rank: Index of this process among the ranks on its node.
+        local_rank: Index of this process among the ranks of `comm` on its node.
         local_size: Number of ranks on this node.
         node: Index of this rank's node.
         threads: Number of BLAS and kernel threads of this rank.
@@ -210,6 +222,20 @@ class Context:
         return self.rank == 0
 
     @property
+    def gpu(self) -> int:
+        """The GPU index for `create_ops`: the one selected with CuPy, or else one per process.
+
+        Unlike `local_rank`, it also counts the node's processes outside `comm`.
+        """
+        return current_cupy_gpu() or self._node_index
+
+    @property
+    def _node_index(self) -> int:
+        if self.size == launcher.size():
+            return self.local_rank
+        return launcher.local_rank() or 0
+
+    @property
     def is_connected(self) -> bool:
         """Return whether `comm` can be used; False during the dry run of `mpidl submit`."""
         return True
@@ -230,18 +256,22 @@ class Context:
 
     def barrier(self) -> None:
         """Wait for all ranks."""
+        mpi.require_running()
         self.comm.Barrier()
 
     def bcast_object(self, value: Any, kind: type[T], root: int = 0) -> T:
         """Broadcast `value`, of type `kind`, from rank `root` and return it. Collective."""
+        mpi.require_running()
         return objects.bcast(self.comm, value, kind, root)
 
     def allgather_object(self, value: Any, kind: type[T]) -> list[T]:
         """Return every rank's `value`, of type `kind`, in rank order. Collective."""
+        mpi.require_running()
         return objects.allgather(self.comm, value, kind)
 
     def join_arrays(self, arrays: dict[str, NDArray[Any]]) -> None:
         """Replace each 1-D array in `arrays` by its concatenation over all ranks. Collective."""
+        mpi.require_running()
         objects.join_arrays(self.comm, arrays)
 
     def raise_on_all(self, error: Exception | None, activity: str) -> None:
@@ -255,6 +285,7 @@ class Context:
         """
         if isinstance(error, MissedCollectiveError):  # uncaught, it aborts the job
             raise error
+        mpi.require_running()
         first = objects.smallest(self.comm, self.size if error is None else self.rank)
         if first == self.size:
             return
@@ -309,8 +340,9 @@ class Context:
         """Abort the whole job immediately. Use it for errors that cannot be raised on all ranks."""
         sys.stdout.flush()
         sys.stderr.flush()
-        losses.exit_if_ranks_lost(status)
-        self.comm.Abort(status)
+        if not mpi.is_finalized:
+            losses.exit_if_ranks_lost(status)
+            self.comm.Abort(status)
         os._exit(status)
 
 
@@ -328,7 +360,7 @@ def current() -> Context | None:
 
 
 def init(
-    comm: MPITypes.Intracomm | None = None,
+    comm: MPITypes.Comm | None = None,
     *,
     timeout: float | None = None,
     patience: float | None = None,
@@ -337,7 +369,10 @@ def init(
 
     The cores of each node are partitioned among its ranks, and the BLAS thread count is set to
     match. All nodes must have the same versions of mpidl and PyTorch, and of the program's loaded
-    modules. Later calls without `comm` return the same context without communicating.
+    modules. Later calls without `comm` return the first context without communicating.
+
+    From now on, a collective ends the job if it waits for a rank whose program has ended. The
+    program may call `MPI.Finalize` itself.
 
     Args:
         comm: Communicator to use instead of COMM_WORLD, to run on a subset of ranks. It is cloned.
@@ -355,11 +390,104 @@ def init(
         >>> context.rank, context.size
         (0, 1)
     """
-    global _context
-    hold_environment()
     if _context is not None and comm is None:
+        _warn_if_kept(_context)
         return _context
-    context = _make_context(comm, patience if timeout is None else timeout)
+    return _offer_default(_open_context(comm, patience if timeout is None else timeout))
+
+
+def join_ranks(
+    comm: MPITypes.Comm | None, timeout: float | None = None, *, is_world: bool = False
+) -> Context:
+    """Do as `init`, but share one context among all calls for the same ranks. Collective.
+
+    Args:
+        is_world: The ranks become the world group, and thus the default after a shutdown.
+    """
+    global _is_released
+    mpi.require_running()
+    if comm is not None:
+        return _offer_default(_find_context(comm, timeout), is_world=is_world)
+    context = init(timeout=timeout)
+    if is_world:
+        _is_released = False
+    return context
+
+
+@contextmanager
+def using_ranks(ranks: MPITypes.Comm | Context | None) -> Iterator[Context]:
+    """Make `ranks` the default within a `with` block, and yield their context. Collective."""
+    global _context
+    mpi.require_running()
+    if ranks is None:
+        yield init()
+        return
+    before = _context
+    _context = ranks if isinstance(ranks, Context) else _find_context(ranks, None)
+    try:
+        yield _context
+    finally:
+        _context = before
+
+
+def release_default() -> None:
+    """Let the next `init(comm)` set the default context. Until then it is the first one."""
+    global _context, _is_released, _has_warned
+    if _first is not None:
+        _context = _first
+        _publish_place(_first)
+    _is_released = True
+    _has_warned = False
+
+
+def _offer_default(context: Context, *, is_world: bool = False) -> Context:
+    global _context, _first, _is_released
+    # A default of all ranks stays if the program only makes a further context for some of them.
+    is_partial = _context is not None and _context.size < mpi.load().COMM_WORLD.Get_size()
+    if _context is None or (_is_released and (is_world or is_partial)):
+        _context = context
+        _first = _first or context
+        _is_released = False
+        _publish_place(context)
+    return context
+
+
+def _publish_place(context: Context) -> None:
+    this_process.rank = context.rank
+    this_process.local_rank = context.local_rank
+    this_process.node_index = context._node_index
+
+
+def _warn_if_kept(context: Context) -> None:
+    global _has_warned
+    if not _is_released or _has_warned or context is not _first or mpi.is_finalized:
+        return
+    _has_warned = True
+    size = mpi.load().COMM_WORLD.Get_size()
+    if context.size < size and context.is_root:
+        logger.warning(
+            f"init() after shutdown() keeps the first communicator, with {context.size} of the "
+            f"job's {size} ranks\n  what to do: to use all ranks, call init(MPI.COMM_WORLD)"
+        )
+
+
+def _find_context(comm: MPITypes.Comm, timeout: float | None) -> Context:
+    """Return the shared context of the ranks of `comm`, so that a loop cannot use up MPI's."""
+    limit = set_limit(timeout)
+    MPI = mpi.initialize(limit)
+    comm = _check_usable(comm)
+    world = tuple(numbers_in_world(comm))
+    if world in _joined and MPI.UNDEFINED not in world:
+        barrier_at_start(comm, limit)
+    else:
+        _joined[world] = _open_context(comm, timeout)
+    return _joined[world]
+
+
+def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
+    global _latest
+    hold_environment()
+    context = _make_context(comm, timeout)
     if CHANNEL.value != CHANNEL.default:
         # enable encryption before any job data is sent
         context = CHANNELS["tls-like"].from_environment().open(context)
@@ -368,13 +496,13 @@ def init(
     handshake.agree_on_software(context)
     if context.is_root and (problem := context.cores.problem()):
         logger.notice(str(problem))
-    is_first_and_single = _context is None and mpi.load().COMM_WORLD.Get_size() == 1
+    is_first_and_single = _latest is None and mpi.load().COMM_WORLD.Get_size() == 1
     if is_first_and_single and (warning := launcher.missing_launcher_warning()):
         logger.warning(warning, framed=True)
-    if _context is None or comm is None:
-        _context = context
-        if mpi.load().COMM_WORLD.Get_size() > 1:
-            sys.excepthook = _abort_job
+    watchdog.watch(context.comm, encrypt=True)
+    if _latest is None and mpi.load().COMM_WORLD.Get_size() > 1:
+        sys.excepthook = _abort_job
+    _latest = context
     return context
 
 
@@ -384,8 +512,9 @@ def single_rank() -> Context:
     Unlike `init(COMM_SELF)`, this function does not set the job's context and does not bind the
     process to cores. A later `init` therefore still sees all ranks and all their cores.
     """
-    if _context is not None:
-        return _context.alone()
+    mpi.require_running()
+    if (context := _context or _latest) is not None:
+        return context.alone()
     hold_environment()
     MPI = mpi.initialize(set_limit(None))
     cores, threads = binding.bind(0, [binding.allowed_cores()], pin=False)
@@ -409,8 +538,9 @@ def renew(comm: MPITypes.Intracomm) -> Context:
     Args:
         comm: Communicator of the surviving ranks. It is cloned.
     """
-    global _context
-    _context = _make_context(comm)
+    global _context, _first
+    _joined.clear()
+    _context = _first = _make_context(comm)
     return _context
 
 
@@ -423,19 +553,21 @@ def protect(context: Context, comm: Any, channel: str) -> Context:
         comm: Encrypted communicator of the same ranks.
         channel: Which messages are encrypted: "nodes" or "all".
     """
-    global _context
+    global _context, _first
     protected = replace(context, comm=comm, channel=channel)
     if _context is context:
         _context = protected
+        watchdog.watch(comm, encrypt=True)
+    if _first is context:
+        _first = protected
     return protected
 
 
-def _make_context(comm: MPITypes.Intracomm | None, timeout: float | None = None) -> Context:
+def _make_context(comm: MPITypes.Comm | None, timeout: float | None = None) -> Context:
     limit = set_limit(timeout)
     MPI = mpi.initialize(limit)
     launcher.check(MPI.COMM_WORLD.Get_size(), MPI.Get_library_version())
-    given = MPI.COMM_WORLD if comm is None else comm
-    _check_usable(given)
+    given = _check_usable(MPI.COMM_WORLD if comm is None else comm)
     barrier_at_start(given, limit)
     job_comm = given.Clone()
     job_comm = watched(job_comm, Activity(job_comm, "job"))
@@ -464,11 +596,11 @@ def _make_context(comm: MPITypes.Intracomm | None, timeout: float | None = None)
     return context
 
 
-def _check_usable(comm: Any) -> None:
-    """Raise ConfigError unless `comm` is an intracommunicator that contains this rank."""
+def _check_usable(comm: object) -> MPITypes.Intracomm:
+    """Return `comm`; raise ConfigError unless it is an intracommunicator with this rank."""
     MPI = mpi.load()
     if isinstance(comm, MPI.Intracomm) and comm != MPI.COMM_NULL:
-        return
+        return cast("MPITypes.Intracomm", comm)
     none = isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL
     raise ConfigError(
         "this rank is not in the communicator" if none else f"{comm!r} is not an MPI communicator",
@@ -499,16 +631,17 @@ def _abort_job(
 
     If all ranks raise the same error, they finalize MPI instead, which keeps the launcher quiet.
     """
-    if _context is not None and isinstance(sys.stderr, io.StringIO):
+    context = _context or _latest
+    if context is not None and isinstance(sys.stderr, io.StringIO):
         # The hook of torch.distributed buffers stderr until this one returns, which it never does.
         sys.stderr = sys.__stderr__ or sys.stderr
-    agreed = isinstance(error, MpidlError) and error.agreed
-    prints = not agreed or _context is None or _context.is_root  # print a shared error once
+    agreed = isinstance(error, MpidlError) and error.agreed and not mpi.is_finalized
+    prints = not agreed or context is None or context.is_root  # print a shared error once
     if prints:
         print_traceback(error)
     if explained := explain_invalid_index(error):
         print_traceback(explained)
-    if _context is None:
+    if context is None or mpi.is_finalized:
         return
     sys.stdout.flush()
     sys.stderr.flush()
@@ -518,7 +651,7 @@ def _abort_job(
         os._exit(1)  # like `abort`, skip the program's exit handlers
     if not prints:  # rank 0 may have caught it
         print_traceback(error)
-    _context.abort(1)
+    context.abort(1)
 
 
 def together(context: Context | None, activity: str) -> AbstractContextManager[None]:

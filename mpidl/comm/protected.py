@@ -32,6 +32,10 @@ class Protected:
 
     shares_memory: bool = False
 
+    def start_plain_barrier(self) -> MPITypes.Request:
+        """Start a barrier that is not authenticated."""
+        raise NotImplementedError
+
 
 def is_protected(comm: Any) -> bool:
     return isinstance(comm, Protected)
@@ -56,6 +60,13 @@ def unencrypted_comm(comm: Any, what: str, remedy: str) -> MPITypes.Intracomm:
         )
     plain: MPITypes.Intracomm = comm
     return plain
+
+
+def start_barrier(comm: MPITypes.Intracomm | Protected) -> MPITypes.Request:
+    """Start a nonblocking barrier. It is never authenticated, so it must not guard any data."""
+    if isinstance(comm, Protected):
+        return comm.start_plain_barrier()
+    return comm.Ibarrier()
 
 
 def clone(comm: Any) -> Any:

@@ -54,17 +54,22 @@ class CommunicationThread:
         self._pending += 1
         self._jobs.put(job)
 
-    def drain(self) -> None:
-        """Wait until all submitted jobs are done; raise the first error among them."""
+    def wait(self) -> None:
+        """Wait until all submitted jobs are done."""
         while self._pending:  # counted one by one: Ctrl-C can interrupt the wait
             self._done.acquire()
             self._pending -= 1
+
+    def drain(self) -> None:
+        """Wait until all submitted jobs are done; raise the first error among them."""
+        self.wait()
         if self._error is not None:
             error, self._error = self._error, None
             raise error
 
     def close(self) -> None:
         """End the thread after the jobs that are queued."""
+        mpi.cancel_hook(self.close)
         if self._thread.is_alive():
             self._jobs.put(None)
             self._thread.join(timeout=5)

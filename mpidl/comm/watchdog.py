@@ -1,8 +1,11 @@
 """A watchdog that reports the ranks missing from a stalled collective, and aborts the job.
 
-One thread per process monitors the collectives in progress. When a collective exceeds the timeout,
-one waiting rank asks all other ranks of the group for their state. A busy rank replies with its
-stack; a stopped or dead rank does not reply.
+A thread monitors the collectives in progress among a set of ranks. When a collective exceeds the
+timeout, one waiting rank asks all other ranks of the group for their state. A busy rank replies
+with its stack; a stopped or dead rank does not reply.
+
+A rank whose program has ended keeps replying until all have ended. Waiting ranks then check whether
+they wait for that rank, even if there is no timeout.
 
 To keep the number of messages linear in the number of ranks, a rank must first get a lease (a
 temporary permission to ask) from a coordinator. The coordinator is rank 0, or another rank if rank
@@ -28,9 +31,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mpidl.comm import losses, mpi, objects, phases
-from mpidl.comm.activity import Activity, CollectiveCall, activities, numbers_in_world
+from mpidl.comm.activity import (
+    ANY_PEER,
+    CREATION,
+    Activity,
+    CollectiveCall,
+    activities,
+    numbers_in_world,
+    retired,
+)
 from mpidl.comm.journal import reports
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
+from mpidl.comm.protected import clone, is_protected, start_barrier
 from mpidl.environment import WATCHDOG
 from mpidl.errors import LOST
 from mpidl.log import logger
@@ -40,14 +52,17 @@ if TYPE_CHECKING:
 
 HEAD_START = 5.0  # the coordinator keeps a lease if its own timeout expires within these seconds
 ENDED = "its program has ended"
-LEFT = 5.0  # seconds between a finished rank's checks for ranks that still wait for it
+LEFT = 5.0  # seconds between checks whether a collective waits for a rank that has ended
 PAUSE = 0.01  # seconds between two polls for a reply
 HELPER_POLL = 0.25  # seconds between two checks of a helper process
 LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
 NAMED = 20  # maximum number of ranks listed in a report
-ASK, ANSWER, END, REQUEST, GRANT, PROGRESS = range(11, 17)  # message tags
-Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether the requester has finished
-_watchdog: Watchdog | None = None  # one thread watches all groups of a process
+ASK, ANSWER, END, REQUEST, GRANT, PROGRESS, GONE = range(11, 18)  # message tags
+Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether it concerns ended ranks
+# Usually one. There are more if this rank's communicators overlap without containing each other.
+_watchdogs: list[Watchdog] = []
+_limit: Callable[[], float] | None = None  # the timeout, once `start` has set one
+_tick = 1.0  # seconds between checks
 _helper_limit: Callable[[], float] | None = None  # of the latest `start`, even on a single rank
 _awaited_helpers: list[Callable[[], str]] = []  # describe the processes that this rank waits for
 
@@ -59,11 +74,15 @@ class RankActivity(NamedTuple):
         begun: Number of collectives that the rank has started.
         call: Description of the collective in progress, or "".
         stack: Top of its stack, or `ENDED`; "" if the rank has arrived at the collective.
+        collectives: How many of the `begun` operations involve all ranks; -1 if it is not known.
+        peer: See `Activity.peer`.
     """
 
     begun: int
     call: str
     stack: str
+    collectives: int = -1
+    peer: int | None = None
 
 
 # The tag and the type of the reply to a query and to a request
@@ -73,13 +92,63 @@ _REPLIES: dict[int, tuple[int, Any]] = {
 }
 
 
+def watch(comm: MPITypes.Intracomm, *, encrypt: bool = False) -> None:
+    """Report ranks of `comm` that end while others wait for them, without setting a timeout.
+
+    Collective, unless a watchdog already covers these ranks.
+
+    Args:
+        encrypt: If `comm` is encrypted, replace a watchdog whose messages are not.
+    """
+    # With fault tolerance, only the training ranks have a watchdog, which `start` creates.
+    if comm.Get_size() > 1 and not losses.reported():
+        world = numbers_in_world(comm)
+        if mpi.load().UNDEFINED not in world:  # spawned processes may outlive each other
+            _cover(comm, set(world), encrypt=encrypt)
+
+
+def _cover(comm: MPITypes.Intracomm, world: set[int], *, encrypt: bool) -> None:
+    """Start a watchdog for `comm`, whose ranks in the job are `world`, unless one covers them.
+
+    All these ranks decide alike, because a watchdog that covers them runs on each of them.
+    """
+    must_encrypt = encrypt and is_protected(comm)
+    for thread in _watchdogs:
+        if thread.world >= world and (is_protected(thread.comm) or not must_encrypt):
+            return
+    new = Watchdog(clone(comm))
+    for thread in list(_watchdogs):
+        if thread.world <= world:
+            thread.stop()
+            _watchdogs.remove(thread)
+    _watchdogs.append(new)
+    # Last, because other hooks may wait for ranks.
+    mpi.cancel_hook(_leave)
+    mpi.before_finalize(_leave, last=True)
+    new.start()
+
+
+def _leave() -> None:
+    """At exit, keep replying to queries until all watched ranks are ready to finalize MPI."""
+    MPI = mpi.load()
+    try:
+        barriers = [start_barrier(thread.comm) for thread in _watchdogs if thread.waits_at_exit]
+        while not MPI.Request.Testall(barriers):
+            time.sleep(0.001)
+    except MPI.Exception as error:
+        if not losses.is_loss(error):
+            raise
+    finally:
+        stop()
+
+
 def start(
     comm: MPITypes.Intracomm,
     limit: float | None = None,
     learned: Callable[[], float] | None = None,
     least: Callable[[], float] = lambda: 0.0,
 ) -> None:
-    """Start the watchdog thread, once per process. Collective.
+    """Watch the ranks of `comm`, and set the timeout unless they all have one. Collective.
 
     Args:
         comm: Communicator of all ranks. It is cloned.
@@ -88,7 +157,7 @@ def start(
             MPIDL_WATCHDOG is set.
         least: Function that returns the current lower bound on the timeout.
     """
-    global _watchdog, _helper_limit
+    global _limit, _tick, _helper_limit
     if limit is not None or WATCHDOG.value:
         learned = None
     fixed = set_limit(limit)
@@ -101,27 +170,24 @@ def start(
     _helper_limit = learned if learned is not None else lambda: fixed
     if fixed == 0 or comm.Get_size() == 1:
         return
-    with ends_process(allowed()) if _watchdog is None else nullcontext():
-        if not objects.largest(comm, _watchdog is None):
-            return
-    stop()  # some ranks may already have a watchdog for a smaller communicator
-    with ends_process(allowed()):
-        _watchdog = Watchdog(comm.Clone(), fixed, allowed)
-    mpi.before_finalize(_watchdog.leave)
-    _watchdog.start()
+    with ends_process(allowed()) if _limit is None else nullcontext():
+        if objects.largest(comm, _limit is None):
+            _limit = allowed
+            _tick = min(1.0, fixed / 10)
+    _cover(comm, set(numbers_in_world(comm)), encrypt=True)
 
 
 def stop() -> None:
     """Stop the watchdog, so that it can be restarted with different ranks."""
-    global _watchdog
-    if _watchdog is not None:
-        _watchdog.stop()
-        _watchdog = None
+    global _limit
+    while _watchdogs:
+        _watchdogs.pop().stop()
+    _limit = None
 
 
 def patience() -> float:
     """Return the current timeout in seconds."""
-    return DEFAULT_LIMIT if _watchdog is None else _watchdog.limit()
+    return DEFAULT_LIMIT if _limit is None else _limit()
 
 
 @contextmanager
@@ -130,10 +196,10 @@ def bounded() -> Iterator[None]:
 
     Use it around MPI calls that hold the GIL and would therefore block the watchdog thread.
     """
-    if _watchdog is None:
+    if _limit is None:
         yield
         return
-    with ends_process(2 * _watchdog.limit()):
+    with ends_process(2 * _limit()):
         yield
 
 
@@ -199,6 +265,38 @@ def _format_missing(missing: dict[int, str]) -> list[str]:
     return [*islice(missing.values(), NAMED), *[f"and {rest} more ranks"] * (rest > 0)]
 
 
+def find_abandoned(states: dict[int, RankActivity], size: int) -> Iterator[tuple[int, int]]:
+    """Yield (waiting rank, ended rank) for each operation that cannot complete.
+
+    A rank may well end after its part of a gather, or while two others exchange messages.
+
+    Args:
+        states: The ranks of a group of `size` that have replied.
+    """
+    ended = {rank: state for rank, state in states.items() if state.stack == ENDED}
+    if not ended:
+        return
+    first = min(ended, key=lambda rank: (ended[rank].collectives, rank))
+    done = ended[first]
+    is_stuck = sum(rank in ended or bool(state.call) for rank, state in states.items()) == size
+    for rank, state in states.items():
+        if not state.call or rank == first:
+            continue
+        if state.peer is None:
+            if done.collectives < 0:
+                is_abandoned = state.call == CREATION
+            elif state.collectives == done.collectives:
+                is_abandoned = done.call not in ("", state.call)
+            else:
+                is_abandoned = state.collectives > done.collectives
+            if is_abandoned:
+                yield rank, first
+        elif state.peer in ended:
+            yield rank, state.peer
+        elif state.peer == ANY_PEER and is_stuck:
+            yield rank, first
+
+
 class Watchdog(threading.Thread):
     """A thread that detects stalled collectives; it checks at least once a second.
 
@@ -208,15 +306,12 @@ class Watchdog(threading.Thread):
     was suspended or busy with messages does not count against other ranks.
     """
 
-    def __init__(
-        self, comm: MPITypes.Intracomm, limit: float, allowed: Callable[[], float]
-    ) -> None:
+    def __init__(self, comm: MPITypes.Intracomm) -> None:
         super().__init__(name="mpidl-watchdog", daemon=True)
         self.comm = comm
-        self.limit = allowed
-        self.tick = min(1.0, limit / 10)
         self.rank = comm.Get_rank()
         self._ranks = {world: rank for rank, world in enumerate(numbers_in_world(comm))}
+        self.world = set(self._ranks)
         self.main = threading.main_thread().ident
         self._stopped = threading.Event()
         self._since: dict[bytes, tuple[int, float]] = {}  # group -> its collective, and since when
@@ -225,13 +320,20 @@ class Watchdog(threading.Thread):
         self._query = 0  # number of the latest query or request; replies repeat it
         MPI = mpi.load()
         self.may_talk = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
-        self._asked = math.inf  # when others were last asked who waits for this rank, at its end
-        self._waiting: dict[Any, int] = {}  # (group, rank) -> the collective in which it waited
+        self._ended_at = math.inf  # when this rank's program ended
+        self._has_announced = False  # that its program has ended
+        self._knows_of_end = False  # of any rank's program
+        self._checked: dict[bytes, float] = {}  # group -> when it was checked for ended ranks
+        self._suspects: dict[bytes, set[tuple[int, ...]]] = {}  # group -> result of that check
         self._elapsed, self._last_reading = 0.0, time.monotonic()
         self._leases: dict[Topic, tuple[int, float]] = {}  # as coordinator: holder and expiry
         self._retry: dict[Topic, float] = {}  # earliest time of the next request after a denial
         self._progress = phases.progress()  # the count that was last sent to the coordinator
         self._progress_sent = self._progress_heard = -math.inf
+
+    def limit(self) -> float:
+        """Return the timeout in seconds."""
+        return math.inf if _limit is None else _limit()
 
     def _clock(self) -> float:
         """Return the seconds for which this thread has run, excluding long suspensions."""
@@ -242,7 +344,7 @@ class Watchdog(threading.Thread):
     @property
     def _reply_seconds(self) -> float:
         """Idle time after which a rank that has not replied counts as unresponsive."""
-        return max(2.0, 3 * self.tick)
+        return max(2.0, 3 * _tick)
 
     def run(self) -> None:
         """Monitor collectives until `stop` is called. An internal error aborts the job."""
@@ -278,63 +380,75 @@ class Watchdog(threading.Thread):
             self._abort()
 
     def _poll(self) -> None:
-        while not self._stopped.wait(self.tick):
+        while not self._stopped.wait(_tick):
             if self.may_talk:
                 self._sends = [send for send in self._sends if not send[0].Test()]
                 self._send_progress()
                 self._answer()
-            if mpi.is_ending() and self.may_talk:
-                self._check_abandoned()
+                self._announce_end()
             for group in activities():
                 count, call = group.awaited()
+                if call is not None and not self._is_responsible(group):
+                    continue
                 if self._stalled(group, count, call) and self._acquire(group, is_ending=False):
                     self._report(group, count, str(call))
+                elif self._knows_of_end:
+                    self._check_abandoned(group)
+
+    def _is_responsible(self, group: Activity) -> bool:
+        """Return whether this is the newest watchdog that covers the group, or none does."""
+        covering = [thread for thread in _watchdogs if thread.world.issuperset(group.world)]
+        return not covering or covering[-1] is self
 
     def stop(self) -> None:
         self._stopped.set()
         self.join()
 
-    def leave(self) -> None:
-        """At exit, keep replying to queries until all ranks are ready to finalize MPI."""
+    @property
+    def waits_at_exit(self) -> bool:
+        """Whether all its ranks are certain to join the barrier of `_leave`."""
         MPI = mpi.load()
-        everyone = self.comm.Get_size() == MPI.COMM_WORLD.Get_size()  # others may watch anew
-        if not self._stopped.is_set() and self.may_talk and everyone and not MPI.Is_finalized():
-            try:
-                mpi.barrier_at_exit()
-            except MPI.Exception as error:
-                if not losses.is_loss(error):
-                    raise
-        self.stop()
+        if losses.reported() and len(self.world) < MPI.COMM_WORLD.Get_size():
+            return False  # the survivors of a failure watch anew
+        return self.may_talk and not self._stopped.is_set() and MPI.UNDEFINED not in self.world
 
-    def _check_abandoned(self) -> None:
-        """Abort the job if some ranks wait in a collective for a rank whose program has ended.
+    def _announce_end(self) -> None:
+        """Tell the others, through rank 0, if this rank's program has ended well before theirs."""
+        if mpi.is_ending() and not (self._has_announced or self._knows_of_end):
+            self._ended_at = min(self._ended_at, self._clock())
+            if self._clock() - self._ended_at > LEFT / 2:
+                self._has_announced = True
+                self._send(None, 0, GONE)
 
-        The wait must be seen in two consecutive checks.
+    def _check_abandoned(self, group: Activity) -> None:
+        """Abort the job if ranks of the group wait for a rank whose program has ended.
+
+        Two consecutive checks must agree, because that rank may still complete queued operations.
         """
         now = self._clock()
-        self._asked = min(self._asked, now)
-        if now - self._asked < LEFT:
+        group_id = _group_id(group.key)
+        _, since = self._since.get(group_id, (0, now))
+        if now - max(since, self._checked.get(group_id, since)) < LEFT:
             return
-        self._asked, before, self._waiting = now, self._waiting, {}
-        for group in activities():
-            if not self._acquire(group, is_ending=True):
-                continue
-            states = self._ask(group, -1) | {group.rank: self._state(group, -1)}
-            count, call, finished = min(
-                (state.begun, state.call, rank)
-                for rank, state in states.items()
-                if state.stack == ENDED and state.begun >= 0
-            )
-            for rank, state in states.items():
-                ahead = state.begun > count or (state.begun == count and state.call != call)
-                if state.call and ahead:
-                    self._waiting[group.key, rank] = state.begun
-                    if before.get((group.key, rank)) == state.begun:
-                        self._report_abandoned(group, finished, rank, state.call)
+        self._checked[group_id] = now
+        if not self._acquire(group, is_ending=True):
+            return
+        states = self._ask(group, -1) | {group.rank: self._state(group_id, -1)}
+        suspects: set[tuple[int, ...]] = {
+            (rank, ended, states[rank].begun, states[ended].begun)
+            for rank, ended in find_abandoned(states, group.size)
+        }
+        if confirmed := suspects & self._suspects.get(group_id, set()):
+            rank, ended, *_ = min(confirmed)
+            self._report_abandoned(group, ended, rank, states[rank].call)
+        self._suspects[group_id] = suspects
 
     def _report_abandoned(self, group: Activity, finished: int, rank: int, call: str) -> None:
+        who = f"rank {finished}"
+        if group.world[finished] != finished:
+            who += f" (rank {group.world[finished]} of the job)"
         text = (
-            f"the program of rank {finished} has ended, and rank {rank} waits for it in {call}\n"
+            f"the program of {who} has ended, and rank {rank} waits for it in {call}\n"
             "  what to do: run the same steps on all ranks, and base the decision to stop on a "
             "value that all ranks share, such as the mean of a loss (mpidl.distributed.all_reduce)"
         )
@@ -343,7 +457,13 @@ class Watchdog(threading.Thread):
         self._abort()
 
     def _timeout(self, group: Activity | None) -> float:
-        return (group.timeout if group is not None else None) or self.limit()
+        if group is None:
+            return self.limit()
+        if _limit is not None:
+            return group.timeout or self.limit()
+        if group.is_direct and WATCHDOG.value and _helper_limit is None:
+            return set_limit(None) or math.inf
+        return self.limit()
 
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
         now, group_id = self._clock(), _group_id(group.key)
@@ -356,12 +476,13 @@ class Watchdog(threading.Thread):
             return False
         return now - before[1] > self._timeout(group)
 
-    def _state(self, group: Activity | None, wanted: int) -> RankActivity:
+    def _state(self, group_id: bytes, wanted: int) -> RankActivity:
         """Return this rank's state; include its stack if it has not reached collective `wanted`."""
+        group = _find_group(group_id)
         count, call = group.awaited() if group is not None else (-1, None)
         stack = ENDED if mpi.is_ending() else ""
         frame = sys._current_frames().get(self.main or 0)
-        if not stack and frame is not None and (call is None or count < wanted):
+        if wanted >= 0 and not stack and frame is not None and (call is None or count < wanted):
             # `extract_stack` would look up each source file, on a file system that may hang
             stack = " < ".join(
                 f"{entry.f_code.co_name} ({entry.f_code.co_filename}:{line})"
@@ -369,7 +490,11 @@ class Watchdog(threading.Thread):
             )
             for describe in _awaited_helpers[:1]:
                 stack = f"a wait for {describe()}"
-        return RankActivity(count, str(call or ""), stack)
+        if group is None:
+            final = (total for key, total in list(retired) if _group_id(key) == group_id)
+            return RankActivity(count, "", stack, next(final, -1))
+        peer = group.peer if group.is_lockstep else ANY_PEER
+        return RankActivity(count, str(call or ""), stack, count - group.pairwise, peer)
 
     # --- messages ---
     def _send(self, value: Any, rank: int, tag: int) -> None:
@@ -389,10 +514,15 @@ class Watchdog(threading.Thread):
         """Handle the messages of other watchdogs."""
         for _ in self._receive(PROGRESS, None):
             self._progress_heard = self._clock()
+        for _ in self._receive(GONE, None):
+            if self.rank == 0 and not self._knows_of_end:
+                for rank in range(1, self.comm.Get_size()):
+                    self._send(None, rank, GONE)
+            self._knows_of_end = True
         for source, (query, topic) in self._receive(REQUEST, tuple[int, Topic]):
             self._send((query, self._grant(topic, source)), source, GRANT)
         for source, (query, group_id, count) in self._receive(ASK, tuple[int, bytes, int]):
-            state = self._state(_find_group(group_id), count)
+            state = self._state(group_id, count)
             # The callbacks write files. A waiting rank replies first, so that a slow file system
             # cannot make it look dead. A late rank writes first, before the job is aborted.
             if count >= 0 and state.stack:
@@ -444,6 +574,8 @@ class Watchdog(threading.Thread):
     # --- leases ---
     def _send_progress(self) -> None:
         """Tell rank 0 that this rank is making progress in a long task, to delay the timeout."""
+        if self.limit() == math.inf:
+            return
         count, now = phases.progress(), self._clock()
         if count != self._progress and now - self._progress_sent > min(self.limit() / 4, 30.0):
             self._progress, self._progress_sent = count, now
@@ -509,7 +641,7 @@ class Watchdog(threading.Thread):
     def _missing(self, group: Activity, answers: dict[int, RankActivity]) -> dict[int, str]:
         """Return {rank: description of its state} for ranks that are not in the collective."""
         missing = {}
-        count, call, _ = answers[group.rank]
+        count, call, *_ = answers[group.rank]
         for rank in range(group.size):
             state = answers.get(rank)
             if state is None:

@@ -1,13 +1,21 @@
 """Imports, writes, reads, samples and loads sharded datasets."""
 
+from typing import TYPE_CHECKING
+
 from mpidl.compat import with_former_names
 from mpidl.data.loading.loader import Batch, Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, Shard
 from mpidl.data.storage.reader import Reader
+from mpidl.registry import export_lazily
 
-__all__ = ["Batch", "Field", "LaneSampler", "Loader", "Manifest", "Reader", "Shard"]
+if TYPE_CHECKING:
+    from mpidl.data.prepare.appending import ShardWriter
+
+__all__ = ["Batch", "Field", "LaneSampler", "Loader", "Manifest", "Reader", "Shard", "ShardWriter"]
+
+export_lazily(__name__, "mpidl.data.prepare.appending:ShardWriter")
 
 for _kind in (Field, Manifest):
     with_former_names(_kind)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def init_parallel_env(
-    comm: MPITypes.Intracomm | None = None,
+    comm: MPITypes.Comm | None = None,
     *,
     watchdog_seconds: float | None = None,
     joinable: bool = False,

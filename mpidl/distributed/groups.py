@@ -175,12 +175,12 @@ class ProcessGroup:
 
 
 def init(
-    comm: MPITypes.Intracomm | None = None,
+    comm: MPITypes.Comm | None = None,
     *,
     watchdog_seconds: float | None = None,
     joinable: bool = False,
 ) -> None:
-    """Initialize MPI and the world group. Collective. Later calls have no effect.
+    """Initialize MPI and the world group. Collective. Has no effect again until `shutdown`.
 
     Args:
         comm: Communicator to use as the world group instead of COMM_WORLD. Other ranks need not
@@ -197,7 +197,7 @@ def init(
         (0, 1)
     """
     if _world is None:
-        context = ranks.init(comm, timeout=watchdog_seconds)
+        context = ranks.join_ranks(comm, watchdog_seconds, is_world=True)
         watchdog.start(context.comm, watchdog_seconds)
         init_world(context, joinable=joinable)
 
@@ -219,9 +219,13 @@ def init_world(context: Context, *, joinable: bool = False) -> None:
 
 
 def shutdown() -> None:
-    """Free the world group. Collective. MPI itself is finalized when the process exits."""
+    """Free the world group. Collective. MPI stays initialized.
+
+    Afterwards, `init(comm)` takes a new communicator, and `init()` the first one of this process.
+    """
     global _world
     group, _world = world(), None
+    ranks.release_default()
     group.free()
 
 

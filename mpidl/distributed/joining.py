@@ -80,7 +80,7 @@ def announce(array: Any, op: str, everyone: ProcessGroup) -> int:
     Raises:
         CollectiveError: The array or operation cannot be reduced.
     """
-    checks.buffer(array, "all_reduce", "")
+    checks.array(array, "all_reduce", "")
     checks.operation(op, array.dtype, "")
     if array.dtype.num not in NUMBERS:
         raise CollectiveError(

@@ -5,33 +5,37 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 import numpy as np
 
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce, broadcast
-from mpidl.comm import objects
+from mpidl.comm import mpi, objects
+from mpidl.comm.resources import RunResources
 from mpidl.compat import with_former_arguments, with_former_names
 from mpidl.config.sync import recommend_recipe
 from mpidl.distributed.paddle import is_paddle_object
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, MpidlError
 from mpidl.fleet import ranks
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.modeling.build import build_strategy, localize_batch_norm
-from mpidl.nn import Loss, Model
+from mpidl.nn import Loss, Model, WholeStorage
 from mpidl.optim import Adam, Optimizer, Stateful
 from mpidl.step import passes_per_rank
 from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
 from mpidl.train.step.dynamic_parameters import DynamicParameters
+from mpidl.train.step.guard import LoopReplica, ReplicaGuard
 from mpidl.train.step.optimizer_step import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
 
 if TYPE_CHECKING:
     from paddle.optimizer import Optimizer as PaddleOptimizer
+
+Unwrapped = TypeVar("Unwrapped", bound="PaddleOptimizer")
 
 
 class BackwardPasses:
@@ -152,9 +156,15 @@ class _UnlessIdle(OptimizerStep):
     """Skips the update in a step without samples, so that momentum and decay change nothing."""
 
     def __init__(
-        self, passes: BackwardPasses, optimizer: Optimizer, dynamic: DynamicParameters
+        self,
+        passes: BackwardPasses,
+        optimizer: Optimizer,
+        dynamic: DynamicParameters,
+        clip_norm: float,
     ) -> None:
-        super().__init__(passes.strategy, optimizer, dynamic=dynamic if dynamic.active else None)
+        super().__init__(
+            passes.strategy, optimizer, clip_norm, dynamic=dynamic if dynamic.active else None
+        )
         self._passes = passes
 
     def _update(self, lr: float) -> None:
@@ -168,6 +178,8 @@ class _UnlessIdle(OptimizerStep):
 class DistributedOptimizer:
     """Wraps an optimizer so that the ranks train together with the strategy chosen in `init`.
 
+    A program that creates many optimizers must `close` each, or use it in a `with` statement.
+
     Args:
         optimizer: The optimizer. It is rebound to the parameter shard that the strategy assigns to
             this rank.
@@ -179,6 +191,8 @@ class DistributedOptimizer:
         micro_batches: Gradient accumulation: the number of backward passes per `step`, summed over
             all ranks. If the ranks do not divide it, each runs one pass.
         seed: Seed for the strategy's random choices and for random layers such as dropout.
+        clip_norm: Gradient clipping: the maximum norm of the gradient of each update, after the sum
+            over the ranks if the strategy has one. 0 disables it.
 
     Raises:
         ConfigError: On all ranks, if `init` has not been called, or if the strategy does not
@@ -210,6 +224,7 @@ class DistributedOptimizer:
         epoch_steps: int = 1,
         micro_batches: int = 1,
         seed: int = 0,
+        clip_norm: float = 0.0,
     ) -> None:
         self._settings = ranks.chosen()
         self.context = ranks.members()
@@ -227,6 +242,9 @@ class DistributedOptimizer:
         )
         with self.context.fail_together("setting up the strategy"):
             self._settings.chosen.check(self._settings.options, run)
+            if not clip_norm >= 0:
+                what = f"clip_norm must be at least 0, got {clip_norm}"
+                raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
         if isinstance(optimizer, Adam) and self.context.is_root:
             for text in recommend_recipe(self._settings, self.context.size):
                 logger.notice(text)
@@ -235,18 +253,61 @@ class DistributedOptimizer:
         self._loss = loss
         model.parameters.initialize_if_untouched(seed)
         values = model.parameters.values.copy()  # the strategy may move the parameters
-        self.strategy = build_strategy(self._settings, model.parameters, self.context, run)
+        self._resources = RunResources()
+        with self._resources.collect():
+            self.strategy = build_strategy(self._settings, model.parameters, self.context, run)
         if self.strategy.shard is not model.parameters:
             optimizer.bind(self.strategy.shard)
         self._passes = BackwardPasses(model, self.strategy, micro_batches)
         self._dynamic = DynamicParameters(self.strategy, optimizer, extra=False)
-        self._finish = _UnlessIdle(self._passes, optimizer, self._dynamic)
-        self._shared = SharedState(model, self.context, seed, self.strategy)
+        self._finish = _UnlessIdle(self._passes, optimizer, self._dynamic, clip_norm)
+        self._guard = ReplicaGuard(LoopReplica(model, self.strategy, self._dynamic))
+        with self._resources.collect():
+            self._shared = SharedState(model, self.context, seed, self.strategy)
         self._begin(0)
         for array in (values, model.parameters.state):
             broadcast(array, comm=self.strategy.group, name="parameters")
         self.strategy.load_values(values)
         self.strategy.start()
+
+    def close(self) -> None:
+        """Synchronize the ranks, and free communicators, windows and threads. Collective.
+
+        Each rank keeps the whole model, which can predict or train with a new optimizer.
+        """
+        if self.strategy.group.is_freed or mpi.is_finalized:
+            return
+        self._require_synchronous("close")
+        self.synchronize()
+        parameters = self.model.parameters
+        if not parameters.on_demand:  # the strategy may have sharded or shared the buffers
+            length = parameters.length + parameters.spare.size
+            message = parameters.ops.xp.zeros(length, parameters.dtype)
+            parameters.use(WholeStorage(self.strategy.values().copy(), message))
+        self._free()
+
+    def _free(self) -> None:
+        self.model.runtime.reduce = None
+        self.model.runtime._unset_key()
+        self._resources.free()
+
+    def __enter__(self) -> Self:
+        """Return this optimizer."""
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Close the optimizer, unless an error may have left other ranks in the loop."""
+        if error is None:
+            self.close()
+        elif self.context.size == 1 or (isinstance(error, MpidlError) and error.agreed):
+            self._free()
+
+    def _require_open(self) -> None:
+        mpi.require_running()
+        if self.strategy.group.is_freed:
+            raise ConfigError(
+                "the optimizer is closed", where="mpidl.fleet", remedy="create a new optimizer"
+            )
 
     def _begin(self, step: int) -> None:
         """Reseed random layers such as dropout for the next micro-batch of `step`."""
@@ -279,6 +340,7 @@ class DistributedOptimizer:
             ConfigError: This step has already run as many backward passes as `micro_batches`
                 allows.
         """
+        self._require_open()
         self._passes.on_gradients_ready(start, stop)
         if start == 0 and self._passes.done < self._passes.count:
             self._begin(self._step)
@@ -300,8 +362,10 @@ class DistributedOptimizer:
             Divide `loss` and `correct` by `count` to get means.
 
         Raises:
-            ConfigError: Fewer backward passes have run than `micro_batches` requires.
+            ConfigError: Fewer backward passes have run than `micro_batches` requires, or the
+                strategy needs a loop over `iterate_steps`.
         """
+        self._require_open()
         if "_checkpoints" in vars(self):  # created by `resume`
             self._checkpoints.lock.before_step()
         self._passes.finish(count)
@@ -334,6 +398,7 @@ class DistributedOptimizer:
         during the loop and get none. The loop may be left with `break`; if you have stored the
         iterator in a variable, then also call its `close` method.
         """
+        self._require_open()
         if not isinstance(self.strategy, AsynchronousStrategy):
             yield from range(steps)
             return
@@ -352,7 +417,9 @@ class DistributedOptimizer:
 
         With an asynchronous strategy, this also propagates stop requests to all ranks.
         """
-        self._shared.synchronize()
+        self._require_open()
+        with self._resources.collect():
+            self._shared.synchronize()
         sums = self.strategy.synchronize()
         asked = sums.stop
         if isinstance(self.strategy, AsynchronousStrategy):
@@ -361,6 +428,8 @@ class DistributedOptimizer:
 
     def values(self) -> Array:
         """Return the flat parameters of the whole model. Collective."""
+        if self.strategy.group.is_freed:
+            return self.model.parameters.values
         return self.strategy.values()
 
     def report(self) -> dict[str, Any]:
@@ -395,7 +464,7 @@ class DistributedOptimizer:
 
         Raises:
             CheckpointError: On all ranks, if the file cannot be written.
-            NumericsError: On all ranks, if a parameter is not finite.
+            NumericsError: On all ranks, if a parameter is not finite or the replicas differ.
             ConfigError: A value has an unsupported type, or an asynchronous `iterate_steps` loop is
                 in progress.
         """
@@ -406,6 +475,7 @@ class DistributedOptimizer:
         state = checkpoints.state()
         self.synchronize()
         saved_step = self.context.bcast_object(self._step if step is None else step, int)
+        self._guard.check(saved_step, synchronized=True)
         file = checkpoints.write(Path(path), saved_step, state, self._step, values, keep)
         if differ:
             checkpoints.load_state(state)
@@ -433,6 +503,7 @@ class DistributedOptimizer:
         return resumed
 
     def _require_synchronous(self, what: str) -> None:
+        self._require_open()
         if stops.apart:
             raise ConfigError(
                 f"{what} needs all ranks and cannot be called while they train asynchronously",
@@ -442,6 +513,21 @@ class DistributedOptimizer:
             )
 
 
+@overload
+def distributed_optimizer(
+    optimizer: Optimizer, model: Model, *, loss: Loss | None = None, clip_norm: float = 0.0
+) -> DistributedOptimizer: ...
+
+
+@overload
+def distributed_optimizer(
+    optimizer: Unwrapped,
+    model: ranks.DistributedStrategy | None = None,
+    *,
+    strategy: ranks.DistributedStrategy | None = None,
+) -> Unwrapped: ...
+
+
 @with_former_arguments
 def distributed_optimizer(
     optimizer: Optimizer | PaddleOptimizer,
@@ -449,6 +535,7 @@ def distributed_optimizer(
     *,
     loss: Loss | None = None,
     strategy: ranks.DistributedStrategy | None = None,
+    clip_norm: float = 0.0,
 ) -> DistributedOptimizer | PaddleOptimizer:
     """Return a `DistributedOptimizer` with the default options, as in Fleet. Collective.
 
@@ -460,6 +547,7 @@ def distributed_optimizer(
             needs none, and takes `strategy` in this position.
         loss: The training loss; needed to use saved checkpoints for evaluation and prediction.
         strategy: For a Paddle optimizer only. Its flags are checked as in `init`.
+        clip_norm: Gradient clipping by global norm, for an mpidl optimizer. 0 disables it.
 
     Example:
         >>> from mpidl import fleet
@@ -473,9 +561,14 @@ def distributed_optimizer(
         [0, 1, 2]
     """
     if is_paddle_object(optimizer):
+        if clip_norm:
+            raise ConfigError(
+                "clip_norm cannot be used with a Paddle optimizer",
+                remedy="give the optimizer grad_clip=paddle.nn.ClipGradByGlobalNorm(...)",
+            )
         is_positional = type(model).__name__ == "DistributedStrategy"  # Paddle's or mpidl's
         ranks.register_paddle_optimizer(optimizer, model if is_positional else strategy)
         return optimizer
     if model is None or isinstance(model, ranks.DistributedStrategy) or strategy is not None:
         raise TypeError("an mpidl optimizer needs its model; pass the strategy to fleet.init")
-    return DistributedOptimizer(optimizer, model, loss=loss)
+    return DistributedOptimizer(optimizer, model, loss=loss, clip_norm=clip_norm)

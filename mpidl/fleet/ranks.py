@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 
 from mpidl.backend import Ops
 from mpidl.collectives.backend import create_ops_together
@@ -22,7 +22,7 @@ from mpidl.log import logger
 from mpidl.migrations import settings_1
 from mpidl.nn import Model
 from mpidl.options import Place
-from mpidl.sync import STRATEGIES
+from mpidl.sync import STRATEGIES, Strategy
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -86,9 +86,9 @@ def _note_on_first_rank(text: str) -> None:
 
 
 def init(
-    strategy: str | DistributedStrategy | MPITypes.Intracomm | None = "allreduce",
+    strategy: str | DistributedStrategy | MPITypes.Comm | None = "allreduce",
     *,
-    comm: MPITypes.Intracomm | None = None,
+    comm: MPITypes.Comm | None = None,
     is_collective: bool = True,
     **options: Any,
 ) -> None:
@@ -123,7 +123,14 @@ def init(
         raise ConfigError(
             "is_collective=False is not supported: the strategy must be named",
             where="fleet.init",
-            remedy='use fleet.init("parameter_server")',
+            remedy="a Paddle model trains only with is_collective=True; a model of mpidl's layers "
+            'can use fleet.init("parameter_server")',
+        )
+    if isinstance(strategy, Strategy | type):
+        raise ConfigError(
+            f"the strategy must be a name or a DistributedStrategy, got {strategy!r}",
+            where="fleet.init",
+            remedy="pass a custom strategy to mpidl.TrainingStep (docs/reference/strategies.md)",
         )
     name = "allreduce"
     if isinstance(strategy, DistributedStrategy):
@@ -137,7 +144,7 @@ def init(
     if context is None or comm is not None:
         given = options.get("watchdog")
         usable = isinstance(given, int | float) and given >= 0  # else rejected below
-        context = ranks.init(comm, patience=given if usable else None)
+        context = ranks.join_ranks(comm, given if usable else None)
     with context.fail_together("fleet.init"):
         _settings = DistributedStrategy(name, options).settings()
     _context = context
@@ -218,6 +225,8 @@ def members() -> Context:
 def create_ops(name: str = "auto") -> Ops:
     """Create this rank's compute backend, using its own GPU or its share of the cores. Collective.
 
+    If the program has selected GPUs with CuPy, each rank keeps its GPU.
+
     Args:
         name: "numpy", "cupy", or "auto" to use a GPU if there is one.
 
@@ -262,6 +271,14 @@ def is_first_worker() -> bool:
 def barrier_worker() -> None:
     """Block until all ranks given to `init` have called this function."""
     members().barrier()
+
+
+@overload
+def distributed_model(model: Model) -> Model: ...
+
+
+@overload
+def distributed_model(model: PaddleLayer) -> PaddleLayer: ...
 
 
 def distributed_model(model: Model | PaddleLayer) -> Model | PaddleLayer:

@@ -29,6 +29,14 @@ Backward = Callable[[Array], "Array | None"]
 T = TypeVar("T")
 
 
+def require_opt_in(cls: type, *flags: str) -> None:
+    """Clear the flags that a user's class would inherit, since its own code may not meet them."""
+    if not cls.__module__.startswith("mpidl."):
+        for flag in flags:
+            if flag not in vars(cls):
+                setattr(cls, flag, False)
+
+
 @with_former_names
 class Layer(ABC):
     """Base class of layers. A layer object is used at one position of one model.
@@ -52,7 +60,10 @@ class Layer(ABC):
         field_dtypes: If this is the first layer, the dtype of each input field that the model takes
             as "int64" or "bool".
         capturable: Whether the layer can be captured in a CUDA graph: it only launches kernels and
-            matmuls, with the same arguments every time.
+            matmuls, with the same arguments every time. A user's subclass must set it itself.
+        fusable: Whether the layer never modifies its input, and returns the unchanged output of
+            its built-in base class if it has one. Otherwise it gets a copy of its input, and is not
+            fused with its neighbors. A user's subclass must set it itself.
         recordable: Whether `Ops.record` can replay the layer on a CPU: it only calls backend
             operations. Not inherited by subclasses.
         has_batch_statistics: Whether the layer normalizes with statistics of the batch.
@@ -100,6 +111,7 @@ class Layer(ABC):
     # fusion, replay and mixed precision
     has_relu = False
     fusable_function: Nonlinearity | None = None
+    fusable = True
     capturable = False
     recordable = False
     autocasts = False
@@ -111,6 +123,7 @@ class Layer(ABC):
     def __init_subclass__(cls, *, base: bool = False, **kwargs: Any) -> None:
         """Check that the class defines `kind`, unless it is only a base class (`base=True`)."""
         super().__init_subclass__(**kwargs)
+        require_opt_in(cls, "capturable", "fusable")
         cls.recordable = vars(cls).get("recordable", False)
         for name in ("fusable_function", "forward_activated"):
             # A fusion that was written for a base class would bypass a new forward pass.
@@ -213,6 +226,14 @@ class Layer(ABC):
             The output and the backward closure, which maps the output gradient to the input
             gradient.
         """
+
+    def _run_guarded(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
+        """Call `forward`, but protect the input, which the previous layer's backward may read."""
+        if not self.fusable and isinstance(x, self.ops.xp.ndarray) and x.dtype.kind not in "iub":
+            copy = self.workspace.get("copy of the input", x.shape, x.dtype)
+            self.ops.assign(copy, x)
+            x = copy
+        return self.forward(x, train=train)
 
     def forward_activated(
         self, x: Array, activation: Nonlinearity, *, train: bool
@@ -339,7 +360,7 @@ def run_layers(
             continue
         if following is not None and following.fusable_function is not None:
             fused = layer.forward_activated(x, following.fusable_function, train=train)
-        x, step = fused or layer.forward(x, train=train)
+        x, step = fused or layer._run_guarded(x, train=train)
         steps.append(step)
     return x, steps
 

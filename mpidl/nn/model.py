@@ -15,9 +15,10 @@ from numpy.typing import DTypeLike
 from mpidl.backend import Array, Ops
 from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
-from mpidl.errors import BackendError, ShapeError
+from mpidl.errors import BackendError, ConfigError, ShapeError
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.layer import Backward, Layer, Shape, is_builtin, number_layers, run_layers
+from mpidl.nn.layers.activation import Dropout
 from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import ActivationPool, Runtime
@@ -64,8 +65,14 @@ def describe_layers(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> De
 
 # Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
 GradientsReady = Callable[[int, int], None]
-# Takes the output gradient; returns the input gradient if the model computes it.
-ModelBackward = Callable[[Array, GradientsReady | None], "Array | None"]
+SAMPLING = 1 << 40  # the step in the key of `sample_dropout`, which no training reaches
+
+
+class ModelBackward(Protocol):
+    """The backward pass that `Model.forward` returns."""
+
+    def __call__(self, dy: Array, /, ready: GradientsReady | None = None) -> Array | None:
+        """Take the output gradient, and return the input gradient if the model computes it."""
 
 
 @dataclass(frozen=True)
@@ -218,8 +225,14 @@ class Model:
             layer.defers_gradients or layer.name not in self.parameters.holders
             for layer in self.walk()
         )
-        self.capturable = all(layer.capturable for layer in self.walk())
-        self.recordable = all(layer.recordable for layer in self.walk())
+        is_plain = type(self).forward is Model.forward
+        claims = vars(type(self))  # of a subclass with its own forward pass
+        self.capturable = claims.get("capturable", is_plain) and all(
+            layer.capturable for layer in self.walk()
+        )
+        self.recordable = claims.get("recordable", is_plain) and all(
+            layer.recordable for layer in self.walk()
+        )
         # Built-in layers only read their weights, and are safe to run twice.
         self._is_pure = part is None and all(map(is_builtin, self.walk()))
         self._packed: PackedWeights | None = None
@@ -284,6 +297,8 @@ class Model:
     ) -> tuple[Array, ModelBackward]:
         """Compute the output of a batch.
 
+        Later passes reuse the output's memory, so keep only copies: `ops.to_host(y).copy()`.
+
         Args:
             x: The batch, (n, *input_shape), or a shape that was passed to `add_input_shape`. Non-
                 contiguous arrays, other floating-point dtypes and host arrays for a GPU are copied.
@@ -308,6 +323,8 @@ class Model:
                 remedy="shard the data in the model's shape, or change the model",
             )
         self.parameters.refresh(train=train)
+        if train:
+            self.runtime._follow_updates(self.parameters._updates.steps)
         current = self._passes.begin(self.runtime.key, until)
         self.runtime.activations = current.activations
         start, stop = self.chunks[chunk].layers
@@ -327,6 +344,8 @@ class Model:
             current.begin_backward()
             before, self.runtime.key = self.runtime.key, current.key
             self.runtime.activations = current.activations
+            if train:
+                self.runtime._warn_if_repeating()
             self._clear_shared(chunk)
             # Layers overwrite the gradient that they receive. Recomputing overwrites the output,
             # which the caller may have changed in place, even into that gradient.
@@ -347,6 +366,34 @@ class Model:
                     later.append(current.release)
 
         return y, backward
+
+    def sample_dropout(self, x: Array, count: int, *, seed: int = 0) -> Array:
+        """Return `count` predictions with Monte Carlo dropout (Gal and Ghahramani, 2016).
+
+        `Dropout` layers draw new masks for each prediction. All other layers run in evaluation
+        mode, so neither batch norm statistics nor the masks of training change.
+
+        Returns:
+            A new array, (count, n, *output_shape).
+
+        Raises:
+            ConfigError: The model has no `Dropout` layer, or `count` is less than 1.
+        """
+        if not any(isinstance(layer, Dropout) for layer in self.walk()):
+            raise ConfigError("sample_dropout needs a Dropout layer", remedy="add one, and train")
+        if count < 1:
+            raise ConfigError(f"count must be at least 1, got {count}", remedy="try count=100")
+        key = self.runtime.key
+        outputs = []
+        self.runtime._is_sampling = True
+        try:
+            for index in range(count):
+                self.runtime.key = seed, SAMPLING + index, 0
+                outputs.append(self.forward(x)[0].copy()[None])
+        finally:
+            self.runtime._is_sampling = False
+            self.runtime.key = key
+        return cast(Array, self.ops.xp.concatenate(outputs))
 
     def _run_layers(
         self, layers: Sequence[Layer], x: Array, *, train: bool, recomputes: bool
@@ -425,6 +472,8 @@ class Model:
             if ready is not None and names is not None and not reports:
                 slots = self.parameters.slots
                 ready(slots[names[0]].start, slots[names[1]].stop)
+        if (hook := self.parameters._await_gradients) is not None and (wait := hook()):
+            wait()
         if first or self.input_gradient:
             return gradient
         return None

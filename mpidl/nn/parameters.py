@@ -6,7 +6,8 @@ This lets the optimizer and the all-reduce work on the whole model at once.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import weakref
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
@@ -19,7 +20,7 @@ from mpidl.compat import with_former_names
 from mpidl.nn.rows import SparseTables
 from mpidl.nn.specs import INITIALIZERS, Layout, ParameterSpec, Slot, current_name, layers_of
 from mpidl.nn.storage import ParameterShard as ParameterShard
-from mpidl.nn.storage import Reduce, locate_in_shard
+from mpidl.nn.storage import Reduce, UpdateCount, locate_in_shard
 from mpidl.nn.storage import Storage as Storage
 from mpidl.nn.storage import WholeStorage as WholeStorage
 from mpidl.nn.ties import Ties
@@ -118,6 +119,9 @@ class FlatParameters:
             length = 0
         values, message = zeros(length, self.dtype), zeros(length + spare, self.dtype)
         self.untouched = True
+        self._updates = UpdateCount()
+        # Ends each backward pass, so that the caller never sees gradients that are being sent.
+        self._await_gradients: weakref.WeakMethod[Callable[[], None]] | None = None
         self.bindings: dict[str, Binding] = {}
         self.use(WholeStorage(values, message))
 
@@ -317,4 +321,6 @@ class FlatParameters:
         length = sum(stop - start for start, stop in pieces)
         values, gradients = (self.ops.xp.zeros(length, self.dtype) for _ in range(2))
         others = reduce, self.reduce_layers, self.reduce_parts
-        return ParameterShard(self.ops, self.dtype, values, gradients, slots, *others)
+        return ParameterShard(
+            self.ops, self.dtype, values, gradients, slots, *others, _updates=self._updates
+        )

@@ -9,12 +9,22 @@ from typing import Any
 
 import numpy as np
 
+from mpidl.accelerator.process import this_process
 from mpidl.backend import Array, Ops, Workspace
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError
+from mpidl.log import logger
 from mpidl.nn.specs import Shape as Shape
 
 MaskKey = tuple[int, int, int]  # seed, step and micro-batch, see Runtime
+REPEATS = 10  # backward passes with the same masks at which a loop is warned
+
+
+class _Automatic(int):
+    """A part of the key that the model maintains, until the program assigns an ordinary integer."""
+
+
+_UNSET = _Automatic(0)
 
 
 @dataclass
@@ -151,9 +161,10 @@ class Runtime:
     Attributes:
         activations: Activation memory of the current pass.
         seed: Seed of the run. With `step` and `micro_batch` it forms the key of random masks.
-        step: Index of the training step.
+        step: Index of the training step. Until it is assigned, it counts the optimizer's updates.
         micro_batch: Index of the micro-batch in its step, counted over all ranks, so that random
-            masks do not depend on the number of ranks.
+            masks do not depend on the number of ranks. Until it or `step` is assigned, it is the
+            data-parallel rank.
         reduce: In-place all-reduce (sum) of a float64 backend array (n,). None on a single rank.
         recomputing: True during the recomputation of activation checkpointing, in which running
             statistics must not be updated again.
@@ -170,8 +181,8 @@ class Runtime:
 
     activations: Activations
     seed: int = 0
-    step: int = 0
-    micro_batch: int = 0
+    step: int = _UNSET
+    micro_batch: int = _UNSET
     reduce: Callable[[Array], None] | None = None
     recomputing: bool = False
     model: weakref.ref[Any] | None = None
@@ -182,6 +193,10 @@ class Runtime:
     precision: str = "float32"
     _device_key: Array | None = None
     _written: MaskKey | None = None
+    _replica: int | None = None  # the data-parallel rank, if the model is split over ranks
+    _is_sampling: bool = False  # whether dropout is active in an evaluation pass
+    _seed_used: int | None = None  # in the previous training pass
+    _repeats: tuple[MaskKey | None, int] = None, 0  # of the latest backward passes: key and count
 
     @property
     def key(self) -> MaskKey:
@@ -191,6 +206,35 @@ class Runtime:
     @key.setter
     def key(self, value: MaskKey) -> None:
         self.seed, self.step, self.micro_batch = value
+
+    def _follow_updates(self, updates: int) -> None:
+        """Before a training pass, set the parts of the key that the program leaves alone."""
+        if type(self.step) is not _Automatic:
+            return
+        has_new_seed = self._seed_used not in (None, self.seed)  # that gives new masks already
+        self._seed_used = self.seed
+        if not has_new_seed:
+            self.step = _Automatic(updates)
+        if type(self.micro_batch) is _Automatic:
+            rank = this_process.find_rank() if self._replica is None else self._replica
+            self.micro_batch = _Automatic(rank)
+
+    def _unset_key(self) -> None:
+        self.step = self.micro_batch = _UNSET
+
+    def _warn_if_repeating(self) -> None:
+        """In a backward pass, warn a loop whose updates the model cannot see."""
+        key, count = self._repeats
+        if type(self.step) is not _Automatic or self._written is None or count == REPEATS:
+            return
+        count = count + 1 if key == self.key else 1
+        self._repeats = self.key, count
+        if count == REPEATS and not this_process.find_rank():
+            logger.warning(
+                f"{REPEATS} backward passes have used the same dropout masks, because no mpidl "
+                "optimizer has taken a step\n  what to do: set model.runtime.key = (seed, "
+                "number of the pass, rank) before each forward pass"
+            )
 
     def rng_key(self, ops: Ops) -> Array:
         """Return the random key as a (3,) int64 array that has a fixed device address."""

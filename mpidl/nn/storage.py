@@ -103,6 +103,13 @@ Reduce = Callable[[NDArray[np.float64]], None]
 
 
 @dataclass
+class UpdateCount:
+    """The number of optimizer steps on a model's parameters, or on this rank's shard of them."""
+
+    steps: int = 0
+
+
+@dataclass
 class ParameterShard:
     """The shard of the parameters that one rank's optimizer updates, as with ZeRO.
 
@@ -135,6 +142,7 @@ class ParameterShard:
     reduce_parts: Reduce | None = None
     ranges: dict[int, Slots] = field(default_factory=dict)
     tables: SparseTables = field(default_factory=SparseTables, init=False)
+    _updates: UpdateCount = field(default_factory=UpdateCount)
 
     @property
     def length(self) -> int:

@@ -16,6 +16,7 @@ from mpidl.backend import Array, Ops, StepRate
 from mpidl.backend.contract.optim import FusedGroup, scale_rate
 from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
+from mpidl.nn.layer import require_opt_in
 from mpidl.nn.rows import TableRows
 from mpidl.options import NotNegativeNumber, Place, Section
 
@@ -184,7 +185,7 @@ class Optimizer(ABC):
     Attributes:
         options: The validated options.
         state: State buffers by name, each shaped like the values. Saved in checkpoints.
-        count: Steps taken so far.
+        capturable: Whether a CUDA graph may capture the update. A user's subclass must set it.
         missed: For each parameter, the number of steps so far in which it had no gradient.
         groups: Empty, or a partition of all parameters. Requires `uses_spans`.
 
@@ -207,10 +208,13 @@ class Optimizer(ABC):
     momentum_option: ClassVar[str] = "momentum"  # which option is the momentum; empty: none
     uses_spans: ClassVar[bool] = False  # whether its rule skips parameters itself; see `spans`
     takes_control_array: ClassVar[bool] = True  # whether `lr` may be on a GPU; see `StepRate`
+    capturable: ClassVar[bool] = True
     groups: Sequence[ParameterGroup] = ()
+    _count = 0
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
+        require_opt_in(cls, "capturable")
         if "_update" in vars(cls) or "step" in vars(cls):  # a new rule does not inherit the claim
             cls.uses_spans = vars(cls).get("uses_spans", False)
 
@@ -223,13 +227,25 @@ class Optimizer(ABC):
     def bind(self, parameters: Parameters) -> None:
         """Attach to `parameters`, such as this rank's shard, and reset the state."""
         self.parameters = parameters
-        self.count = 0
+        self._count = 0
         self.missed: Counter[str] = Counter()
         self._skipped: Set[str] = frozenset()
         self.state: dict[str, Array] = {
             name: self.ops.xp.zeros(parameters.values.shape, parameters.values.dtype)
             for name in self.buffers  # zeros_like would write them all, zeros takes fresh pages
         }
+
+    @property
+    def count(self) -> int:
+        """Steps taken so far. Restore it when you resume, since it also selects dropout masks."""
+        return self._count
+
+    @count.setter
+    def count(self, count: int) -> None:
+        # A subclass may set the count before it has parameters.
+        if (updates := getattr(vars(self).get("parameters"), "_updates", None)) is not None:
+            updates.steps += count - self._count
+        self._count = count
 
     @property
     def decay_rates(self) -> tuple[float, float]:

@@ -6,6 +6,7 @@ from enum import IntEnum
 class Unset(IntEnum):
     """The default of each such setting."""
 
+    GPU = 0
     MICRO_BATCHES = 4
     AVERAGE_EVERY = 16
 

@@ -206,6 +206,7 @@ class Division:
 
         Call this before creating a synchronization strategy.
         """
+        model.runtime._replica = self.data_ranks.rank
         parameters = model.parameters
         if self.stages.size > 1:
             parameters.reduce_layers = partial(

@@ -21,7 +21,7 @@ def split_leaders(group: Group) -> Group | None:
     leaders = Group(comm, name="node leaders") if leads else None
     comm.Free()  # a group has a clone
     if leaders is not None:
-        group.subgroups.append(leaders)
+        group.cleanups.append(leaders.free)
     return leaders
 
 
@@ -30,7 +30,7 @@ class NodeLevels:
 
     def __init__(self, group: Group) -> None:
         self.node = Group(group.node_comm, name="node")
-        group.subgroups.append(self.node)
+        group.cleanups.append(self.node.free)
         self.leaders = split_leaders(group)
 
     def combine(self, values: Any, between: Callable[[Group], None], op: str, name: str) -> None:

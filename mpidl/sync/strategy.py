@@ -22,6 +22,7 @@ from mpidl.comm.resources import free_with_run
 from mpidl.compat import provide_former_names, with_former_names
 from mpidl.compat.rows import find
 from mpidl.nn import FlatParameters, ParameterShard
+from mpidl.nn.layer import require_opt_in
 from mpidl.nn.specs import Slot
 from mpidl.optim import Optimizer, RunState
 from mpidl.options import Section
@@ -219,12 +220,15 @@ class Strategy(ABC):
     # Each rank that computes a step also calls the update, on all ranks together if
     # `reduces_gradients`. Only then can parameters without a gradient be skipped.
     updates_in_step: ClassVar[bool] = False
+    # A CUDA graph may capture the `queue_*` methods. A user's subclass must set it itself.
+    capturable: ClassVar[bool] = True
     sums: StepScalars = StepScalars()
     partition: Sequence[tuple[int, int]] | None = None
     replica = 0, 1  # this rank's index among the ranks with the same `partition`, and their number
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
+        require_opt_in(cls, "capturable")
         if not cls.__module__.startswith("mpidl."):
             find("mpidl.sync.former_subclasses:adapt")(cls)
 

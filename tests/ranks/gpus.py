@@ -14,7 +14,7 @@ from tests.gpu.mock_cupy.settings import configured
 def fresh_gpus(settings=""):
     """Yield the mock CuPy without the communicators and disabled fast paths of earlier tests.
 
-    Strategies never free their groups, so their NCCL communicators would stay in the cache.
+    Only `fit` and `close` free groups, so NCCL communicators would stay in the cache.
     The watchdog also keeps polling their GPUs, so tests leave groups on GPU `rank + 1` only.
     """
     fake_cupy.install()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,6 +26,7 @@ from mpidl.data.custom.dataset import CustomDataset, is_map_style
 from mpidl.data.custom.names import name_object
 from mpidl.data.schema.manifest import NAME
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.modeling.datasets import DatasetObject
 
 SHARE = 0.2  # default fraction of the samples that is held out for validation
@@ -65,6 +67,7 @@ def place(
             agreed=True,
         )
     if folders is not None:
+        _compare_folders(folders, context, partitioned=bool(request.partitioned))
         return folders
     assert given is not None
     stored = store_samples(given, wish, storage, context)
@@ -73,6 +76,29 @@ def place(
         # The folder stays named "test": runs of earlier releases resume on the same stored samples.
         return replace(stored, validation=stored.test, test=None)
     return stored
+
+
+def _compare_folders(folders: SampleFolders, context: Context, *, partitioned: bool) -> None:
+    """Check that the ranks have the same datasets, since a run reads rank 0's. Collective."""
+    digest = hashlib.sha256()
+    with context.fail_together("comparing the datasets of the ranks"):
+        for folder in (folders.train, folders.validation, folders.test):
+            if folder is not None and (folder / NAME).is_file():
+                digest.update((folder / NAME).read_bytes())
+    ranks = context.allgather_object((digest.hexdigest(), str(folders.train)), tuple[str, str])
+    other = next((rank for rank, local in enumerate(ranks) if local[0] != ranks[0][0]), None)
+    if other is None:
+        return
+    what = f"ranks 0 and {other} have passed different datasets ({ranks[0][1]}, {ranks[other][1]})"
+    remedy = (
+        "write the samples of all ranks into one folder with mpidl.data.ShardWriter, or pass "
+        "arrays with partitioned=True; for a separate model on each rank, pass comm=MPI.COMM_SELF"
+    )
+    if partitioned:
+        what += ", but partitioned=True cannot combine folders"
+        raise ConfigError(what, where="x", remedy=remedy, agreed=True)
+    if context.is_root:
+        logger.warning(f"{what}, and only the first is used\n  what to do: {remedy}")
 
 
 def _keep_source(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 import shutil
+import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from dataclasses import dataclass
@@ -60,7 +61,9 @@ if TYPE_CHECKING:
 READ_BYTES = 32 << 20  # bytes per read of the source
 SEPARATE_BYTES, SEPARATE_SAMPLES = 1 << 20, 1024  # limits per read if `Source.separate`
 MAX_CHUNK_BYTES = 1 << 20  # a larger sample is split, so that several cores can decompress it
+COMPARED = 32  # samples by which `write_dataset` compares the sources of the ranks
 SHARED_FILE = "shard-00000.h5"
+OWN_SAMPLES = "to store the samples of every rank, use mpidl.data.ShardWriter"
 Progress = Callable[[int], None]
 Rows = tuple[str, int, NDArray[Any]]  # an HDF5 dataset, the index of the first row, and the values
 
@@ -99,6 +102,9 @@ def write_dataset(
 ) -> Manifest:
     """Shard `source` into `folder` atomically, and return the manifest. Collective.
 
+    All ranks pass the same source, and each writes a part of it. For ranks that have different
+    samples, use `ShardWriter`.
+
     Args:
         progress: Called on every rank with the number of samples just written.
         note: Called on every rank with a message for each anomaly in the data.
@@ -106,7 +112,56 @@ def write_dataset(
     Raises:
         DataError: On every rank, if the source or an option is invalid, or a write fails.
     """
-    return write_parts({"": source}, folder, options, context, progress, note=note)[""]
+    manifest = write_parts({"": source}, folder, options, context, progress, note=note)[""]
+    # Last, because reading may advance a source's random generator.
+    if context.size > 1 and not source.bounds:
+        checksums = context.allgather_object(_sample_checksum(source, manifest.fields), int)
+        if len(set(checksums)) > 1 and context.is_root:
+            logger.warning(
+                f"the ranks have passed different samples for {folder}, which has only a part of "
+                f"each rank's: {source.samples:,} in all\n  what to do: {OWN_SAMPLES}"
+            )
+    return manifest
+
+
+def _sample_checksum(source: Source, names: Iterable[str]) -> int:
+    """Return a checksum of evenly spaced samples, or -1 if this rank cannot read them all."""
+    checksum = 0
+    for index in np.unique(np.linspace(0, source.samples - 1, COMPARED, dtype=int)).tolist():
+        try:
+            arrays = source.read(index, index + 1)
+        except Exception:  # a source need only provide the rows that its rank writes
+            return -1
+        for name in sorted(arrays.keys() & names):
+            values = arrays[name].values if isinstance(arrays[name], Ragged) else arrays[name]
+            checksum = zlib.crc32(values.tobytes(), checksum)
+    return checksum
+
+
+def _require_equal_lengths(parts: Mapping[str, Source], context: Context) -> None:
+    lengths = context.allgather_object([int(part.samples) for part in parts.values()], list[int])
+    for rank, local in enumerate(lengths):
+        if local != lengths[0]:
+            raise DataError(
+                f"all ranks must pass the same source, but rank 0 has {sum(lengths[0]):,} samples "
+                f"and rank {rank} has {sum(local):,}",
+                remedy=OWN_SAMPLES,
+                agreed=True,
+            )
+
+
+def create_seal(options: WriteOptions, context: Context) -> SealingKey | None:
+    """Return the key that encrypts this rank's files, if they need one. Collective."""
+    protection = choose_protection(options.seal_for, context)
+    with context.fail_together("sealing for the recipients"):
+        if protection and options.shared:
+            raise DataError(
+                "a shared file cannot be sealed (encrypted) while several ranks write it",
+                where="",
+                option="--shared",
+                remedy="remove --shared, or seal it afterwards: mpidl seal",
+            )
+        return protection.create_key()
 
 
 def write_parts(
@@ -127,16 +182,8 @@ def write_parts(
         parts: The source of each subfolder; the name "" means `folder` itself.
     """
     confirm_shared(context, folder.resolve().parent)
-    protection = choose_protection(options.seal_for, context)
-    with context.fail_together("sealing for the recipients"):
-        if protection and options.shared:
-            raise DataError(
-                "a shared file cannot be sealed (encrypted) while several ranks write it",
-                where="",
-                option="--shared",
-                remedy="remove --shared, or seal it afterwards: mpidl seal",
-            )
-        seal = protection.create_key()
+    _require_equal_lengths(parts, context)
+    seal = create_seal(options, context)
     samples = parts
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
@@ -154,7 +201,9 @@ def write_parts(
     )
     try:
         writers = {
-            name: _Writer(part, unfinished / name, plans[name], options, context, progress, seal)
+            name: SplitWriter(
+                part, unfinished / name, plans[name], options, context, progress, seal
+            )
             for name, part in parts.items()
         }
         _write_splits(list(writers.values()), options, context)
@@ -190,7 +239,7 @@ def write_origins(source: Source, folder: Path, seal: SealingKey | None) -> str:
     return save_origins(folder, origins, seal)
 
 
-def _write_splits(writers: Sequence[_Writer], options: WriteOptions, context: Context) -> None:
+def _write_splits(writers: Sequence[SplitWriter], options: WriteOptions, context: Context) -> None:
     """Write the files of all splits, in one pass over the source if they are shards. Collective."""
     if options.shared:
         for writer in writers:
@@ -249,7 +298,7 @@ def _prepare(folder: Path, options: WriteOptions, parts: Iterable[str], size: in
 
 
 @dataclass
-class _Writer:
+class SplitWriter:
     """Writes this rank's share of the files of one dataset split, such as the training set."""
 
     source: Source
@@ -259,6 +308,7 @@ class _Writer:
     context: Context
     progress: Progress
     seal: SealingKey | None
+    read_bytes: int = 0  # per read of the source, instead of READ_BYTES
 
     def __post_init__(self) -> None:
         self.written: list[tuple[int, Shard]] = []  # by this rank
@@ -280,7 +330,7 @@ class _Writer:
         self.shards = tuple(by_index[index] for index in sorted(by_index))
         self.everywhere = self.context.allgather_object(self.tallies, dict[str, Tally])
 
-    def describe(self, writers: Mapping[str, _Writer]) -> Manifest:
+    def describe(self, writers: Mapping[str, SplitWriter]) -> Manifest:
         """Return this split's manifest. Collective.
 
         Args:
@@ -301,7 +351,7 @@ class _Writer:
                 together,
                 samples,
                 missing=self.source.missing,
-                optional=self.source.optional_labels,
+                optional=self.source.optional_labels if self.source.separate else (),
                 label_columns=self.source.plan.label_columns if self.source.plan else (),
             )
             for name, field in fields.items():
@@ -326,8 +376,7 @@ class _Writer:
         """Write this rank's shards. Between reads, yield the position reached in the source."""
         for index, (start, stop) in self._local_shards():
             yield self.source.number(start)
-            shard = yield from self._write_shard(index, start, stop)
-            self.written.append((index, shard))
+            yield from self.write_shard(index, start, stop)
 
     def _local_shards(self) -> list[tuple[int, tuple[int, int]]]:
         """Return (shard index, sample range) for each shard that this rank writes."""
@@ -340,7 +389,8 @@ class _Writer:
         total = self.source.samples
         return [(i, (i * total // count, (i + 1) * total // count)) for i in numbers]
 
-    def _write_shard(self, index: int, start: int, stop: int) -> Generator[int, None, Shard]:
+    def write_shard(self, index: int, start: int, stop: int) -> Generator[int]:
+        """Write the samples [start, stop) as file `index`, yielding as `write_shards` does."""
         path = self.folder / f"shard-{index:05d}.h5"
         sharedfs.refresh(path)
         with writing(path):
@@ -353,14 +403,15 @@ class _Writer:
                 entry = Shard(path.name, stop - start, 0)
                 shard: Shard = file.close_with(lambda end: append_index(end, entry, self.fields))
             sync(path)
-        return shard
+        self.written.append((index, shard))
 
     def _write_shared(self) -> list[tuple[int, Shard]]:
         """Create the file on rank 0; then each rank writes its rows, and verifies them."""
         path, context = self.folder / SHARED_FILE, self.context
         context.on_root(lambda: self._create_shared(path), f"creating {path}")
         written = WrittenRows()
-        if self._spans_hosts:
+        # With a serial h5py, rank 0 would have to read the samples of the others.
+        if self._spans_hosts or (self.source.bounds and not hdf5.is_parallel(context.comm)):
             self._write_pages(path, written)
         else:
             self._write_hyperslabs(path, written)
@@ -415,6 +466,9 @@ class _Writer:
     def _read_share(self, writers: int) -> Iterator[Rows]:
         """Yield the rows of the shared file that this rank writes."""
         segments = local_segments(self.source.samples, self._step, self.context.rank, writers)
+        if bounds := self.source.bounds:
+            start, stop = bounds[self.context.rank : self.context.rank + 2]
+            segments = {self.context.rank: (start, stop)} if start < stop else {}
         for number, segment in segments.items():
             yield from self._read_rows(0, number, segment)
 
@@ -472,7 +526,7 @@ class _Writer:
         # A read of a small split must not run ahead of the other splits in the source.
         span = self.source.number(self.source.samples - 1) - self.source.number(0) + 1
         density = self.source.samples / max(span, self.source.samples)
-        return max(1, int(READ_BYTES * density) // max(1, largest))
+        return max(1, int((self.read_bytes or READ_BYTES) * density) // max(1, largest))
 
     def _read(self, low: int, high: int) -> Arrays:
         """Read and validate the samples [low, high), and add them to the running statistics."""

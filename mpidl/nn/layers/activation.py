@@ -126,6 +126,7 @@ class Dropout(ShapePreserving):
 
     kind = "dropout"
     capturable = True
+    recordable = True
 
     def __init__(self, rate: float = 0.1, *, whole: str = "") -> None:
         if not 0 <= rate < 1:
@@ -137,12 +138,12 @@ class Dropout(ShapePreserving):
                 f"unknown dropout unit whole={whole!r}", remedy=nearest(whole, WHOLES)
             )
         super().__init__()
-        self.recordable = not whole
+        self.recordable = type(self).recordable and not whole
         self.rate = rate
         self.whole = whole
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        if not train or self.rate == 0:
+        if not (train or self.runtime._is_sampling) or self.rate == 0:
             return x, lambda dy: dy
         y = self.workspace.get("y", x.shape, x.dtype)
         self._drop(x, y)

@@ -50,13 +50,14 @@ def fuse(layers: Sequence[Layer]) -> None:
             layer.feeds_dense = False
         elif isinstance(layer, Dense):
             layer.feeds_dense = layer.rectifies = False
-    for before, layer in pairwise(layers):
+    pairs = [pair for pair in pairwise(layers) if pair[0].fusable and pair[1].fusable]
+    for before, layer in pairs:
         if isinstance(before, Conv2D) and isinstance(layer, MaxPool2D):
             fused = before.has_relu and layer.is_tiled
             before.relu_gradient_is_fused = layer.applies_relu_gradient = fused
         if isinstance(before, Dense | Activation):
             before.feeds_dense = isinstance(layer, Dense)
-    for before, layer in pairwise(layers):
+    for before, layer in pairs:
         if isinstance(before, Dense) and isinstance(layer, Activation) and layer.feeds_dense:
             before.rectifies = layer.function == "relu" and before.is_linear
 
@@ -271,9 +272,9 @@ class Residual(Composite):
         if norm is None and self.ops.fuses_glue:
             return self._forward_fused(x, train=train)
         if norm is None:
-            output, body_back = body.forward(x, train=train)
+            output, body_back = body._run_guarded(x, train=train)
         other, other_back = (
-            self.parts[1][1].forward(x, train=train) if len(self.parts) > 1 else (x, None)
+            self.parts[1][1]._run_guarded(x, train=train) if len(self.parts) > 1 else (x, None)
         )
         if norm is None:
             y = self.workspace.get("y", output.shape, output.dtype)
@@ -281,7 +282,7 @@ class Residual(Composite):
         else:  # the body's final batch norm adds the shortcut and applies the ReLU
             norm.adds = other, self.has_relu
             try:
-                y, body_back = body.forward(x, train=train)
+                y, body_back = body._run_guarded(x, train=train)
             finally:
                 norm.adds = None
 
@@ -302,10 +303,10 @@ class Residual(Composite):
         branches = [part for _, part in self.parts]
         other, steps = x, []
         if len(branches) > 1:
-            other, step = branches[0].forward(x, train=train)
+            other, step = branches[0]._run_guarded(x, train=train)
             steps.append(step)
         last, addend = _end_layer(branches[-1], -1), None if self.has_relu else other
-        run = partial(branches[-1].forward, x, train=train)
+        run = partial(branches[-1]._run_guarded, x, train=train)
         (y, step), is_added = offer_addend(last, "_output_addend", addend, run)
         steps.append(step)
         if not is_added:
@@ -376,7 +377,7 @@ class Concat(Composite):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         pairs = zip(self.parts, self._inputs(x), strict=True)
-        results = [part.forward(branch_x, train=train) for (_, part), branch_x in pairs]
+        results = [part._run_guarded(branch_x, train=train) for (_, part), branch_x in pairs]
         widths = [output.shape[-1] for output, _ in results]
         y = self.workspace.get("y", (*results[0][0].shape[:-1], sum(widths)), x.dtype)
         edges = [sum(widths[:index]) for index in range(len(widths) + 1)]
@@ -470,7 +471,7 @@ class Recompute(Composite):
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         body = self.parts[0][1]
-        output, _ = body.forward(x, train=train)
+        output, _ = body._run_guarded(x, train=train)
         y = self.workspace.get("y", output.shape, output.dtype)
         y[...] = output
 
@@ -481,7 +482,7 @@ class Recompute(Composite):
             kept[...] = dy
             self.runtime.recomputing = True
             try:
-                _, step = body.forward(x, train=train)
+                _, step = body._run_guarded(x, train=train)
             finally:
                 self.runtime.recomputing = False
             return step(kept)

@@ -311,7 +311,7 @@ class LayerGraph(Composite):
                 space = Space(self.ops, self.workspace, number)
                 inputs = [results[index] for index in node.inputs]
                 joined, split = JOINS[node.join].forward(space, inputs)
-            y, step = part.forward(joined, train=train)
+            y, step = part._run_guarded(joined, train=train)
             results.append(y)
             steps.append((step, split))
 

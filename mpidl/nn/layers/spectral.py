@@ -36,6 +36,10 @@ class SpectralConv(Layer):
     @property
     def capturable(self) -> bool:  # type: ignore[override]
         """Whether the transforms run as matmuls, which a CUDA graph can capture."""
+        return self._uses_matrices
+
+    @property
+    def _uses_matrices(self) -> bool:
         return self.modes <= self.ops.matrix_modes
 
     @property
@@ -67,7 +71,7 @@ class SpectralConv(Layer):
         return fft + 8.0 * kept * shape[-1] * self.channels
 
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
-        return self._by_matrices(x) if self.capturable else self._by_fast_transforms(x)
+        return self._by_matrices(x) if self._uses_matrices else self._by_fast_transforms(x)
 
     # --- DFT as matmuls ---
     def _by_matrices(self, x: Array) -> tuple[Array, Backward]:

@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike, NDArray
 from mpidl.backend import Array, Ops, accumulator
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.nn.layer import Runtime
+from mpidl.nn.layer import Runtime, require_opt_in
 from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
 
@@ -108,9 +108,10 @@ class Loss(ABC):
     Attributes:
         targets: Kind of targets: "classes" (int64 indices) or "values" (floats).
         gradient_scale: Loss scale for mixed precision; see `mpidl.optim.LossScaler`.
-        capturable: Whether the loss can be captured in a CUDA graph.
+        capturable: Whether the loss can be captured in a CUDA graph, which replays its kernels
+            without running its Python code. A user's subclass must set it itself.
         recordable: Whether `Ops.record` can replay the loss on a CPU: it only calls backend
-            operations.
+            operations. A user's subclass must set it itself.
         runtime: Supplies the random key for user code. With None, the key is constant.
         is_own: Whether the loss is user code, which is tested before a run starts.
         has_weights: Whether the loss may set `LossResult.weight`. A caller that cannot combine
@@ -132,6 +133,10 @@ class Loss(ABC):
     has_weights = False
     depends_on_split = False
     runtime: Runtime | None = None
+
+    def __init_subclass__(cls, **options: object) -> None:
+        super().__init_subclass__(**options)
+        require_opt_in(cls, "capturable", "recordable")
 
     def __init__(self, ops: Ops, **options: Any) -> None:
         where = f"{type(self).__name__}(...)"

@@ -160,6 +160,9 @@ class SecureComm(Protected):
         self._control.comm.Free()
         self._comm.Free()
 
+    def start_plain_barrier(self) -> MPITypes.Request:
+        return self._comm.Ibarrier()
+
     # --- collectives ---
     def Barrier(self) -> None:
         """Wait for all ranks, with the dissemination algorithm (Hensgen et al., 1988)."""

@@ -96,9 +96,12 @@ class AsyncGossip(AsynchronousStrategy):
         self._seen = self._tickets.updates(self.context.rank)
         self._access_own(GET)
         self._mirror.assign(self._before)
+        self._is_claimed = True
         return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
+        self._require_claim()
+        self._is_claimed = False
         update(lr * self._corrections.rate_factor(self.optimizer))
         np.subtract(self._mirror.download(), self._before, out=self._before)
         self._access_own(ADD)

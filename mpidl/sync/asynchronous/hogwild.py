@@ -8,8 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce, broadcast
-from mpidl.collectives.api import Window
+from mpidl.collectives.api import ENCRYPTED
+from mpidl.collectives.shared import map_one_array
 from mpidl.comm.context import Context
+from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import is_device
 from mpidl.log import logger
 from mpidl.nn import FlatParameters, WholeStorage
@@ -91,13 +93,13 @@ class Hogwild(AsynchronousStrategy):
         self._node_counters = Tickets(self._engine, node=self.node)
         self._tickets = Tickets(self._engine) if self._engine.is_threaded else self._node_counters
         self._sharers: int = self._tickets.comm.Get_size()  # ranks that claim from one budget
-        count = parameters.length if self.leads else 0
-        self._memory = Window(self.node, count, parameters.dtype, shared=True)
-        self._shared: NDArray[Any] = self._memory.shared_memory(0)
+        node = unencrypted_comm(self.node, "one-sided access to memory", ENCRYPTED)
+        # Not a window, because the model and the user's views of it outlive the strategy.
+        self._shared = map_one_array(node, parameters.length, parameters.dtype)
         self._mirror = HostMirror(parameters)
         if self.leads:
             self._shared[...] = self._mirror.download()
-        self._memory._synchronize()
+        self.node.Barrier()
         # The parameters that the GPU's current step has started from
         self._before = self._shared.copy() if self._mirror.is_copy else None
         if self._before is None:
@@ -120,7 +122,7 @@ class Hogwild(AsynchronousStrategy):
     def load_values(self, whole: Any) -> None:
         if self.leads:
             self._shared[...] = self._to_host(whole)
-        self._memory._synchronize()
+        self.node.Barrier()
         self._read_shared()
 
     def _to_host(self, array: Any) -> Any:
@@ -166,6 +168,7 @@ class Hogwild(AsynchronousStrategy):
             return None
         self._seen = self._node_counters.updates()
         self._read_shared()
+        self._is_claimed = True
         return number * self.workers // self._sharers
 
     def apply_gradients(self, lr: float, update: Update) -> None:
@@ -181,6 +184,19 @@ class Hogwild(AsynchronousStrategy):
         if self._changed is not None:
             self._changed.mark()
         self.staleness[self._node_counters.count_update() - self._seen] += 1
+        if not self._is_claimed:
+            self._continue_plain_loop()
+        self._is_claimed = False
+
+    def _continue_plain_loop(self) -> None:
+        """Fetch the parameters for a loop that does not call `next_step`."""
+        self._read_shared()
+        if self.group.node_count > 1 and self.context.is_root and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "in this loop, hogwild averages the nodes only in synchronize\n"
+                "  what to do: take the steps in a loop over optimizer.iterate_steps(n)"
+            )
 
     def _apply_nonzero(self, rate: float) -> None:
         """Take a step of plain SGD that writes only to elements with a gradient."""
@@ -255,20 +271,14 @@ class Hogwild(AsynchronousStrategy):
         return synchronized
 
     def synchronize(self) -> StepScalars:
-        self._barrier()
+        self.context.barrier()
         if self.leaders is not None:
             self._engine.run(self._average_rows(self.leaders), "the rows of other nodes")
             all_reduce(self._shared, comm=self.leaders, op="mean", name="parameters of nodes")
         self.average_optimizers()
-        self._barrier()
+        self.context.barrier()
         self._read_shared()
         return StepScalars()
-
-    def _barrier(self) -> None:
-        """Wait for all ranks, and make their stores to the shared parameters visible."""
-        self._memory.win.Sync()
-        self.context.barrier()
-        self._memory.win.Sync()
 
     def report(self) -> dict[str, Any]:
         report = super().report()

@@ -42,8 +42,11 @@ GET = MemoryAccess.GET
 class WindowMemory:
     """An array of `length` zeros on each rank, in an MPI window. Its transfers end at once."""
 
-    def __init__(self, comm: MPITypes.Intracomm, length: int, dtype: DTypeLike) -> None:
+    def __init__(
+        self, engine: ProgressEngine, comm: MPITypes.Intracomm, length: int, dtype: DTypeLike
+    ) -> None:
         self._window = Window(comm, length, dtype)
+        engine.cleanups.append(self._window.free)
 
     def access(
         self, kind: MemoryAccess, rank: int, values: NDArray[Any], offset: int = 0
@@ -76,6 +79,7 @@ class MessageMemory:
     def __init__(self, engine: ProgressEngine, length: int, dtype: DTypeLike) -> None:
         self._engine = engine
         self._comm = clone(engine.group.comm)
+        engine.cleanups.append(self._comm.Free)
         self._array = np.zeros(length, dtype)
         self._lock = threading.Lock()
         self._piece = (engine.group.piece or BLOCK) // self._array.itemsize
@@ -169,4 +173,4 @@ def open_parameter_memory(
     comm = unencrypted_comm(engine.group.comm, "one-sided access to memory", ENCRYPTED)
     if engine.is_threaded:
         return MessageMemory(engine, length, dtype)
-    return WindowMemory(comm, length, dtype)
+    return WindowMemory(engine, comm, length, dtype)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mpidl.collectives import Group
-from mpidl.collectives.api import Window
 from mpidl.collectives.schedule import all_reduce_bytes
+from mpidl.collectives.shared import map_one_array
 from mpidl.nn import FlatParameters
 from mpidl.nn.rows import RowIds, TableRows, unique_ids
 from mpidl.sync.asynchronous.node_average import DATA, average_nodes
@@ -31,8 +31,7 @@ class ChangedRows:
         slots = parameters.tables.slots
         edges = [0, *accumulate(slot.spec.shape[0] for slot in slots.values())]
         self._ranges = dict(zip(slots, pairwise(edges), strict=True))
-        self._window = Window(node, 0 if node.Get_rank() else edges[-1], np.bool_, shared=True)
-        self._flags = self._window.shared_memory(0)[: edges[-1]]
+        self._flags = map_one_array(node, edges[-1], np.bool_)
 
     def mark(self) -> None:
         """Flag the rows of the gradients that this rank has just applied."""

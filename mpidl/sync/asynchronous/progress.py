@@ -94,6 +94,7 @@ class ProgressEngine:
     Attributes:
         is_threaded: If False, transfers advance only in `start` and in waits.
         services: Each `open` starts these endless transfers, which answer other ranks.
+        cleanups: Called when the group is freed, after the thread has ended.
     """
 
     def __init__(self, context: Context, group: Group, *, overlap: bool = False) -> None:
@@ -115,6 +116,13 @@ class ProgressEngine:
         self._unawaited = threading.Event()
         self._unawaited.set()
         self._error: Exception | None = None
+        self.cleanups: list[Callable[[], None]] = []
+        group.cleanups.append(self._free)
+
+    def _free(self) -> None:
+        self.close()
+        while self.cleanups:
+            self.cleanups.pop()()
 
     @property
     def is_open(self) -> bool:

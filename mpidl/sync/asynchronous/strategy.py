@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from mpidl.comm.context import Context
 from mpidl.compat import differences
+from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
 from mpidl.options import Section
@@ -41,6 +42,7 @@ class AsynchronousStrategy(Strategy):
 
     averages_locally = True
     host_only: ClassVar[bool] = True  # works on parameters in host memory only
+    _is_claimed = False  # whether `next_step` has begun a step that is not yet applied
 
     def __init__(
         self,
@@ -109,6 +111,17 @@ class AsynchronousStrategy(Strategy):
             lr: The learning rate of a synchronous run.
             update: Runs the local optimizer step with a given learning rate.
         """
+
+    def _require_claim(self) -> None:
+        """Reject gradients of a step for which `next_step` has fetched no parameters."""
+        if not self._is_claimed:
+            raise ConfigError(
+                f"{type(self).__name__} must assign each step to a rank before the rank takes it",
+                setting="sync.strategy",
+                remedy="take one step in each iteration of `for _ in optimizer.iterate_steps(n)`, "
+                "on all ranks (without fleet: after each strategy.next_step()); or choose a "
+                "synchronous strategy, such as allreduce",
+            )
 
     def end_epoch(self) -> None:
         """End the epoch on this rank, even if steps are left."""

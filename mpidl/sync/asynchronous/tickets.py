@@ -50,7 +50,7 @@ class Tickets:
         self._counters = (
             MessageMemory(engine, length, np.int64)
             if self._uses_messages
-            else WindowMemory(self.comm, length, np.int64)
+            else WindowMemory(engine, self.comm, length, np.int64)
         )
         self._claims: deque[RunningTransfer[int]] = deque()
 

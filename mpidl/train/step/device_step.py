@@ -67,6 +67,9 @@ class QueuedModelResults(QueuedResults):
         super().__init__(passes, options)
         model = self.step.model
         obstacle = find_capture_obstacle(model, self.step.loss, self.step.through)
+        for part in (self.step.optimizer, self._strategy):  # the graph includes the update
+            if not (obstacle or part.capturable):
+                obstacle = f"{type(part).__name__} does not set capturable = True"
         if obstacle:
             passes.explain_eager(options, obstacle)
         elif options.graphs != "off" and model.ops.captures:

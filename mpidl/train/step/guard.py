@@ -6,13 +6,17 @@ import platform
 import re
 from contextlib import nullcontext
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 
 from mpidl.backend import Array
 from mpidl.collectives import all_reduce
 from mpidl.errors import NumericsError
+from mpidl.nn import Model
+from mpidl.sync import AnyStrategy
 from mpidl.sync.consistency import require_identical
+from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.engine import TrainingStep
 
 EARLY_STEP = 3  # steps of a job after which replicas are first compared
@@ -21,10 +25,19 @@ EARLY_STEP = 3  # steps of a job after which replicas are first compared
 TOLERANCE = 1e-2
 
 
+class LoopReplica(NamedTuple):
+    """The components that a custom loop has in place of a `TrainingStep`."""
+
+    model: Model
+    strategy: AnyStrategy
+    dynamic: DynamicParameters
+    division: None = None
+
+
 class ReplicaGuard:
     """Compares the parameters of the ranks that hold the same part of the model."""
 
-    def __init__(self, step: TrainingStep) -> None:
+    def __init__(self, step: TrainingStep | LoopReplica) -> None:
         self._step = step
         self._group = step.strategy.group
 

@@ -48,7 +48,7 @@ class SharedState:
         self._has_trained = False
         self.model = model
         self.context = context
-        model.runtime.seed = seed
+        model.runtime.key = seed, 0, 0
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
         self.group = (
             free_with_run(Group(context.comm, name="statistics"))

@@ -51,7 +51,7 @@ def run_rank() -> int:
 
     def mark(phase: str, step: int) -> None:
         if phase == "read" and step == HANG_STEP:
-            phase, watchdog._watchdog.limit = "hang", lambda: 10.0
+            phase, watchdog._limit = "hang", lambda: 10.0
         if phase in ("read", "checkpoint", "hang"):
             os.access(f"{MARKER}{phase}-{step}", os.F_OK)
 

@@ -7,7 +7,7 @@ def shorten_watchdog(seconds):
     from mpi4py import MPI
     from mpidl.comm import watchdog
     MPI.COMM_WORLD.Barrier()
-    watchdog._watchdog.limit, watchdog._watchdog.tick = lambda: seconds, seconds / 10
+    watchdog._limit, watchdog._tick = lambda: seconds, seconds / 10
 """
 
 # Defines wait_for_warning(late), which holds a late rank back until another rank has warned about

@@ -19,7 +19,9 @@ def watched(context, monkeypatch):
     comm = mpi.load().COMM_SELF.Clone()
     activity = Activity(comm, "test")
     monkeypatch.setattr(watchdog, "activities", lambda: [activity])
-    yield watchdog.Watchdog(comm, 0.01, lambda: 0.0), activity
+    monkeypatch.setattr(watchdog, "_tick", 0.01)
+    monkeypatch.setattr(watchdog, "_limit", lambda: 0.0)
+    yield watchdog.Watchdog(comm), activity
     activity.forget()
     comm.Free()
 

@@ -214,13 +214,17 @@ class ParameterServer(ServerStrategy):
             self.optimizer.count = dense.count
 
     def next_step(self) -> int | None:
-        return self.worker.next_step() if self.worker is not None else None
+        number = self.worker.next_step() if self.worker is not None else None
+        self._is_claimed = number is not None
+        return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
+        self._require_claim()  # each push claims a further step
         if self.worker is not None:
             self.worker.push(lr, self.sums if self.is_bulk_synchronous else None)
 
     def end_epoch(self) -> None:
+        self._is_claimed = False
         if self.worker is not None:
             self.worker.end_epoch()
 
@@ -361,6 +365,7 @@ class OneSidedParameterServer(ServerStrategy):
             is_serving = self._engine.run(waiting, "updates from the workers")
 
     def end_epoch(self) -> None:
+        self._is_claimed = False
         if not self.serves:
             self._worker.end_epoch()
             self._mirror.upload()
@@ -368,11 +373,14 @@ class OneSidedParameterServer(ServerStrategy):
 
     def next_step(self) -> int | None:
         number = None if self.serves else self._worker.next_step()
+        self._is_claimed = number is not None
         if number is not None:
             self._mirror.upload()
         return number
 
     def apply_gradients(self, lr: float, update: Update) -> None:
+        self._require_claim()
+        self._is_claimed = False
         update(lr * self._corrections.rate_factor(self.optimizer) / self.workers)
         self._mirror.download()
         self._worker.push(self._corrections.look_ahead(self.optimizer))

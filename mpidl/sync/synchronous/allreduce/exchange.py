@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
@@ -68,6 +69,9 @@ class BucketExchange:
         self._side = SideStream(self.parameters.spare) if beside else None
         enter = self._side.enter if self._side is not None else None
         self.thread = CommunicationThread(enter) if overlap == "thread" else None
+        if self.thread is not None:
+            self.group.cleanups.append(self.thread.close)
+        self.parameters._await_gradients = weakref.WeakMethod(self.wait)
         self._sent = 0
         self._summed = 0  # bytes of the buckets that were summed exactly
         self.count = 0
@@ -114,12 +118,18 @@ class BucketExchange:
         else:
             work()
 
-    def finish(self) -> None:
-        """Wait for all buckets, and re-raise any error of the background thread."""
+    def wait(self) -> None:
+        """Wait for the buckets that have begun, so that the gradients can be read and edited."""
         if self.thread is not None:
-            self.thread.drain()
+            self.thread.wait()
         elif self._side is not None:
             self._side.join()
+
+    def finish(self) -> None:
+        """Wait for all buckets, and re-raise any error of the background thread."""
+        self.wait()
+        if self.thread is not None:
+            self.thread.drain()
         if self.compressor is not None:
             self.compressor._check_enqueued(self.group)
         self.count += 1

@@ -28,6 +28,8 @@ class StepResults(ABC):
     def __init__(self, passes: BatchPasses, options: StepOptions) -> None:
         self.passes = passes
         self.step = passes.step
+        # A step waits for the all-reduce itself, and times its passes without that wait.
+        self.step.model.parameters._await_gradients = None
 
     @abstractmethod
     def take(

@@ -1,0 +1,116 @@
+"""Programs that own MPI: they finalize it, split it, and let ranks end at different times."""
+
+import pytest
+
+from tests.jobs.helpers import finish, has_line, start
+
+HEAD = """
+import sys, time
+import numpy as np
+from mpi4py import MPI
+import mpidl
+from mpidl import collectives
+from mpidl.comm import watchdog
+watchdog.LEFT, watchdog._tick = 0.2, 0.02
+world, x = MPI.COMM_WORLD, np.ones(4)
+def ring(comm):
+    collectives.all_reduce(x, comm=comm, algorithm="ring")
+"""
+
+
+def run(ranks, code, *options, **variables):
+    return finish(start(ranks, "python", *options, "-c", HEAD + code, **variables))
+
+
+def test_a_program_works_on_after_it_has_finalized(tmp_path):
+    code = f"""
+from mpidl import distributed as dist, fleet, nn, optim
+dist.init()
+dist.all_reduce(x, async_op=True)
+collectives.barrier(comm=world)
+fleet.init("hogwild")
+model = nn.Model([nn.Dense(1)], (1,), fleet.create_ops("numpy"))
+optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)
+data = np.arange(40.0).reshape(-1, 1)
+run = mpidl.fit(data, data[:, 0] / 3, epochs=1, output="{tmp_path}/run", verbose=False)
+MPI.Finalize()
+assert x[0] == 2 and len(model.forward(data)[0]) == 40
+for call in (dist.barrier, lambda: dist.all_reduce(x), lambda: ring(world), optimizer.synchronize,
+             fleet.barrier_worker, run.fit, lambda: run.predict(data)):
+    try:
+        call()
+    except mpidl.MpidlError as error:
+        print(error.what, flush=True)
+optimizer.close()
+dist.shutdown()
+"""
+    ended = run(2, code)
+    assert ended.status == 0 and ended.out.count("finalized") == 14, ended.err
+    assert "UCX" not in ended.err
+
+
+ENDINGS = {
+    "without init": "for _ in range(3 - (world.rank == 1)): ring(world)",
+    "no batch": "mpidl.init()\nif world.rank != 1: ring(world)\nMPI.Finalize()",
+    "freed part": "part = world.Split(world.rank // 2)\n"
+    "for _ in range(3 - world.rank): ring(part)\npart.Free()",
+    "recv": "ring(world)\nif world.rank == 0: collectives.recv(x, 1, comm=world)",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_rank_that_has_ended_is_named(ending):
+    ended = run(3, ENDINGS[ending], MPIDL_WATCHDOG="0")
+    assert ended.status != 0 and has_line(ended.err, "of rank 1 has ended"), ended.err
+
+
+def test_ranks_may_wait_for_each_other_after_a_third_has_ended():
+    code = """
+comm = mpidl.init().comm
+ring(comm)
+time.sleep(1.5 * (world.rank == 1))
+comm.gather(0)
+if world.rank == 1:
+    time.sleep(1.5)
+    collectives.send(x, 0, comm=comm)
+if world.rank == 0:
+    collectives.recv(x, 1, comm=comm)
+"""
+    ended = run(3, code)
+    assert ended.status == 0, ended.err
+
+
+def test_the_ring_has_a_time_limit_if_the_user_sets_one():
+    code = "ring(world)\nimport os\nos.environ['MPIDL_WATCHDOG'] = '0.5'\n"
+    ended = run(2, code + "time.sleep(200 * world.rank)\nring(world)")
+    assert ended.status != 0 and has_line(ended.err, "rank 1 ", "not arrived"), ended.err
+
+
+def test_mpi4py_still_aborts_after_an_exit_with_an_error():
+    ended = run(2, "ring(world)\nif world.rank: sys.exit(7)\nworld.Barrier()", "-m", "mpi4py")
+    assert ended.status == 7, ended.err
+
+
+def test_shutdown_lets_the_program_choose_another_communicator():
+    code = """
+from mpidl import distributed as dist
+for comm, size in ((MPI.COMM_SELF, 1), (world, 2), (None, 1)):
+    dist.init(comm)
+    assert dist.size() == mpidl.init().size == size
+    dist.shutdown()
+"""
+    ended = run(2, code)
+    assert ended.status == 0 and ended.err.count("init(MPI.COMM_WORLD)") == 2, ended.err
+
+
+def test_an_error_in_the_writer_ends_a_simulation_that_waits_for_that_rank(tmp_path):
+    code = f"""
+from mpidl.data.prepare import appending
+appending.FAILURE_SECONDS = 0.2
+with mpidl.data.ShardWriter("{tmp_path}/set") as writer:
+    writer.append(x=x / (1 // (1 - world.rank)))
+    world.Barrier()
+"""
+    ended = run(2, code, MPIDL_WATCHDOG="")
+    assert ended.status != 0 and has_line(ended.err, "rank 1", "ZeroDivision"), ended.err
+    assert not (tmp_path / "set").exists()

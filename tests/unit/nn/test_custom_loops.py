@@ -1,0 +1,105 @@
+"""Safeguards for hand-written loops, layers and losses."""
+
+import numpy as np
+import pytest
+
+from mpidl import create_ops, nn
+from mpidl.optim import SGD
+from mpidl.testing import GradientError, check_gradients
+
+X = np.random.default_rng(0).normal(size=(4, 3))
+
+
+def build():
+    model = nn.Model([nn.Dense(64), nn.BatchNorm(), nn.Dropout(0.5)], (3,), create_ops("numpy"))
+    model.parameters.initialize(0)
+    return model, SGD(model.parameters, model.ops)
+
+
+def draw_mask(model):
+    outputs, backward = model.forward(X, train=True)
+    mask = (outputs != 0).tobytes()
+    backward(np.ones_like(outputs))
+    return mask
+
+
+def test_masks_follow_the_updates_also_after_a_resume():
+    model, optimizer = build()
+    masks = []
+    for _ in range(4):
+        masks.append(draw_mask(model))
+        assert draw_mask(model) == masks[-1]
+        optimizer.step(0.0)
+    assert len(set(masks)) == 4
+    model, optimizer = build()
+    optimizer.count = 3
+    assert draw_mask(model) == masks[3]
+    model.runtime.step = 0
+    optimizer.step(0.0)
+    assert draw_mask(model) == masks[0]
+
+
+def test_a_loop_without_an_optimizer_is_warned_once(capfd):
+    model, _ = build()
+    for _ in range(25):
+        draw_mask(model)
+    assert capfd.readouterr().err.count("dropout masks") == 1
+
+
+def test_monte_carlo_dropout_changes_no_state():
+    model, optimizer = build()
+    mask, state = draw_mask(model), model.parameters.state.copy()
+    samples, mean = model.sample_dropout(X, 400), model.forward(X)[0]
+    np.testing.assert_allclose(samples.mean(axis=0), mean, rtol=0.25)
+    np.testing.assert_allclose(samples.std(axis=0), abs(mean), rtol=0.05)
+    np.testing.assert_array_equal(model.parameters.state, state)
+    optimizer.step(0.0)
+    assert draw_mask(model) != mask
+
+
+class ShiftedConv(nn.Conv2D):
+    def forward(self, x, *, train):
+        y, backward = super().forward(x, train=train)
+        return y - 1, backward
+
+
+class InPlace(nn.Identity):
+    def forward(self, x, *, train):
+        x -= 1
+        return x, lambda dy: dy
+
+
+@pytest.mark.parametrize(
+    "layers",
+    [
+        lambda: [ShiftedConv(3, 3, relu=True), nn.MaxPool2D(2)],
+        lambda: [nn.Conv2D(3, 3, relu=True), InPlace()],
+        lambda: [nn.ReLU(), nn.Residual(InPlace())],
+        lambda: [nn.ReLU(), nn.Concat([InPlace(), InPlace()])],
+    ],
+)
+def test_a_custom_layer_cannot_spoil_its_neighbors(layers):
+    check_gradients(layers(), (6, 6, 2))
+
+
+@pytest.mark.parametrize("base", [nn.Dense, nn.Sequential, nn.MSELoss, nn.CrossEntropy, SGD])
+def test_a_subclass_is_captured_only_if_it_says_so(base):
+    class Declared(base):
+        capturable = True
+
+    class Silent(Declared):
+        pass
+
+    assert base.capturable and Declared.capturable
+    assert not Silent.capturable and not getattr(Silent, "recordable", False)
+
+
+@pytest.mark.parametrize("name", nn.LOSSES)
+def test_the_gradient_of_a_loss_is_checked(name):
+    class LocalMean(nn.LOSSES[name]):
+        def compute(self, outputs, targets, scale):
+            return super().compute(outputs, targets, 1 / len(outputs))
+
+    check_gradients(nn.LOSSES[name](create_ops("numpy")), (5,))
+    with pytest.raises(GradientError, match="LocalMean"):
+        check_gradients(LocalMean(create_ops("numpy")), (5,))
