@@ -163,7 +163,7 @@ test-wheels: ## test the GPU extras alongside PyTorch's CUDA wheels (10 GB of di
 bench-gpu: ## benchmark GPU steps, epochs and all-reduces against PyTorch (ARGS=--dry: no GPU)
 	@$(GPU_PY) scripts/bench/gpu/run.py $(ARGS)
 
-setup-torch: setup-run ## install mpidl with PyTorch, for the three routes of the README
+setup-torch: setup-run ## install mpidl with PyTorch, for the routes of the README
 	@scripts/setup.sh torch
 	@scripts/setup.sh h5py
 

@@ -36,10 +36,7 @@ nav:
       - Distribute a single-process loop: how-to/loops/pytorch.md
       - Horovod scripts: how-to/loops/horovod.md
       - PaddlePaddle: how-to/loops/paddle.md
-      - In situ training: how-to/loops/in-situ.md
       - torch.distributed over MPI: how-to/loops/torch-distributed.md
-      - Collectives: how-to/loops/collectives.md
-      - Loops with mpidl's layers: how-to/loops/fleet.md
   - I have a model:
       - Start here: start/model.md
       - PyTorch modules: how-to/pytorch.md
@@ -56,6 +53,11 @@ nav:
       - Predict, generate, export: how-to/prediction.md
       - Fine-tuning: how-to/fine-tuning.md
       - Serve: how-to/serving.md
+  - I have an mpi4py program:
+      - Start here: start/mpi4py.md
+      - Collectives: how-to/loops/collectives.md
+      - Loops with mpidl's layers: how-to/loops/fleet.md
+      - In situ training: how-to/loops/in-situ.md
   - Running jobs:
       - Clusters: how-to/clusters.md
       - HPC centers: how-to/hpc-centers.md

@@ -90,7 +90,7 @@ def evaluate(model: Model, reader: Reader, context: mpidl.Context) -> float:
     predictions = model.ops.to_host(logits).argmax(axis=1)
     correct = np.array([np.count_nonzero(predictions == arrays["label"])])
     all_reduce(correct, comm=context.comm, algorithm="native")
-    return correct[0] / len(reader)
+    return int(correct[0]) / len(reader)
 
 
 def main() -> None:
@@ -102,7 +102,7 @@ def main() -> None:
 
     context = mpidl.init()
     # CuPy kernels on this rank's GPU; without a GPU, NumPy and C kernels on its cores
-    ops = mpidl.create_ops("auto", context.local_rank, context.threads)
+    ops = mpidl.create_ops("auto", context.gpu, context.threads)
     model = Model([Dense(128, relu=True), Dense(10)], (PIXELS,), ops)
     model.parameters.initialize(0)  # the same seed on all ranks, so no broadcast is needed
     driver = choose_driver(context)

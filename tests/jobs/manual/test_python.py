@@ -61,9 +61,9 @@ def test_session(terminal, fit, results, table, settings, resume, commands):
     assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
 
 
-@checks(FLEET, loop='"local_sgd", steps=8', resume="optimizer.resume(")
-def test_fleet_loop(terminal, loop, resume):
-    terminal.python(loop, SAME_ON_ALL_RANKS, resume, ranks=2)
+@checks(FLEET, loop='"local_sgd", steps=8', resume="optimizer.resume(", close="clip_norm=1.0")
+def test_fleet_loop(terminal, loop, resume, close):
+    terminal.python(loop, SAME_ON_ALL_RANKS, resume, close, ranks=2)
     saved = ckpt.list_checkpoints(terminal.folder / "runs/loop")
     assert [path.name for path in saved] == ["step-00000100.h5", "step-00000050.h5"]
 
@@ -103,6 +103,7 @@ def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
         np.testing.assert_allclose(second[name], expected, rtol=1e-4, atol=1e-5)
 
 
-@checks(COLLECTIVES, program="async_op=True")
-def test_collectives(terminal, program):
+@checks(COLLECTIVES, program="async_op=True", ring="run_rounds")
+def test_collectives(terminal, program, ring):
+    terminal.python(ring, "assert (field == 2).all()", ranks=2)
     terminal.python(program, "assert x.tolist() == [1, 1, 1]  # the mean 0.5, summed", ranks=2)

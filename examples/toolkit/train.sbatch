@@ -1,0 +1,26 @@
+#!/bin/bash
+# Simulates once, then trains across time limits. With mpidl's environment active, in this folder:
+#     sbatch train.sbatch
+#SBATCH --job-name=heat
+#SBATCH --ntasks-per-node=2
+#SBATCH --time=10
+#SBATCH --output=heat-%j.out
+#SBATCH --open-mode=append
+#SBATCH --requeue
+#SBATCH --signal=B:USR1@120
+
+# The dataset appears only when it is complete.
+[ -d data/heat ] || mpirun --bind-to none python simulate.py || exit
+
+# SLURM signals this script 120 s before the time limit, and Open MPI forwards that to the ranks.
+# Bash runs a trap at once only while it is in `wait`.
+mpirun --bind-to none python train.py &
+ranks=$!
+trap 'kill -USR1 $ranks' USR1
+while kill -0 $ranks 2>/dev/null; do wait $ranks; done
+wait $ranks
+status=$?
+
+# 75 is fleet.STOPPED: train.py has saved, and is not finished.
+[ $status = 75 ] || exit $status
+scontrol requeue "$SLURM_JOB_ID"

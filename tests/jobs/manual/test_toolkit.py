@@ -1,0 +1,96 @@
+"""The route for mpi4py programs, in a copy of examples/toolkit, with PyTorch blocked."""
+
+import ast
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from tests.jobs.manual.pages import checks, find_block
+from tests.paths import ROOT
+from tests.support.cluster.slurm import local_slurm, state, until, wait
+
+PAGE = "docs/start/mpi4py.md"
+EXAMPLES = ROOT / "examples/toolkit"
+# The first job stays in its 50th step until SLURM announces the time limit.
+PAUSE = """step += 1
+            import os, pathlib, time
+            stops = fleet.stopping.stops
+            while step == 50 and not (os.getenv("SLURM_RESTART_COUNT") or stops.requested):
+                pathlib.Path("paused").touch()
+                time.sleep(0.1)"""
+
+
+@pytest.fixture
+def slurm_conf(tmp_path_factory):
+    with local_slurm(tmp_path_factory.mktemp("slurm"), port=26817) as conf:
+        yield conf
+
+
+def copy_examples(terminal):
+    shutil.copytree(EXAMPLES, terminal.folder, dirs_exist_ok=True)
+    (terminal.folder / "torch.py").write_text("raise SystemExit('PyTorch was imported')")
+
+
+def read_losses(output):
+    return [float(loss) for loss in re.findall(r"^epoch \d+: loss (\S+)", output, re.M)]
+
+
+@checks(PAGE, commands="python snake.py", write="ShardWriter(", train="sample_dropout")
+def test_the_programs(terminal, commands, write, train):
+    copy_examples(terminal)
+    output = terminal.run(commands)
+    assert "1088 samples in 2 shards" in output and output.count("1 passed") == 2
+    assert read_losses(output)[-1] < 1e-3
+    assert float(re.search(r"largest error ([\d.]+)", output)[1]) < 0.03
+    check = "assert np.mean((prediction - batch['y']) ** 2) < 0.05 and spread.all()"
+    (terminal.folder / "page.py").write_text("\n".join(map(terminal.text, (write, train, check))))
+    terminal.run("mpirun -n 3 python page.py")
+
+
+@pytest.mark.slurm
+@checks(PAGE, submit="sbatch train.sbatch")
+def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_conf):
+    copy_examples(terminal)
+    terminal.env["SLURM_CONF"] = str(slurm_conf)
+    program = terminal.folder / "train.py"
+    original = program.read_text()
+    program.write_text(original.replace("step += 1", PAUSE))
+    job = terminal.run(submit).split()[-1]
+    until((terminal.folder / "paused").exists, "the job pauses")
+    terminal.run(f"scontrol update JobId={job} TimeLimit=2")
+    until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
+    terminal.run(f"scontrol update JobId={job} TimeLimit=10 StartTime=now")
+    ended = wait(terminal.env, job, terminal.folder)
+    output = (terminal.folder / f"heat-{job}.out").read_text()
+    assert ended["JobState"] == "COMPLETED", output
+    resumed = read_losses(output)
+    program.write_text(original)
+    assert resumed == read_losses(terminal.run("rm -r runs; mpirun -n 2 python train.py"))
+
+
+def test_the_programs_import_only_public_names():
+    public = tomllib.loads((ROOT / "tests/interface/public.toml").read_text())["names"]
+    for path in EXAMPLES.glob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.ImportFrom) and node.module.startswith("mpidl"):
+                assert {alias.name for alias in node.names} <= set(public[node.module].split())
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("checker", ["mypy", "pyright"])
+def test_the_programs_pass_a_type_checker(checker, tmp_path):
+    shutil.copytree(EXAMPLES, tmp_path, dirs_exist_ok=True)
+    shutil.copy(ROOT / "examples/minimal/train.py", tmp_path / "minimal.py")
+    for name, page in {"loop": "fleet", "in_situ": "in-situ"}.items():
+        block = find_block(f"docs/how-to/loops/{page}.md", "import build_layers")
+        (tmp_path / f"{name}.py").write_text(block.text)
+    options = ["--pythonpath", sys.executable] if checker == "pyright" else []
+    command = [sys.executable, "-m", checker, *options, *tmp_path.glob("*.py")]
+    # mypy uses the strict settings and the cache of the project.
+    folder = ROOT if checker == "mypy" else tmp_path
+    subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
