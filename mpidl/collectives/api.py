@@ -36,13 +36,14 @@ from mpidl.collectives.dispatch import (
     tag_of_call,
 )
 from mpidl.collectives.execute import execute
-from mpidl.collectives.group import Group, get_group
+from mpidl.collectives.group import PLANS, Group, get_group
 from mpidl.collectives.reduction import as_wire, is_half
+from mpidl.collectives.repeated import prepare_ring
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
-from mpidl.comm import mpi, transport
+from mpidl.comm import journal, mpi, transport
 from mpidl.comm.activity import ANY_PEER, CollectiveCall
-from mpidl.comm.journal import signature
+from mpidl.comm.journal import latest, signature
 from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import array_module, host_view, is_device
 from mpidl.compat import with_former_arguments
@@ -304,6 +305,18 @@ def all_reduce(
             finally:
                 group.in_progress = before
             return
+    if algorithm == "ring" and type(buffer) is ndarray and type(op) is str:
+        repeat = group.rings.get((buffer.shape, buffer.dtype, op, name))
+        is_observed = latest.journal is not None or journal.on_round or group.guard == "on"
+        if repeat and buffer.flags.carray and not (is_observed or mpi.is_finalized):
+            before = group.in_progress
+            group.count += 1
+            group.in_progress = ("all_reduce", buffer, op, name)
+            try:
+                repeat(buffer)
+            finally:
+                group.in_progress = before
+            return
     if getattr(buffer, "ndim", 1) != 1:
         flat = checks.flatten(buffer, "all_reduce", name)
         all_reduce(flat, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
@@ -332,6 +345,10 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
     no_kernels = group.node_count == 1 and group.shared is not None and not group.shared.compiled
     compare = group.guard == "on" or (group.guard != "off" and (chosen is native or no_kernels))
     run(chosen, call, group, op, compare=compare)
+    if algorithm == "ring" and not (compare or no_kernels) and type(buffer) is ndarray:
+        key = buffer.shape, buffer.dtype, op, name
+        if key not in group.rings and len(group.rings) < PLANS:
+            group.rings[key] = prepare_ring(call, group)
 
 
 def reduce(buffer: Any, *, comm: Ranks, root: int = 0, op: str = "sum", name: str = "") -> None:

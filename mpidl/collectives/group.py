@@ -127,6 +127,7 @@ class Group(Activity):
         checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
+        rings: The results of `prepare_ring`, by shape, dtype, reduction and name.
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
@@ -148,6 +149,7 @@ class Group(Activity):
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
         self.scratch = Scratch()
+        self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         self.cleanups: list[Callable[[], None]] = []
         self.is_freed = False
 

@@ -97,3 +97,22 @@ def test_collectives_take_any_shape(shape, context):
     np.testing.assert_array_equal(values, expected + 1)
     with raises(CollectiveError, match="contiguous"):
         collectives.all_reduce(np.ones((7, 5), int).T, comm=context.comm, algorithm="ring")
+
+
+@pytest.mark.parametrize("length", [1, 2, 100, 5000, 1_600_001])
+@pytest.mark.parametrize(
+    ("op", "dtype"), [("sum", "f4"), ("mean", "f8"), ("mean", "i8"), ("max", "i2"), ("sum", "c8")]
+)
+def test_a_repeated_ring_has_the_bits_of_the_first(length, op, dtype, context):
+    group = collectives.Group(context.comm)
+    local = np.random.default_rng(context.rank).normal(0, 99, length).astype(dtype)
+    results = [local.copy() for _ in range(3)]
+    for number, values in enumerate(results):
+        if number == 2 and context.rank == 1:  # the ranks need not take the same path
+            group.rings.clear()
+        collectives.all_reduce(values, comm=group, op=op, algorithm="ring")
+    local.flags.writeable = False
+    with raises(CollectiveError, match="read-only"):
+        collectives.all_reduce(local, comm=group, op=op, algorithm="ring")
+    group.free()
+    assert len({values.tobytes() for values in results}) == 1
