@@ -55,6 +55,7 @@ bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 600 python scripts/bench/data/shards.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
+extra writer 300 python scripts/bench/data/writer.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench first-step 600 python scripts/bench/first_step.py

@@ -214,3 +214,18 @@ def test_the_doctor_names_it(mpi: Mpi) -> None:
     assert name in found["mpirun"]["value"] and found["mpirun"]["state"] == "ok"
     assert (found["fault tolerance"]["state"] == "ok") == (name == "Open MPI 5")
     assert found["GPU-aware MPI"]["state"] == "note"
+
+
+def test_2500_optimizers_in_turn_and_a_program_that_finalizes(mpi: Mpi) -> None:
+    code = """
+from mpi4py import MPI
+from mpidl import create_ops, fleet, nn, optim, sync
+names = [name for name in sync.STRATEGIES if name != "robust"]
+model = nn.Model([nn.Dense(2)], (2,), create_ops("numpy"))
+for number in range(2500):
+    fleet.init(names[number % len(names)], comm=MPI.COMM_WORLD)
+    fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model).close()
+MPI.Finalize()
+"""
+    job = finish(mpi.start("mpirun", "-n", "2", "python", "-c", code))
+    assert job.status == 0, job.err

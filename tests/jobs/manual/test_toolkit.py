@@ -64,7 +64,8 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
     until((terminal.folder / "paused").exists, "the job pauses")
     terminal.run(f"scontrol update JobId={job} TimeLimit=2")
     until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
-    terminal.run(f"scontrol update JobId={job} TimeLimit=10 StartTime=now")
+    # slurmd rejects a start within the second in which it has revoked the job's credential.
+    terminal.run(f"sleep 2; scontrol update JobId={job} TimeLimit=10 StartTime=now")
     ended = wait(terminal.env, job, terminal.folder)
     output = (terminal.folder / f"heat-{job}.out").read_text()
     assert ended["JobState"] == "COMPLETED", output
