@@ -225,6 +225,7 @@ class DividedSpectralConv(SpectralConv):
     """
 
     capturable = False  # communicates during the pass
+    _uses_matrices = False  # only the fast transforms are sharded
 
     def __init__(self, layer: SpectralConv, group: Group) -> None:
         super().__init__(layer.channels, layer.modes)
