@@ -212,6 +212,13 @@ COMMIT_STEPS = Variable(
     "optimizer steps between the checkpoints of `State.loop` and of the callbacks for Trainers; "
     "overrides `every_steps` unless it is 0",
 )
+RETRY_SECONDS = Variable(
+    "MPIDL_RETRY_SECONDS",
+    "120",
+    "how long a job retries a read or a checkpoint after an I/O error of its file system; 0 "
+    "disables retries",
+    is_job_wide=True,
+)
 SAFE_SAVE = Variable(
     "MPIDL_SAFE_SAVE",
     "on",

@@ -6,7 +6,7 @@ import difflib
 import errno
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Self
 
 import msgspec
@@ -17,6 +17,7 @@ from mpidl.messages import MessageText, SettingName
 # Raised by msgspec for malformed, mistyped or too deeply nested input
 UNDECODABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 STOPPED = 75  # exit status of a job that a signal has stopped, after saving
+OUTAGE = 74  # exit status with which ranks report a file system error to their supervisor
 LOST = 76  # exit status of a job that timed out waiting for a rank
 
 
@@ -42,6 +43,8 @@ class MpidlError(Exception):
         rank: The rank that failed, if its error was sent to all ranks; `where` begins with it.
         location: `where` without the rank.
     """
+
+    _outage: int | None = None  # the `outage_code` of a copy, which lacks the original's causes
 
     def __init__(
         self,
@@ -103,6 +106,7 @@ class MpidlError(Exception):
         # The constructor of a custom subclass may accept only the four arguments above.
         copy.setting, copy.file = setting or self.setting, str(file) or self.file
         copy.column, copy.option = column or self.column, option or self.option
+        copy._outage = outage_code(self) or None
         return copy.with_rank(None if where else self.rank)
 
     def with_rank(self, rank: int | None) -> Self:
@@ -205,13 +209,13 @@ _UNREACHABLE = {
     errno.ENOMEM: "this machine is out of memory: use fewer ranks per node",
     errno.EBUSY: "another program uses it: start again when it is free",
     errno.EINTR: "start again",
+    errno.ENOSPC: "free space on that file system, or choose another place",
+    errno.EDQUOT: "your quota is used up: delete files, or choose another place",
     **dict.fromkeys((errno.ETIMEDOUT, errno.ENOTCONN, errno.ESHUTDOWN), _NETWORK),
     **dict.fromkeys((errno.ECONNREFUSED, errno.ECONNRESET), _NETWORK),
     **dict.fromkeys((errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETUNREACH), _NETWORK),
 }
 _REMEDIES = _UNREACHABLE | {
-    errno.ENOSPC: "free space on that file system, or choose another place",
-    errno.EDQUOT: "your quota is used up: delete files, or choose another place",
     errno.EFBIG: "the file-size limit of this session is reached (ulimit -f)",
     errno.EROFS: "that file system is read-only: choose another place",
     errno.ENOENT: "check the path",
@@ -289,16 +293,19 @@ def wrap(error: Exception, activity: str) -> MpidlError:
     code = errno_of(error)
     if isinstance(error, OSError) or code:
         path = getattr(error, "filename", None)  # an integer for a file descriptor
-        return MpidlError(
+        wrapped = MpidlError(
             f"{os_words(error)} (while {activity})",
             where="",  # the text of the error already contains the path
             file=os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else "",
             remedy=os_remedy(code),
         )
-    return MpidlError(f"{type(error).__name__}: {error} (while {activity})")
+    else:
+        wrapped = MpidlError(f"{type(error).__name__}: {error} (while {activity})")
+    wrapped._outage = outage_code(error) or None
+    return wrapped
 
 
-def errno_of(error: Exception) -> int:
+def errno_of(error: BaseException) -> int:
     """Return the OS error number of an exception, or 0 if it has none.
 
     HDF5 errors contain the number only in their message, and are not always an OSError.
@@ -307,6 +314,48 @@ def errno_of(error: Exception) -> int:
         return error.errno
     match = re.search(r"errno = (\d+)|\(os error (\d+)\)", str(error))
     return int(match[1] or match[2]) if match else 0
+
+
+OUTAGE_CODES = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOSPC, errno.EDQUOT)
+_OUTAGE_TEXTS = {  # of MPI-IO and `torch.save`, which report no error number
+    "MPI_ERR_IO": errno.EIO,
+    "MPI_ERR_NO_SPACE": errno.ENOSPC,
+    "MPI_ERR_QUOTA": errno.EDQUOT,
+    "PytorchStreamWriter failed writing file": errno.EIO,
+}
+# A DataLoader passes the error of a worker on as the text of its traceback.
+_WORKER_ERRNO = re.compile(r"\ACaught \w+ in DataLoader worker.*\[Errno (\d+)\]", re.DOTALL)
+
+
+def list_causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error, and then the errors that have caused it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        if type(error) is RuntimeError:  # compiled libraries name no cause
+            error = error.__cause__ or error.__context__
+        else:
+            error = error.__cause__
+
+
+def outage_code(error: BaseException | None) -> int:
+    """Return which of `OUTAGE_CODES` has caused an error, or 0; see `mpidl.files.outages`.
+
+    If the error was raised on all ranks, they all get the same result.
+    """
+    for cause in list_causes(error):
+        text = str(cause)
+        codes = [int(number) for number in _WORKER_ERRNO.findall(text)]
+        if not isinstance(cause, MpidlError):
+            codes.append(errno_of(cause))
+            codes += [code for name, code in _OUTAGE_TEXTS.items() if name in text]
+        elif cause._outage is not None:
+            return cause._outage
+        for code in codes:
+            if code in OUTAGE_CODES:
+                return code
+    return 0
 
 
 def os_words(error: Exception) -> str:
@@ -337,11 +386,14 @@ def unreadable(code: int, where: str) -> UnreadableError | None:
     if code not in _UNREACHABLE:
         return None
     locked = " (a lock)" if _UNREACHABLE[code] is _LOCKS else ""
-    return UnreadableError(
+    error = UnreadableError(
         f"cannot be read now: {strerror(code)}{locked}; the file may be intact",
         file=where,
         remedy=_UNREACHABLE[code],
     )
+    if code in OUTAGE_CODES:
+        error._outage = code
+    return error
 
 
 def at_place(error: Exception) -> tuple[str, ...]:

@@ -11,15 +11,18 @@ elsewhere, add a handler to `logging.getLogger("mpidl")`.
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from functools import cache
+from typing import Any, TextIO, TypeVar
 
+from mpidl.errors import outage_code
 from mpidl.installed import locate_pages
 
 T = TypeVar("T")
@@ -163,4 +166,37 @@ def _frame(lines: str) -> str:
 
 def _write(text: str) -> None:
     """Write to stderr in one call, so that lines of other ranks do not get in between."""
-    print(text, end="", file=sys.stderr, flush=True)
+    write_to_log(text, sys.stderr)
+
+
+def write_to_log(text: str, stream: TextIO) -> bool:
+    """Write and flush a standard stream. Return False if an outage of its file prevents that.
+
+    The stream's buffer then keeps some kilobytes, which follow with the next line.
+    """
+    try:
+        print(text, end="", file=stream, flush=True)
+    except OSError as error:
+        if not outage_code(error):
+            raise
+        _protect_exit_status(stream)
+        return False
+    return True
+
+
+def flush_logs() -> None:
+    """Flush stdout and stderr, unless their file system has an outage."""
+    for stream in (sys.stdout, sys.stderr):
+        write_to_log("", stream)
+
+
+@cache
+def _protect_exit_status(stream: TextIO) -> None:
+    """Keep Python from exiting with status 120 because it cannot flush a stream."""
+
+    def discard() -> None:
+        with suppress(OSError, ValueError):  # the stream is closed
+            if not write_to_log("", stream):
+                os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+
+    atexit.register(discard)

@@ -21,6 +21,7 @@ from tests.support.account import isolate_account
 
 if "MPIDL_TEST_DEVICE" not in os.environ:
     os.environ.setdefault("MPIDL_BACKEND", "numpy")  # the mock CuPy must not be chosen by itself
+os.environ.setdefault("MPIDL_RETRY_SECONDS", "0")  # most injected I/O errors never pass
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # ONNX Runtime would contact its vendor
 os.environ |= {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false"}  # these too
 # Only tests with the fixture `online` may contact the Hugging Face Hub.

@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import Any
 
 from mpidl.errors import MpidlError
-from mpidl.log import route_messages
+from mpidl.log import route_messages, write_to_log
 from mpidl.messages import Option, Phrase, Reference, SettingName, parts_of, render_references
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, RunStart, StepRecord
 from mpidl.train.observers.metrics import ProgressObserver
@@ -115,7 +115,7 @@ def show_messages(*, enabled: bool) -> AbstractContextManager[None]:
         if (rendered := render_note(text)) not in printed:
             printed.add(rendered)
             # in a notebook, stderr looks like an error
-            print(rendered, file=sys.stderr if notebook() is None else sys.stdout, flush=True)
+            write_to_log(f"{rendered}\n", sys.stderr if notebook() is None else sys.stdout)
 
     return route_messages(write if enabled else None)
 

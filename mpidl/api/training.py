@@ -18,6 +18,9 @@ from mpidl.config import Config
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
 from mpidl.files.lock import check_unlocked
+from mpidl.files.outages import (
+    ignoring_outages,
+)
 from mpidl.log import current_writer, logger
 from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers
@@ -116,12 +119,19 @@ def _write_settings(tree: Tree, folder: Path) -> None:
     write_file(path, write_settings(tree, path).encode())
 
 
+def _read_records(path: Path) -> Records:
+    with ignoring_outages():
+        return read_metrics(path)
+    logger.warning(f"the run is saved, but its history is empty because {path} cannot be read now")
+    return []
+
+
 def _finish(trainer: Trainer, result: RunResult) -> TrainingResult:
     """Close the data, and give all ranks the metrics. Collective."""
     trainer.close()
     log_verdict(result, trainer.config, trainer.parts)
     path = trainer.output / METRICS
-    records = trainer.context.on_root(lambda: read_metrics(path), f"reading {path}", Records)
+    records = trainer.context.on_root(lambda: _read_records(path), f"reading {path}", Records)
     asked = any(
         isinstance(observer, StopRequest) and observer.by_system for observer in trainer.observers
     )

@@ -8,11 +8,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpidl.checkpoint.file.loader import load_newest, load_snapshot
-from mpidl.checkpoint.retention import retain, set_aside_later
+from mpidl.checkpoint.retention import list_checkpoints, retain, set_aside_later
 from mpidl.checkpoint.snapshot.pieces import Snapshot
 from mpidl.comm.context import Context
 from mpidl.compat import differences
 from mpidl.data.admission import DataAccess
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.log import logger, route_messages
 from mpidl.storage import current_operation
 
@@ -62,6 +65,19 @@ def prune_loop_folder(path: Path, step: int, keep: int) -> None:
     record_checkpoint(path, step)
 
 
+@retrying
+def can_restore(folder: Path) -> bool:
+    """Return whether a loop's folder has a checkpoint. Log a warning if it no longer has one."""
+    from mpidl.launch.identity import NAME
+
+    if folder.is_dir() and list_checkpoints(folder):
+        return True
+    if (folder / NAME).exists():  # see `record_checkpoint`
+        logger.warning(f"the checkpoints in {folder} are gone, so the loop starts over")
+    return False
+
+
+@retrying
 def keep_unrestored(folder: Path, step: int) -> None:
     """Rename the checkpoints that a loop would overwrite by saving `step` without a restore."""
     if differences.UNRESTORED_COMMITS.is_restored:

@@ -21,6 +21,10 @@ from mpidl.environment import SAVED
 from mpidl.errors import UNDECODABLE, CheckpointError
 from mpidl.files import sharedfs, write_file
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import (
+    ignoring_outages,
+    retry_io,
+)
 from mpidl.log import logger
 
 
@@ -96,12 +100,18 @@ def note_restart(path: Path) -> None:
     """Count a restart from a checkpoint."""
     before = read_restarts(path.parent)
     count = before.count + 1 if before.file == path.name else 1
-    write_file(path.parent / NAME, msgspec.json.encode(Restarts(path.name, count)))
+    with ignoring_outages():
+        write_file(path.parent / NAME, msgspec.json.encode(Restarts(path.name, count)))
 
 
 def forget_restarts(folder: Path) -> None:
     """Reset the count of failed restarts after the run has made progress."""
-    (folder / NAME).unlink(missing_ok=True)
+    _remove_count(folder / NAME)
+
+
+def _remove_count(path: Path) -> None:
+    with ignoring_outages():
+        retry_io(lambda: path.unlink(missing_ok=True), is_brief=True)
 
 
 def give_up_bad(folder: Path) -> None:
@@ -176,10 +186,11 @@ def note_attempt(folder: Path, step: int) -> None:
             remedy=f"'mpidl why {folder.parent}' says why; fix the cause, then delete "
             f"{folder / ATTEMPTS}",
         )
-    folder.mkdir(parents=True, exist_ok=True)
-    write_file(folder / ATTEMPTS, msgspec.json.encode(Attempts(max(step, before.step), count)))
+    with ignoring_outages():
+        folder.mkdir(parents=True, exist_ok=True)
+        write_file(folder / ATTEMPTS, msgspec.json.encode(Attempts(max(step, before.step), count)))
 
 
 def forget_attempts(folder: Path) -> None:
     """Reset the attempt count after a job has ended cleanly."""
-    (folder / ATTEMPTS).unlink(missing_ok=True)
+    _remove_count(folder / ATTEMPTS)

@@ -14,8 +14,12 @@ from mpidl.checkpoint.file.arrays import read_checkpoint
 from mpidl.checkpoint.file.format import BEST, Checkpoint, DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.file.reader import frozen_files, read_best_score, read_step
 from mpidl.checkpoint.snapshot.pieces import Snapshot
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, outage_code
 from mpidl.files import meant, partial_path, sync
+from mpidl.files.outages import (
+    ignoring_outages,
+    retrying,
+)
 from mpidl.log import logger, route_messages
 from mpidl.messages import MessageText, Option
 from mpidl.storage import signature_path
@@ -35,6 +39,7 @@ def step_in_name(path: Path | str) -> int:
     return int(match.group(1)) if match else -1
 
 
+@retrying
 def list_checkpoints(folder: Path) -> list[Path]:
     """Return the checkpoints in `folder`, newest first, excluding best.h5.
 
@@ -68,6 +73,23 @@ def find(path: Path) -> Path:
         file=path,
         remedy=meant(path) or "name a .h5 checkpoint or the output folder of a run",
     )
+
+
+def warn_if_best_is_lost(checkpoint: Path, best_score: float | None) -> bool:
+    """Log a warning if a run had a best.h5 that no longer exists, and return whether it had.
+
+    Args:
+        checkpoint: Another checkpoint of the run, whose metadata has `best_score`.
+    """
+    best = checkpoint.with_name(BEST)
+    with ignoring_outages():
+        if best_score is not None and not best.exists():
+            logger.warning(
+                f"{best} is missing, perhaps after a purge of old files: the newest checkpoint is "
+                "used in its place, although it may not be the best"
+            )
+            return True
+    return False
 
 
 def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None:
@@ -104,7 +126,8 @@ def link_final_as_best(path: Path) -> None:
         _link(best, scheduled)
     if not (best.is_file() and best.samefile(path)):
         link_best(path)
-    sync(path.parent)
+    with ignoring_outages():  # after a power loss, a resume would link it again
+        sync(path.parent)
 
 
 def restore_scheduled_best(folder: Path, step: int) -> None:
@@ -139,9 +162,12 @@ def _link(path: Path, name: Path) -> None:
     partial.unlink(missing_ok=True)
     try:
         os.link(path, partial)
-    except OSError:
+    except OSError as error:
+        if outage_code(error):
+            raise
         shutil.copyfile(path, partial)
     partial.replace(name)
+    partial.unlink(missing_ok=True)  # renaming does nothing if both are links to one file
 
 
 T = TypeVar("T", Checkpoint, Snapshot)

@@ -28,6 +28,7 @@ from mpidl.cli.launch import (
 from mpidl.comm import launcher
 from mpidl.comm.context import init
 from mpidl.errors import ConfigError
+from mpidl.files.outages import failing_quickly
 from mpidl.log import logger, print_messages
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ class CheckCommand(Command, frozen=True):
         from mpidl.config import load_on_root
 
         context = init()
-        with print_messages(enabled=context.is_root):
+        with print_messages(enabled=context.is_root), failing_quickly():
             config, context = load_on_root(context, self.config, self.overrides, note=logger.info)
             report = check_job(config, context, steps=self.steps or 4, scratch=self.scratch)
         if context.is_root and not self.json:

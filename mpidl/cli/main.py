@@ -25,8 +25,8 @@ from mpidl.cli.duties import perform
 from mpidl.comm import launcher
 from mpidl.comm.context import hold_environment, start_checks
 from mpidl.environment import SAVED, restore_job_variables
-from mpidl.errors import STOPPED, MpidlError, is_memory_error, nearest, wrap
-from mpidl.log import highlight_error, logger, print_traceback
+from mpidl.errors import STOPPED, MpidlError, is_memory_error, nearest, outage_code, wrap
+from mpidl.log import flush_logs, highlight_error, logger, print_traceback
 from mpidl.messages import SAME_COMMAND, parts_of
 
 if TYPE_CHECKING:
@@ -334,7 +334,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         return 130
     except Exception as error:
-        if isinstance(error, OSError) or is_memory_error(error):
+        if isinstance(error, OSError) or is_memory_error(error) or outage_code(error):
             return _fail(wrap(error, f"running mpidl {name}"))
         _note_failure(error)
         print_traceback(error)
@@ -346,7 +346,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     status = int(result.pop("status", 0))
     context = _current_context()
     if command.json and (launcher.rank() == 0 if context is None else context.is_root):
-        sys.stderr.flush()
+        flush_logs()
         print(json.dumps(result), flush=True)
     if status == STOPPED and supervised is not None and not launcher.rank():
         # After the first rank's exit, srun ends the others' containers, and reports their status.
@@ -389,20 +389,23 @@ def _wait_for_root() -> None:
         context.barrier()
 
 
-def _note_failure(error: Exception) -> None:
-    """In a submitted job, pass an error to the supervisor."""
+def _note_failure(error: Exception) -> int:
+    """In a submitted job, pass an error to the supervisor. Return the exit status."""
     if SAVED.value and not (launcher.rank() and getattr(error, "agreed", False)):
-        from mpidl.launch.supervisor.notes import note_failure
+        from mpidl.launch.supervisor.notes import note_failure, note_outage
 
         note_failure(error)
+        if outage_code(error):
+            return note_outage(error)
+    return 1
 
 
 def _fail(error: MpidlError) -> int:
-    """Print an error once and return exit status 1.
+    """Print an error once and return the exit status.
 
     If all ranks have the error, they exit normally. Otherwise the job is aborted.
     """
-    _note_failure(error)
+    status = _note_failure(error)
     context = _current_context()
     if context is None:
         # Without MPI the ranks cannot compare errors. If rank 0 fails too, mpirun ends the others
@@ -411,13 +414,13 @@ def _fail(error: MpidlError) -> int:
             time.sleep(HEAD_START)
         if not (launcher.rank() and error.agreed):
             logger.error(str(error))
-        return 1
+        return status
+    from mpidl.comm.objects import largest
     from mpidl.comm.same_error import all_fail_with
 
     if context.size == 1 or error.agreed or all_fail_with(str(error), context):
         if context.is_root:
             logger.error(str(error))
-        _wait_for_root()
-        return 1
+        return int(largest(context.comm, status))  # also waits until rank 0 has printed
     logger.error(str(error), rank=context.rank)
-    context.abort(1)
+    context.abort(status)

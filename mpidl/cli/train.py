@@ -15,6 +15,9 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject
 from mpidl.comm.context import Context, init
 from mpidl.environment import SAVED
 from mpidl.errors import STOPPED, MpidlError
+from mpidl.files.outages import (
+    ignoring_outages,
+)
 from mpidl.log import logger, print_line, route_messages
 
 if TYPE_CHECKING:
@@ -235,7 +238,9 @@ def _describe_result(result: RunResult, output: Path, speed: float, steps: int =
     rate = f", {write_rate(speed)} samples/s" if speed else ""
     test = "" if result.test is None else f"{result.test.describe()}\n"
     files = {"curves": output / "training.png", "report": output / "report.html"}
-    shown = "; ".join(f"{name}: {path}" for name, path in files.items() if path.is_file())
+    shown = ""
+    with ignoring_outages():
+        shown = "; ".join(f"{name}: {path}" for name, path in files.items() if path.is_file())
     if not result.stopped and not result.samples_per_second:
         length = f"steps={2 * steps}" if steps else f"epochs={2 * result.epochs}"
         more = f"--resume --set train.{length}"

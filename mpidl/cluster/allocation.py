@@ -27,9 +27,10 @@ from mpidl.cluster.carry import carry_as_arguments, carry_through_env
 from mpidl.cluster.schedulers import SCHEDULERS
 from mpidl.cluster.work import SavedWork
 from mpidl.compat import differences
-from mpidl.environment import job_id
-from mpidl.errors import LOST, STOPPED, UNDECODABLE, MpidlError
+from mpidl.environment import job_id, restart_count
+from mpidl.errors import LOST, OUTAGE, STOPPED, UNDECODABLE, MpidlError
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import HEADLINE
 from mpidl.launch.supervisor.loop import collect_signals, shell_status, supervise
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.launch.supervisor.request import RankRequest
@@ -44,6 +45,7 @@ CANCEL_SECONDS = 30.0  # that the ranks of a canceled job get to save, at most
 SUSPENDED_SECONDS = 20.0  # a longer gap between two polls means that the job was suspended
 EARLY_SECONDS = 65.0  # by which SLURM's warning may come too early
 START_SECONDS = 60.0  # in which ranks in a container show that they read the notes
+MAX_UNRECORDED = 20  # SLURM's restart count, up to which a job without notes is requeued
 NOT_REQUEUED = (
     "the time limit is near, and the job will not be requeued: the script has saved no file that "
     "it looked for at its start. If it can resume, submit it with --checkpoints PATTERN, and with "
@@ -257,6 +259,8 @@ class SubmittedJob:
         self._work = SavedWork(self._notes, run, options.option)
         self._clock = AllocationClock(options, signals)
         self._before = ""  # the progress at the start of the attempt
+        self._could_resume = False  # an outage hides the files that show it
+        self._asked = -math.inf  # when `_could_resume` was last updated
         self._printed = 0  # bytes of the attempt's output
         self._scheduler = SCHEDULERS[options.scheduler]()
         self.can_resume = False
@@ -275,6 +279,7 @@ class SubmittedJob:
         state = read_supervisor_state(notes)
         if state is None:
             state = SupervisorState()
+            self._could_resume = restart_count() > 0  # if so, the notes are unreadable
             self._work.begin()
         self._work.set_aside = state.set_aside
         history = state.history
@@ -292,7 +297,10 @@ class SubmittedJob:
             self._store(decision.history)
             return result.status, ""
         if decision.action == "requeue":
-            self._store(decision.history)
+            # Without the history, only the scheduler's count can limit the requeues.
+            is_counted = self._options.scheduler == "slurm" and restart_count() < MAX_UNRECORDED
+            if not (self._store(decision.history) or is_counted) and result.is_outage:
+                return self._end(result, "its state cannot be written"), ""
             self.can_resume = result.can_resume
             if decision.excluded:
                 logger.warning(f"the hardware of node {decision.excluded} seems faulty: leaving it")
@@ -300,9 +308,9 @@ class SubmittedJob:
             return STOPPED, result.cause
         return self._end(result, decision.reason), ""
 
-    def _store(self, history: AttemptHistory, running_from: str | None = None) -> None:
+    def _store(self, history: AttemptHistory, running_from: str | None = None) -> bool:
         state = SupervisorState(history, running_from, self._work.set_aside)
-        self._notes.write("attempts", msgspec.json.encode(state).decode())
+        return self._notes.write("attempts", msgspec.json.encode(state).decode()) is None
 
     def _end(self, result: AttemptResult, reason: str) -> int:
         status = result.status
@@ -316,7 +324,7 @@ class SubmittedJob:
             else:
                 logger.error(f"{result.cause}; the job is not started again: {reason}")
         self._notes.remove("attempts", "end", "ending", "limit", "progress", "resumes", "sigterm")
-        self._notes.remove("final", "hardware", "must-load")
+        self._notes.remove("final", "hardware", "must-load", "outage")
         self._notes.remove("request", "leader", "split", "warning")
         if not self._options.run:
             self._notes.remove("saved")
@@ -329,11 +337,26 @@ class SubmittedJob:
         """Make the next attempt skip the newest checkpoint."""
         self._work.fall_back()
 
+    def pause(self, seconds: float) -> AttemptResult | None:
+        """Wait before the next attempt. Return the reason if the allocation ends meanwhile."""
+        clock = self._clock
+        end = clock.now + seconds
+        while clock.now < end and not clock.has_notice:
+            time.sleep(min(POLL_SECONDS, seconds))
+            clock.tick()
+        if clock.is_canceled:
+            return AttemptResult("canceled", 128 + signal.SIGTERM)
+        if clock.has_notice:
+            return AttemptResult("stopped", STOPPED, HEADLINE, is_out_of_time=True, is_outage=True)
+        return None
+
     def run_attempt(self, history: AttemptHistory) -> AttemptResult:
         """Start the ranks, and wait until they have ended or the deadline has come."""
         self._notes.remove("end", "ending", "sigterm", "final", "hardware", "leader", "split")
+        self._notes.remove("outage")
         self._write_request()
         self._before = self._work.read_progress()
+        self._could_resume |= bool(history.attempts)
         files = self._work.identify_files()
         self._store(history, self._before)
         status = self._run_ranks(history)
@@ -414,6 +437,9 @@ class SubmittedJob:
         while not _has_exited(process, POLL_SECONDS):
             self._print(output)
             clock.tick()
+            if not self._could_resume and clock.now > 1.1 * self._asked:  # less and less often
+                self._asked = clock.now
+                self._could_resume = self._work.can_resume
             if self._options.rank_command and self._notes.read("split"):
                 _terminate(process, clock.reserve)
                 return 1
@@ -496,6 +522,12 @@ class SubmittedJob:
             return AttemptResult("stopped", status, "time limit", has_progressed=is_trusted)
         if status == 128 + signal.SIGUSR1:
             return AttemptResult("stopped", status, "the time limit is too short for the start-up")
+        is_final = self._notes.read("final") is not None
+        outage = self._notes.find_outage()
+        if outage or (status == OUTAGE and not error.startswith("SystemExit")):
+            return AttemptResult(
+                "exception", 1, outage or HEADLINE, is_final=is_final, is_outage=True
+            )
         if is_lost:
             return AttemptResult("killed", status, f"a rank was lost (exit status {status})")
         node = self._notes.read("hardware") or ""
@@ -505,19 +537,22 @@ class SubmittedJob:
             "exception",
             status,
             error or f"exit status {status}",
-            is_final=self._notes.read("final") is not None,
+            is_final=is_final,
             bad_node=node,
         )
 
     def _complete(self, result: AttemptResult) -> AttemptResult:
         """Add what the saved work and the clock show to the result of an attempt."""
         work = self._work
-        has_progressed = result.has_progressed or work.read_progress() != self._before
+        # Notes that cannot be read are no progress.
+        has_progressed = result.has_progressed or work.read_progress() not in (self._before, "")
         return replace(
             result,
             has_progressed=has_progressed,
             is_out_of_time=self._clock.has_notice,
-            can_resume=has_progressed or work.can_resume,
+            can_resume=has_progressed
+            or work.can_resume
+            or (result.is_outage and self._could_resume),
             can_fall_back=result.outcome == "exception"
             and not has_progressed
             and work.can_fall_back(),

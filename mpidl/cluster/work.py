@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial, wraps
 from itertools import count
 from pathlib import Path
+from typing import ParamSpec, TypeVar
 
 from mpidl.files import sharedfs
+from mpidl.files.outages import (
+    ignoring_outages,
+    try_twice,
+)
 from mpidl.launch.checkpoints import CheckpointTracker
 from mpidl.launch.identity import NAME, read_run_record
 from mpidl.launch.settings import PLACEHOLDER
@@ -18,6 +25,23 @@ from mpidl.log import logger
 
 COMPARED = 16  # newest files whose contents `identify_files` reads
 TAIL = 1 << 20
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _during_outage(result: T) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Make a method return `result` while the file system fails, which the supervisor outlasts."""
+
+    def decorate(method: Callable[P, T]) -> Callable[P, T]:
+        @wraps(method)
+        def call(*args: P.args, **options: P.kwargs) -> T:
+            with ignoring_outages():
+                return try_twice(partial(method, *args, **options))
+            return result
+
+        return call
+
+    return decorate
 
 
 def _hash_tail(path: Path) -> bytes:
@@ -50,17 +74,20 @@ class SavedWork:
         self._has_patterns = "--checkpoints" in given
         self._restart_args = given.get("--restart-args", "")
 
+    @_during_outage(None)
     def begin(self) -> None:
         """Prepare the first attempt, also after the job was submitted again."""
         if self._run is not None:
             self._notes.write("run", f"{self._run}\n")
             CheckpointTracker(self._run).forget_failures()
 
+    @_during_outage(None)
     def catch_up(self) -> None:
         """Find the last checkpoint of a script whose ranks have ended."""
         if self._run is not None:
             CheckpointTracker(self._run).catch_up()
 
+    @_during_outage("")
     def read_progress(self) -> str:
         """Return a text that changes with each newer checkpoint or finished chunk."""
         marks = [self._notes.read("saved"), self._notes.read("progress")]
@@ -82,6 +109,7 @@ class SavedWork:
             self._rewrites = 0
         return has_same_names and (files == before or self._rewrites >= MAX_IDLE)
 
+    @_during_outage(dict[str, object]())
     def identify_files(self) -> dict[str, object]:
         """Return a checksum, or else the time and size, of a script's newest own checkpoints."""
         if self._run is None or self._notes.read("saved"):
@@ -91,6 +119,7 @@ class SavedWork:
         return {name: _hash_tail(Path(name)) or stamp for name, stamp in newest}
 
     @property
+    @_during_outage(False)
     def is_visible(self) -> bool:
         """Whether `read_progress` is certain to show the job's checkpoints."""
         if self._run is None or self._has_patterns:
@@ -100,6 +129,7 @@ class SavedWork:
         return bool(self.read_progress()) and not CheckpointTracker(self._run).list_resumed()
 
     @property
+    @_during_outage(False)
     def resumes_itself(self) -> bool:
         """Whether only the script's use of its files shows that it can resume."""
         if self._run is None or self.is_visible:
@@ -133,12 +163,14 @@ class SavedWork:
                 return list_checkpoints(saved.place)
         return []
 
+    @_during_outage(False)
     def can_fall_back(self) -> bool:
         """Return whether there is a checkpoint before the newest."""
         if (tracker := self._find_tracker()) is not None:
             return tracker.has_previous()
         return len(self._list_own()) > 1
 
+    @_during_outage(None)
     def fall_back(self) -> None:
         """Make the next attempt skip the newest checkpoint, without deleting it."""
         if (tracker := self._find_tracker()) is not None:

@@ -44,7 +44,7 @@ from mpidl.errors import (
     is_memory_error,
     wrap,
 )
-from mpidl.log import logger, print_traceback
+from mpidl.log import flush_logs, logger, print_traceback
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -338,8 +338,7 @@ class Context:
 
     def abort(self, status: int = 1) -> NoReturn:
         """Abort the whole job immediately. Use it for errors that cannot be raised on all ranks."""
-        sys.stdout.flush()
-        sys.stderr.flush()
+        flush_logs()
         if not mpi.is_finalized:
             losses.exit_if_ranks_lost(status)
             self.comm.Abort(status)
@@ -643,8 +642,7 @@ def _abort_job(
         print_traceback(explained)
     if context is None or mpi.is_finalized:
         return
-    sys.stdout.flush()
-    sys.stderr.flush()
+    flush_logs()
     if agreed and mpi.all_end(HEAD_START):
         with ends_process(ABORT_LIMIT):
             mpi.finalize()

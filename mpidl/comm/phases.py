@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
+from mpidl.files.outages import count_waits
+
 # Flight recorder files store indices into this tuple, so append new phases at the end. "reduce" is
 # the communication not overlapped with the backward pass; "update" is the optimizer step.
 PHASES = (
@@ -69,5 +71,5 @@ def note_progress() -> None:
 
 
 def progress() -> int:
-    """Return a count that changes when `note_progress` is called."""
-    return _progress
+    """Return a count that changes when `note_progress` is called, and during an outage."""
+    return _progress + count_waits()

@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from mpidl.config.features import RunFeatures
+from mpidl.config.sections import UnsetInterval
 from mpidl.config.sync import needs_no_recipe
 from mpidl.errors import ConfigError
 from mpidl.files import write_value
 from mpidl.options.unset import Unset
+from mpidl.sync import SynchronousStrategy
 
 if TYPE_CHECKING:
     from mpidl.compat.differences import Difference
@@ -35,7 +37,8 @@ class Default:
         min_ranks: A run on fewer ranks gains nothing, and so gets no note.
         depends_on_data: Whether only the dataset or the nodes show if the value matters. The code
             that reads the setting then logs the note.
-        unset: That special value. If it is not None, the setting is an option of the strategy.
+        unset: That special value. If it is not None, a setting of [sync] belongs to the strategy.
+        has_note: Whether a run without these defaults is told of the value.
     """
 
     setting: str
@@ -46,16 +49,21 @@ class Default:
     min_ranks: int = 1
     depends_on_data: bool = False
     unset: Any = None
+    has_note: bool = True
+
+    @property
+    def _is_strategy_option(self) -> bool:
+        return self.unset is not None and self.setting.startswith("sync.")
 
     def is_set(self, config: Config) -> bool:
         section, _, key = self.setting.partition(".")
-        if self.unset is not None:
+        if self._is_strategy_option:
             return getattr(config.sync.options, key, self.unset) is not self.unset
-        return getattr(getattr(config, section), key) is not None
+        return getattr(getattr(config, section), key) is not self.unset
 
     def assign(self, config: Config, value: Any) -> Config:
         section, _, key = self.setting.partition(".")
-        if self.unset is None:
+        if not self._is_strategy_option:
             return replace(config, **{section: replace(getattr(config, section), **{key: value})})
         if not hasattr(config.sync.options, key):
             return config
@@ -76,6 +84,12 @@ def _has_recipe(config: Config) -> bool:
 
 def _has_stored_data(config: Config) -> bool:
     return "train" not in config.data.custom_splits
+
+
+def _can_save_at_any_step(config: Config) -> bool:
+    """Return whether the result is known not to depend on when checkpoints are written."""
+    strategy = config.sync.chosen
+    return issubclass(strategy, SynchronousStrategy) and strategy.__module__.startswith("mpidl.")
 
 
 # Each release includes the entries of the earlier ones. Never change the entries of a release.
@@ -123,7 +137,17 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             depends_on_data=True,
         ),
     ),
-    "0.9": (),
+    "0.9": (
+        Default(
+            "checkpoint.every_minutes",
+            10.0,
+            "with a built-in synchronous strategy, whose result does not depend on it",
+            "limits the work that a crash loses",
+            _can_save_at_any_step,
+            unset=UnsetInterval.MINUTES,
+            has_note=False,
+        ),
+    ),
 }
 NEWEST = [*DEFAULTS][-1]
 
@@ -170,7 +194,7 @@ def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
         f"{entry.describe()}, which {entry.benefit}"
         for entry in _list_entries(NEWEST)
         if entry not in selected and ranks >= entry.min_ranks and not entry.depends_on_data
-        if not entry.is_set(config) and entry.is_relevant(config)
+        if entry.has_note and not entry.is_set(config) and entry.is_relevant(config)
     ]
     if changes:
         yield (

@@ -79,6 +79,8 @@ class RunFeatures:
             "zero_bubble": parallel.pipeline > 1 and parallel.schedule == "zero-bubble",
             "shares": train.shares != "even",
             "measured": train.shares == "measured",
+            "averaging": self.config.sync.chosen.averages_locally,
+            "skip_nonfinite": bool(train.skip_nonfinite),
             "patience": bool(train.patience),
             "validate_every": bool(train.validate_every),
             "distill": bool(self.config.task.distill.run),
@@ -163,7 +165,6 @@ class RunFeatures:
     def _foresee(self) -> ActiveFeatures:
         """Return the features of the job, the data and the model that need no open dataset."""
         features = self.describe_custom_data()
-        features["averaging"] = self.config.sync.chosen.averages_locally
         features["parallel"] = self.config.parallel.divides_model
         if not (self.config.security.plaintext or self.config.security.seal_for):
             manifests = (Path(place, "manifest.json") for place in self.config.data.stored)

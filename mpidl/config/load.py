@@ -31,6 +31,7 @@ from mpidl.config.sections import (
     SyncConfig,
     TaskConfig,
     TrainConfig,
+    UnsetInterval,
 )
 from mpidl.data.custom.names import names_dataset
 from mpidl.data.storage.locations import StageConfig
@@ -110,6 +111,14 @@ class Config(Section, frozen=True):
         if tree.get("defaults") is not None:
             tree = {**tree, "defaults": read_release(tree["defaults"], place.origin("defaults"))}
         return super().read_values(tree, place)
+
+    def to_tree(self) -> dict[str, Any]:
+        """Return the settings as a nested dictionary of plain values; the inverse of `read`."""
+        tree = super().to_tree()
+        is_unset = self.checkpoint.every_minutes is UnsetInterval.MINUTES
+        if is_unset and self.defaults not in (None, "0.8"):
+            del tree["checkpoint"]["every_minutes"]  # when read again, 0 would override `defaults`
+        return tree
 
     def check(self, place: Place) -> None:
         """Reject combinations of settings from different sections that cannot work."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from enum import Enum
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
@@ -293,6 +294,8 @@ class TrainConfig(Section, frozen=True):
             if it does not beat them (docs/how-to/not-learning.md).
         report_samples: Show predictions and targets of validation samples in report.html. Runs with
             encryption or differential privacy never show them.
+        skip_nonfinite: Skip the update of at most this many steps of the run whose loss or gradient
+            is NaN or infinite, each with a warning. On a GPU, the host then waits for each step.
     """
 
     epochs: Positive = 1
@@ -312,6 +315,7 @@ class TrainConfig(Section, frozen=True):
     round_micro_batches: bool | None = None
     baselines: bool = True
     report_samples: bool = True
+    skip_nonfinite: NotNegative = 0
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:
@@ -342,6 +346,7 @@ class TrainConfig(Section, frozen=True):
         """Return the settings, omitting those that earlier releases lack if they are not set."""
         is_set = {"callbacks": bool(self.callbacks), "micro_batches": self.sets_micro_batches}
         is_set["validate_every"] = bool(self.validate_every)
+        is_set["skip_nonfinite"] = bool(self.skip_nonfinite)
         is_set["steps"] = bool(self.steps)
         is_set["baselines"] = not self.baselines
         is_set["report_samples"] = not self.report_samples
@@ -366,13 +371,22 @@ class TrainConfig(Section, frozen=True):
         raise place.error(what, "micro_batches", remedy=remedy)
 
 
+class UnsetInterval(float, Enum):
+    """The counterpart of `Unset` for `checkpoint.every_minutes`, which is a float."""
+
+    MINUTES = 0.0
+
+    __repr__ = __str__ = float.__repr__
+    __format__ = float.__format__
+
+
 class CheckpointConfig(Section, frozen=True):
     """When checkpoints are saved, and how many are kept.
 
     Attributes:
         every_steps: Save a checkpoint every this many steps. 0 saves only at the end of each epoch.
         every_minutes: Save a checkpoint when this many minutes have passed since the last one. 0
-            disables it.
+            disables it. `defaults = "0.9"` sets 10.
         memory_steps: In-memory checkpoints: every this many steps, keep a copy of the state in each
             node's memory, from which a crashed run resumes. 0 disables it.
         mode: "async" writes a host-memory copy of the state while training continues; "sync" pauses
@@ -389,7 +403,7 @@ class CheckpointConfig(Section, frozen=True):
     """
 
     every_steps: NotNegative = 0
-    every_minutes: NotNegativeNumber = 0.0
+    every_minutes: NotNegativeNumber = UnsetInterval.MINUTES
     memory_steps: NotNegative = 0
     mode: Literal["async", "sync"] = "async"
     local: str = ""

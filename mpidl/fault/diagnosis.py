@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from mpidl.fault.flight import PATIENCE, Event, Flight, delay
+from mpidl.files.outages import HEADLINE
 
 LATE = 3.0  # a rank is late if its heartbeat is this many seconds older than the newest
 PLACES = {
@@ -63,6 +64,13 @@ def diagnose(flights: Sequence[Flight], *, runs: bool = False) -> Verdict:
             step = flights[0].last.step
             words = "ended in order" if how == "finished" else "saved and stopped after a signal"
             return Verdict(how, f"the job {words}, at step {step}", step=step)
+    for flight in flights:
+        if flight.end == "error" and flight.reason.startswith(HEADLINE):
+            event = _failed_in(flight)
+            sentence = f"the job failed {PLACES[event.phase]}{_of_step(event.step)}: "
+            return Verdict(
+                "error", sentence + flight.headline, flight.causes, event.phase, event.step
+            )
     if reported := [flight for flight in flights if flight.end == "watchdog" and flight.causes]:
         named = [flight for flight in flights if flight.rank in reported[0].causes]
         then = reported[0].ended  # ranks that were stopped may have run again since

@@ -33,6 +33,9 @@ from mpidl.comm import journal
 from mpidl.comm.phases import PHASES
 from mpidl.errors import DataError
 from mpidl.files import reading, sharedfs
+from mpidl.files.outages import (
+    ignoring_outages,
+)
 
 STACKS_SUFFIX = ".stacks"
 TEXT_BYTES, SIGNAL_BYTES = 1 << 18, 1 << 12  # of a rank's text area, and of the signals in it
@@ -129,7 +132,7 @@ class Stacks:
             faulthandler.enable(STDERR)
         else:
             faulthandler.disable()
-        with self._lock:
+        with self._lock, ignoring_outages():
             self._file.close()
 
 
@@ -522,5 +525,6 @@ def create_job(run: Path) -> Path:
 
 def prune_jobs(run: Path) -> None:
     """Delete the records of all but the most recent jobs."""
-    for old in jobs(run)[:-JOBS_KEPT]:
-        shutil.rmtree(old, ignore_errors=True)
+    with ignoring_outages():
+        for old in jobs(run)[:-JOBS_KEPT]:
+            shutil.rmtree(old, ignore_errors=True)

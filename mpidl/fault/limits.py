@@ -8,7 +8,6 @@ this part has taken so far. These times are saved in the run folder for resumed 
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,9 +18,11 @@ import msgspec
 from mpidl.comm import phases, watchdog
 from mpidl.comm.context import Context
 from mpidl.errors import UNDECODABLE
+from mpidl.fault.clock import RUNNING_TIME
 from mpidl.fault.flight import FOLDER
 from mpidl.files import write_atomically
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import count_waits
 
 # Minimum timeout of each part in seconds. Set-up may verify every shard of the datasets, and the
 # first step has to load its samples.
@@ -52,13 +53,14 @@ class Limits:
         self,
         path: Path | None,
         longest: Mapping[str, float],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = RUNNING_TIME,
     ) -> None:
         self.path = path
         self.longest = {part: longest.get(part, 0.0) for part in FLOORS}
         self.clock = clock
         self.part = "setup"
         self._begun = clock()
+        self._waits = count_waits()
 
     def entered(self, phase: str, step: int) -> None:
         """Note that a training phase has started, and record the duration of the previous one."""
@@ -69,11 +71,13 @@ class Limits:
         else:
             part = phase
         now = self.clock()
-        if phase != "setup":  # set-up restarts after a rank failure; ignore the time spent waiting
+        # Ignore the wait for a failed rank, after which set-up restarts, and for a file system.
+        if phase != "setup" and self._waits == count_waits():
             self.longest[self.part] = max(self.longest[self.part], now - self._begun)
         if self.part in ("checkpoint", "evaluate") or phase == "finish":
             self.save()
         self.part, self._begun = part, now
+        self._waits = count_waits()
 
     def allowed(self) -> float:
         """Return the timeout in seconds for the current activity, such as a training step."""

@@ -24,8 +24,9 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from mpidl.comm import journal, phases
-from mpidl.errors import MpidlError
+from mpidl.errors import MpidlError, outage_code
 from mpidl.fault import flight
+from mpidl.fault.clock import RUNNING_TIME
 from mpidl.fault.flight import (
     AT_ALIVE,
     AT_COUNT,
@@ -37,6 +38,10 @@ from mpidl.fault.flight import (
     Stacks,
 )
 from mpidl.files import sharedfs
+from mpidl.files.outages import (
+    describe_outage,
+    ignoring_outages,
+)
 from mpidl.log import logger
 
 if TYPE_CHECKING:  # a launched script must be the first to import NumPy
@@ -151,7 +156,9 @@ class Recorder:
     def _heartbeat(self) -> None:
         """Write heartbeats until closed, and dump the stacks after SIGTERM."""
         last = flushed = time.monotonic()
+        RUNNING_TIME.tick()
         while not self._over.wait(TICK):
+            RUNNING_TIME.tick()
             now = time.monotonic()
             if now - last > FREEZE:
                 flight.FROZEN.pack_into(self._memory, AT_FROZEN, last, now)
@@ -162,7 +169,8 @@ class Recorder:
                 self.stacks.write()
             if self._delay and now - flushed > self._delay:
                 flushed = now
-                os.fdatasync(self._signals)  # also what was written through memory
+                with ignoring_outages():
+                    os.fdatasync(self._signals)  # also what was written through memory
 
     def signals(self) -> bytes:
         """Return the numbers of the signals received so far, up to a fixed count.
@@ -172,7 +180,9 @@ class Recorder:
         count = os.lseek(self._signals, 0, os.SEEK_CUR) - self._text_offset
         if count > flight.SIGNALS:
             os.lseek(self._signals, self._text_offset + flight.SIGNALS, os.SEEK_SET)
-        return os.pread(self._signals, flight.SIGNALS, self._text_offset) if count else b""
+        with ignoring_outages():
+            return os.pread(self._signals, flight.SIGNALS, self._text_offset) if count else b""
+        return b""
 
     def dump_stacks(self) -> None:
         """Record the current stacks in place of earlier ones."""
@@ -220,9 +230,13 @@ class Recorder:
             from mpidl.storage import current_operation
 
             message = current_operation().redact_error(error)
-            self.end("error", f"{type(error).__name__}: {message}", self._causes(error))
+            reason = f"{type(error).__name__}: {message}"
+            if outage_code(error):
+                reason = f"{describe_outage(error)}; {reason}"
+            self.end("error", reason, self._causes(error))
         self._over.set()
         self._thread.join()
+        RUNNING_TIME.stop()
         self._add_time(monotonic())
         self._note_memory()
         phases.forget(self.note)
@@ -234,7 +248,8 @@ class Recorder:
         signal.set_wakeup_fd(self._wakeup)
         if signal.getsignal(signal.SIGTERM) is _terminate:
             signal.signal(signal.SIGTERM, self._handler)
-        os.close(self._signals)
+        with ignoring_outages():
+            os.close(self._signals)
         # Unmap the file, because NFS cannot remove the folder of a file that is in use.
         self._memory = memoryview(bytearray(self._memory))
         self._create_views()

@@ -19,8 +19,18 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import ConfigError, DataError, errno_of, os_remedy, os_words, strerror, unreadable
+from mpidl.errors import (
+    ConfigError,
+    DataError,
+    errno_of,
+    os_remedy,
+    os_words,
+    outage_code,
+    strerror,
+    unreadable,
+)
 from mpidl.installed import locate_pages
+from mpidl.log import logger
 
 COLUMNS = 100
 
@@ -127,14 +137,30 @@ def partial_path(path: Path) -> Path:
     return path.with_name(path.name + ".partial")
 
 
-def publish(partial: Path, final: Path) -> None:
-    """Fsync a complete file or directory and rename it. On OSError, `final` is unchanged."""
+def publish(partial: Path, final: Path, *, is_repeatable: bool = True) -> None:
+    """Fsync a complete file or directory and rename it.
+
+    Args:
+        is_repeatable: Whether the caller can write the file again if it exists. If not, an outage
+            after the rename is only a warning.
+    """
     sync(partial)
     partial.replace(final)
-    sync(final.parent)
+    with _after_naming(final, is_repeatable):
+        sync(final.parent)
 
 
-def publish_new(partial: Path, final: Path) -> bool:
+@contextmanager
+def _after_naming(final: Path, is_repeatable: bool) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if is_repeatable or not outage_code(error):
+            raise
+        logger.warning(f"{final} is complete, but its folder was not synced: {error.strerror}")
+
+
+def publish_new(partial: Path, final: Path, *, is_repeatable: bool = True) -> bool:
     """Rename `partial` to `final` like `publish`, unless `final` exists. Return whether it did."""
     sync(partial)
     try:
@@ -147,9 +173,9 @@ def publish_new(partial: Path, final: Path) -> bool:
         if final.exists():  # no hard links here, so the check and the rename are not atomic
             return False
         partial.replace(final)
-    else:
-        partial.unlink()
-    sync(final.parent)
+    with _after_naming(final, is_repeatable):
+        partial.unlink(missing_ok=True)
+        sync(final.parent)
     return True
 
 

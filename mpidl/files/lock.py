@@ -516,7 +516,7 @@ def _encode(holder: LockHolder) -> bytes:
     return msgspec.json.encode(holder) + b"\n"
 
 
-def _read(path: Path) -> bytes | None:
+def _read(path: Path, attempts: int = 5) -> bytes | None:
     """Return the content of a lock file, or None if it is missing.
 
     The file is opened each time, because NFS revalidates its cache only then.
@@ -528,9 +528,9 @@ def _read(path: Path) -> bytes | None:
     try:
         return os.read(descriptor, MAX_BYTES)
     except OSError as error:
-        if error.errno != errno.ESTALE:
+        if error.errno != errno.ESTALE or attempts == 1:
             raise
-        return _read(path)  # another host has replaced or deleted the file
+        return _read(path, attempts - 1)  # another host has replaced or deleted the file
     finally:
         os.close(descriptor)
 

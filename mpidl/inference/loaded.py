@@ -17,6 +17,7 @@ import numpy as np
 from mpidl import checkpoint as ckpt
 from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
+from mpidl.checkpoint.retention import warn_if_best_is_lost
 from mpidl.checkpoint.settings import compare_model_files
 from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context
@@ -25,6 +26,9 @@ from mpidl.data.admission import DataAccess
 from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.inference.code_choice import check_trained_layout, choose_config, untrained_config
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource, SourceKind, locate_model
@@ -393,6 +397,7 @@ def open_loaded_model(
 ) -> LoadedModel:
     """Load any model with its weights; `Predictor` describes the arguments. Collective."""
 
+    @retrying
     def find() -> tuple[SourceKind, Path, str]:
         source = locate_model(name, options)  # only this rank downloads
         current_operation().authorize_model(source.path, source.files)
@@ -403,6 +408,8 @@ def open_loaded_model(
         return LoadedModule(name, context, backend, placement, options)
     with ckpt.open_weights(file, context, _verify_signature, ema=ema) as saved:
         placement.check(saved)
+        if context.is_root and file.name not in (Path(name).name, ckpt.BEST):
+            warn_if_best_is_lost(file, saved.meta.best_score)
         run = LoadedRun(saved.path, saved.meta, context, backend, placement, options, code)
         run.loss_state = saved.state if is_code(run.config.loss.name) else None
         quantized.load(saved, run.model)

@@ -22,6 +22,10 @@ from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import flight
 from mpidl.files import sharedfs, write_file
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import (
+    ignoring_all_but_outages,
+    try_twice,
+)
 from mpidl.launch import identity
 from mpidl.launch.files import runs
 from mpidl.launch.files.contents import find_defect, holds_optimizer
@@ -108,8 +112,8 @@ class CheckpointTracker:
         self._lock = threading.RLock()
         self._files = RunFiles(run)
         self.latest = LatestCheckpoint()
-        with suppress(OSError, *UNDECODABLE):
-            raw = read_versioned(self._path)
+        with ignoring_all_but_outages(OSError, *UNDECODABLE):
+            raw = try_twice(lambda: read_versioned(self._path))
             self.latest = decode_json(raw, LatestCheckpoint)
         if self.latest.path and not self.latest.history:  # written by 0.5.0
             saved = SavedFile(self.latest.path, self.latest.step, self.latest.count)
@@ -330,7 +334,7 @@ class CheckpointTracker:
     def _store(self, **changes: object) -> None:
         self.latest = replace(self.latest, **changes)
         with suppress(OSError):  # the checkpoint is there all the same
-            write_file(self._path, msgspec.json.encode(add_version(self.latest)))
+            try_twice(lambda: write_file(self._path, msgspec.json.encode(add_version(self.latest))))
 
 
 def last_step(run: Path) -> int:

@@ -16,6 +16,9 @@ from mpidl.errors import UNDECODABLE
 from mpidl.fault import flight
 from mpidl.files import publish_new, sharedfs
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import (
+    ignoring_outages,
+)
 from mpidl.migrations.stamps import add_version, read_versioned
 
 NAME = "ending.json"
@@ -36,12 +39,14 @@ class JobEnding(msgspec.Struct, frozen=True):
         rank: The rank that ended it.
         text: The message of that rank; empty for a stop at the time limit.
         is_final: Whether a restart could only do harm.
+        is_outage: Whether a file system has caused the error.
     """
 
     status: int
     rank: int
     text: str = ""
     is_final: bool = False
+    is_outage: bool = False
 
 
 def claim(path: Path, ending: JobEnding) -> bool:
@@ -103,7 +108,9 @@ def redact_failure(error: BaseException) -> str:
     The message may quote a sample after any rank or DataLoader worker has decrypted a file.
     """
     sealed = sys.modules.get("mpidl.storage.sealed")
-    is_marked = DECRYPTED.value and sharedfs.exists(Path(DECRYPTED.value))
+    is_marked = bool(DECRYPTED.value)  # if the marker cannot be read, it may exist
+    with ignoring_outages():
+        is_marked = is_marked and sharedfs.exists(Path(DECRYPTED.value))
     if not (is_marked or (sealed and sealed.inputs_since(0))):
         return ""
     place = ""

@@ -20,6 +20,10 @@ from mpidl.compat import differences
 from mpidl.errors import UNDECODABLE, ConfigError, as_unicode
 from mpidl.files import write_atomically
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import (
+    ignoring_all_but_outages,
+    try_twice,
+)
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
@@ -87,8 +91,8 @@ def read_run_record(path: Path) -> RunRecord:
     """Return a record with the absolute paths of its remaining checkpoints, or an empty one."""
     if differences.RUN_RECORDS.is_restored:
         return RunRecord()
-    with suppress(OSError, ValueError, *UNDECODABLE):
-        record = decode_json(read_versioned(path), RunRecord)
+    with ignoring_all_but_outages(OSError, ValueError, *UNDECODABLE):
+        record = decode_json(try_twice(lambda: read_versioned(path)), RunRecord)
         existing = tuple(
             msgspec.structs.replace(saved, path=os.path.normpath(file))
             for saved in record.checkpoints

@@ -19,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 from weakref import WeakSet
@@ -31,6 +32,11 @@ from mpidl.fault.flight import NodeSlot
 from mpidl.fault.recorder import Recorder
 from mpidl.files import sharedfs, write_file
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.files.outages import (
+    has_waited_since,
+    ignoring_outages,
+    try_twice,
+)
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
 from mpidl.launch.ending import JobEnding
@@ -147,6 +153,7 @@ class ScriptObserver:
         self._begun = time.monotonic()
         self._recorded = self._latest = (step, self._begun)  # of the last record, and the last step
         self._rate: float | None = None
+        self._has_outage = False
         self._saved_at = 0  # the step of the last sign that the script saves; 0 if there was none
         self._hooked: WeakSet[Any] = WeakSet()
         self._over = threading.Event()
@@ -192,10 +199,11 @@ class ScriptObserver:
 
     def find_checkpoint(self) -> bool:
         """Look for a new checkpoint file on rank 0; return whether there is one."""
-        if self.checkpoints is None or not self.checkpoints.poll(self._saved_at or self.step):
-            return False
-        self.note_activity()
-        return True
+        with ignoring_outages():
+            if self.checkpoints is not None and self.checkpoints.poll(self._saved_at or self.step):
+                self.note_activity()
+                return True
+        return False
 
     def saved_step(self) -> int:
         """Return the step of the state that the calling thread saves; 0 before the first step."""
@@ -225,7 +233,8 @@ class ScriptObserver:
 
     def _begin_training(self) -> None:
         if self.checkpoints is not None:
-            self.checkpoints.begin_steps(self.step)
+            with ignoring_outages():
+                try_twice(partial(self.checkpoints.begin_steps, self.step))
             add_repeated_steps(self.run, max(self._reached - self.step, 0))
         self._write_restart()
         self._phase, self._begun = "script", time.monotonic()
@@ -269,17 +278,31 @@ class ScriptObserver:
                 continue
             # A job that was suspended has not stalled.
             clock.advance(self._progress(), min(now - polled, 2 * POLL))
+            is_waiting = has_waited_since(polled)
             polled = now
-            if now >= scanned:
-                self.find_checkpoint()
-                scanned = now + 100 * (time.monotonic() - now)  # at most 1 % of the time
-            for poll in self.on_poll:
-                poll()
-            if clock.idle and now - checked >= self._delay:  # spares the file server in a large job
-                checked = now
-                self._check_stall(clock)
-            if not clock.idle:
-                self._end_stall()
+            with ignoring_outages():
+                self._announce_outage(is_waiting)
+                if now >= scanned:
+                    self.find_checkpoint()
+                    scanned = now + 100 * (time.monotonic() - now)  # at most 1 % of the time
+                for poll in self.on_poll:
+                    poll()
+                # The delay spares the file server in a large job.
+                if clock.idle and now - checked >= self._delay:
+                    checked = now
+                    self._check_stall(clock)
+                if not clock.idle:
+                    self._end_stall()
+
+    def _announce_outage(self, is_waiting: bool) -> None:
+        """Keep a file for as long as this rank waits for a file system, which is no stall."""
+        marker = self.job / f"outage-{self.rank}"
+        with suppress(OSError):
+            if is_waiting and not self._has_outage:
+                marker.touch()
+            elif self._has_outage and not is_waiting:
+                marker.unlink(missing_ok=True)
+            self._has_outage = is_waiting
 
     def _end_stall(self) -> None:
         if self._has_reported_stall:
@@ -302,6 +325,9 @@ class ScriptObserver:
             clock.idle = 0.0
         is_fatal, progress = 0 < self._timeout < clock.idle, self._progress()
         if not (clock.is_unusual() or is_fatal):
+            return
+        if any(self.job.glob("outage-*")):
+            clock.idle = 0.0
             return
         self.recorder.dump_stacks()
         # One rank reads all records, after the other ranks have dumped their stacks too.
@@ -370,7 +396,10 @@ class ScriptObserver:
 
     def _wait(self, condition: Callable[[], bool], seconds: float) -> None:
         deadline = time.monotonic() + seconds + 2 * min(self._delay, GRACE)
-        while not condition() and time.monotonic() < deadline:
+        while time.monotonic() < deadline:
+            with ignoring_outages():
+                if condition():
+                    return
             time.sleep(0.05 + min(self._delay / 4, GRACE))
 
     def close(self, how: str, reason: str = "", frame: Any = None) -> None:

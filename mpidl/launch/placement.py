@@ -16,7 +16,7 @@ import msgspec
 from mpidl.comm import binding, launcher
 from mpidl.comm.nodes import software
 from mpidl.environment import BIND, SAVED
-from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError
+from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError, outage_code
 from mpidl.fault.flight import NodeSlot
 from mpidl.files.decoding import decode_json
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
@@ -28,7 +28,7 @@ from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.steps import after_import
-from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.supervisor.request import SupervisedRank
 from mpidl.log import logger
 
@@ -145,6 +145,8 @@ def _decide(
     except MpidlError as error:
         logger.error(str(error))
         JobNotes(settings.notes).write_ending(1, str(error))
+        if outage_code(error):
+            note_outage(error)
         return msgspec.json.encode(JobPlan(has_failed=True))
 
 

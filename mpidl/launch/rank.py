@@ -22,10 +22,15 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from mpidl.comm import launcher
 from mpidl.compat import differences
 from mpidl.environment import DECRYPTED
-from mpidl.errors import LOST, STOPPED, ConfigError, MpidlError, os_words
+from mpidl.errors import LOST, STOPPED, ConfigError, MpidlError, os_words, outage_code
+from mpidl.files.outages import (
+    describe_outage,
+)
 from mpidl.launch import ending
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import wait_for_saves
@@ -41,7 +46,7 @@ from mpidl.launch.process.signals import PreemptionWatch, ignore_warning, keep_i
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.steps import after_import
 from mpidl.launch.supervisor.loop import shell_status
-from mpidl.launch.supervisor.notes import JobNotes
+from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.verify.script import active_verification, verify_restarts
 from mpidl.log import logger
 from mpidl.patches.workers import shield_workers
@@ -171,6 +176,7 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
         )
         files = FileWatch(settings, observer)
     except (MpidlError, OSError) as error:
+        status = note_outage(error) if outage_code(error) else 1
         if launcher.rank():
             time.sleep(GRACE)  # rank 0 probably has the same error
         if isinstance(error, OSError):
@@ -178,7 +184,7 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
             remedy = "pass a --run-dir that all nodes can write to"
             error = MpidlError(what, file=settings.run_dir or RUNS, remedy=remedy)
         logger.error(str(error))
-        sys.exit(1)
+        sys.exit(status)
     notes = JobNotes(settings.notes)
     observer.on_exit = partial(_announce, logs, notes)
     observer.on_poll.append(keep_ignoring_warning)
@@ -317,6 +323,10 @@ def _fail(
     if redacted := ending.redact_failure(cause):
         _replace_error_file(redacted)
     recorded = redacted or reason
+    is_outage = bool(outage_code(error)) and not is_echo
+    if is_outage:
+        recorded = f"{describe_outage(error)}; {recorded}"
+        status = note_outage(error)
     observer.close("error", f"RankLostError: {recorded}" if is_echo else recorded, frames[-1])
     if isinstance(cause, OSError) and cause.filename == "/dev/tty":
         differences.TERMINAL.warn(cause.filename)
@@ -328,6 +338,7 @@ def _fail(
     failure = JobEnding(status, observer.rank, text)
     if redacted:
         failure = JobEnding(status, observer.rank, f"{redacted} (exit status {status})")
+    failure = replace(failure, is_outage=is_outage)
     if not ending.claim(observer.job / ending.NAME, failure):
         observer.follow(ending.read_job_ending(observer.job) or failure)
     logger.error(text, rank=observer.rank)

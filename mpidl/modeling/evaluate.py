@@ -118,6 +118,9 @@ class EpochAverage:
             self._terms[name] = old_total + total, old_weight + weight
         before = 0 if first else self.seen.samples
         samples = before + count
+        if not samples:
+            self.seen = self._average(math.nan, 0.0, 0)
+            return
         total_loss = (self.seen.loss * before if before else 0.0) + loss
         total_correct = self.seen.metrics.get("accuracy", 0.0) * before + correct
         self.seen = self._average(total_loss / samples, total_correct / samples, samples)

@@ -5,30 +5,33 @@ Only rank 0 writes, and a resumed job appends to the existing files.
 
 from __future__ import annotations
 
+import io
 import json
-import queue
-import re
+import os
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from contextvars import copy_context
 from dataclasses import dataclass
-from importlib import import_module
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpidl.errors import PlatformError
-from mpidl.extras import hidden, load_extra
+from mpidl.files.outages import (
+    retry_io,
+)
 from mpidl.log import logger
-from mpidl.messages import MessageText, Phrase
+from mpidl.observe.tensorboard import MAX_WAITING, Record, TensorBoardThread
 
-MAX_WAITING = 1000  # limit of queued step records; the run waits for the queue when it ends
-FLUSH_SECONDS = 5
-_NOT_IN_TAGS = re.compile(r"[^-/\w.]")  # tensorboardX replaces these characters
+MAX_PENDING = 20_000  # records that are kept during an outage; about 5 MB
+RETRY_SECONDS = 1.0
 
 
 class MetricsLog:
     """Writes `folder`/metrics.jsonl, and `folder`/tensorboard if tensorboardX is installed.
+
+    No I/O error is raised. Records that cannot be written wait in memory, and follow later.
 
     Args:
         folder: The run directory, which is created if it is missing.
@@ -37,128 +40,97 @@ class MetricsLog:
     """
 
     def __init__(self, folder: Path, *, wait: bool = True, tensorboard: bool = True) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        path = folder / "metrics.jsonl"
-        earlier = path.read_bytes() if path.exists() else b""
-        cut = earlier[-1:] not in (b"", b"\n")
-        self._file = open(path, "a", buffering=1)
-        if cut:  # a killed job or a full disk left an incomplete line
-            self._file.write("\n")
-        self._broken = False
-        latest = earlier.rsplit(b"\n", 2 * MAX_WAITING)[-2 * MAX_WAITING :]
-        self._board = _Board(folder / "tensorboard", latest) if tensorboard else None
+        self._path = folder / "metrics.jsonl"
+        self._file: io.FileIO | None = None
+        self._pending: deque[bytes] = deque(maxlen=MAX_PENDING)
+        self._lock = threading.RLock()
+        self._dropped = 0
+        self._retry_at = 0.0  # by `time.monotonic`; 0 unless the latest write has failed
+        self._try_writing()
+        self._board: TensorBoardThread | None = None
+        if tensorboard:
+            with suppress(RuntimeError):  # no thread can start
+                self._board = TensorBoardThread(folder / "tensorboard", self._read_latest())
         if wait and self._board is not None:
             self._board.ready.wait()
 
+    def _read_latest(self) -> list[Record]:
+        try:
+            lines = self._path.read_bytes().rsplit(b"\n", 2 * MAX_WAITING)[-2 * MAX_WAITING :]
+        except OSError:
+            return []
+        records = (parse_record(line.decode(errors="replace")) for line in lines)
+        return [(record.pop("kind"), record.pop("step"), record) for record in records if record]
+
     def add(self, kind: str, step: int, values: dict[str, Any]) -> None:
         """Write one record. Numeric values also go to TensorBoard as kind/name.
-
-        A write error, such as a full disk, is logged once and disables the log. It does not stop
-        training.
 
         Args:
             kind: "step", "evaluation", "test", "callback", "recovery" or "resume".
             values: The metrics by name.
         """
-        if self._broken:
-            return
+        with self._lock:
+            self._dropped += len(self._pending) == MAX_PENDING
+            self._pending.append(json.dumps({"kind": kind, "step": step, **values}).encode())
+            if time.monotonic() >= self._retry_at:
+                self._try_writing()
+        if self._board is not None:
+            self._board.add(kind, step, values)
+
+    def _try_writing(self) -> None:
+        began = time.monotonic()
         try:
-            self._file.write(json.dumps({"kind": kind, "step": step, **values}) + "\n")
-            if self._board is not None:
-                self._board.add(kind, step, values)
+            self._write_pending()
         except OSError as error:
-            self._broken = True
-            logger.notice(f"metrics are no longer written: {error}")
+            if not self._retry_at:
+                logger.notice(f"{self._path}: {error.strerror}; its records will follow later")
+            # A call that fails slowly, as with a timeout, may take 5 % of the run's time.
+            now = time.monotonic()
+            self._retry_at = now + max(RETRY_SECONDS, 20 * (now - began))
+
+    def _write_pending(self) -> None:
+        try:
+            file = self._file or self._open()
+            while self._pending:
+                line = self._pending[0] + b"\n"
+                while line:
+                    line = line[file.write(line) :]
+                self._pending.popleft()
+        except OSError:
+            self._close_file()
+            raise
+        self._retry_at = 0.0
+
+    def _open(self) -> io.FileIO:
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        self._file = file = io.FileIO(self._path, "a+")
+        size = file.tell()
+        if size and os.pread(file.fileno(), 1, size - 1) != b"\n":
+            file.write(b"\n")  # a killed job or a full disk has left an incomplete line
+        return file
+
+    def _close_file(self) -> None:
+        if self._file is not None:
+            with suppress(OSError):
+                self._file.close()
+            self._file = None
+
+    def flush(self) -> None:
+        """Try for at most a second to write the records that are waiting."""
+        with self._lock, suppress(OSError):
+            if self._pending:
+                retry_io(self._write_pending, is_brief=True)
 
     def close(self) -> None:
         """Flush and close all files."""
-        with suppress(OSError):
-            self._file.close()
+        self.flush()
+        self._close_file()
+        if lost := self._dropped + len(self._pending):
+            logger.warning(f"{self._path} lacks {lost:,} record(s) that could not be written")
+        self._dropped = 0
+        self._pending.clear()
         if self._board is not None:
             self._board.close()
-
-
-class _Board(threading.Thread):
-    """A thread that writes TensorBoard events if tensorboardX is installed.
-
-    Args:
-        latest: The last lines of metrics.jsonl, whose events a killed job may not have written.
-
-    Attributes:
-        ready: Set once the package is imported, or known to be missing.
-    """
-
-    def __init__(self, folder: Path, latest: Sequence[bytes] = ()) -> None:
-        super().__init__(name="mpidl-tensorboard", daemon=True)
-        self.records: queue.SimpleQueue[tuple[str, int, dict[str, Any]] | None]
-        self.records = queue.SimpleQueue()
-        self._folder, self._latest = folder, latest
-        self._context = copy_context()  # log to the same destination as the creating thread
-        self.ready = threading.Event()
-        self.start()
-
-    def add(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        """Queue a record. Step records are dropped while the queue is full."""
-        if kind != "step" or self.records.qsize() < MAX_WAITING:
-            self.records.put((kind, step, values))
-
-    def run(self) -> None:
-        """Write queued records until `close` is called or a write fails."""
-        try:
-            with hidden("torch"):
-                tensorboard = load_extra("tensorboardX", "writing TensorBoard events")
-        except PlatformError as error:
-            text = f"{error.what}; metrics.jsonl has all metrics ({error.remedy})"
-            self._context.run(logger.info, MessageText(Phrase("tensorboard_note", text)))
-            return
-        finally:
-            self.ready.set()
-        with suppress(OSError):
-            lost = self._find_lost()
-            # The suffix keeps a job from overwriting the file of one that began in the same second.
-            suffix = f".{len(list(self._folder.glob('events.*')))}"
-            options = {"flush_secs": FLUSH_SECONDS, "filename_suffix": suffix}
-            writer = tensorboard.SummaryWriter(str(self._folder), **options)
-            for (tag, step), value in lost.items():
-                writer.add_scalar(tag, value, step)
-            while (record := self.records.get()) is not None:
-                for (tag, step), value in _to_scalars(*record).items():
-                    writer.add_scalar(tag, value, step)
-            writer.close()
-
-    def _find_lost(self) -> dict[tuple[str, int], float]:
-        """Return the scalars of the latest records that no event file has, by tag and step."""
-        lost: dict[tuple[str, int], float] = {}
-        for line in self._latest:
-            if record := parse_record(line.decode(errors="replace")):
-                lost |= _to_scalars(record.pop("kind"), record.pop("step"), record)
-        for path in self._folder.glob("events.*") if lost else ():
-            for event in _read_events(path.read_bytes()):
-                for value in event.summary.value:
-                    lost.pop((value.tag, event.step), None)
-        return lost
-
-    def close(self) -> None:
-        """Wait until all queued records are written."""
-        self.records.put(None)
-        self.join()
-
-
-def _to_scalars(kind: str, step: int, values: Mapping[str, Any]) -> dict[tuple[str, int], float]:
-    """Return the numbers of a record, by their TensorBoard tag and step."""
-    numbers = {name: value for name, value in values.items() if isinstance(value, int | float)}
-    numbers.pop("epoch", None)
-    return {(_NOT_IN_TAGS.sub("_", f"{kind}/{name}"), step): numbers[name] for name in numbers}
-
-
-def _read_events(data: bytes) -> Iterator[Any]:
-    """Yield the events of a TFRecord file, up to its first incomplete record."""
-    parse, start = import_module("tensorboardX.proto.event_pb2").Event.FromString, 0
-    with suppress(import_module("google.protobuf.message").DecodeError):
-        # A record has its length (8 bytes), a checksum (4), the event, and another checksum (4).
-        while (end := start + 16 + int.from_bytes(data[start : start + 8], "little")) <= len(data):
-            yield parse(data[start + 12 : end - 4])
-            start = end
 
 
 @dataclass(frozen=True)
@@ -206,7 +178,8 @@ def read_history(path: Path) -> History:
     """Read a metrics.jsonl file, discarding the records of steps that were repeated later."""
     records: list[dict[str, Any]] = []
     repeats, damaged = [], 0
-    for line in path.read_text(errors="replace").splitlines():
+    text = retry_io(partial(path.read_text, errors="replace"), is_brief=True)
+    for line in text.splitlines():
         record = parse_record(line)
         if record is None:
             damaged += bool(line)

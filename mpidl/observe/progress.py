@@ -10,6 +10,10 @@ from typing import Any, TextIO
 
 from mpidl.errors import PlatformError
 from mpidl.extras import load_extra
+from mpidl.files.outages import (
+    ignoring_outages,
+)
+from mpidl.log import print_line
 
 LINE_SECONDS = 10.0
 
@@ -105,9 +109,10 @@ class Progress:
         if self._quiet:
             return
         if self._bar is not None:
-            self._bar.write(text, file=self._terminal)
+            with ignoring_outages():  # a terminal that has hung up returns EIO
+                self._bar.write(text, file=self._terminal)
         else:
-            print(text, file=sys.stderr, flush=True)
+            print_line(text)
 
     def close(self) -> None:
         """Finish the bar."""

@@ -87,6 +87,8 @@ class LossScaler:
 
     Attributes:
         good: Steps without an overflow since the scale changed.
+        always_checks: Whether `accept` examines the gradients even if the scale is fixed.
+        has_rejected: Set when an update is skipped; the reader resets it.
     """
 
     def __init__(
@@ -102,6 +104,8 @@ class LossScaler:
         self.interval = interval
         self.scale = scale if dynamic else 1.0
         self.good = 0
+        self.always_checks = False
+        self.has_rejected = False
 
     def unscale(self, *gradients: Array) -> None:
         """Divide gradients by the scale, in place."""
@@ -116,7 +120,7 @@ class LossScaler:
             shard: Shard that this rank's optimizer updates, if the parameters are sharded.
             extra: Further gradients that must be finite.
         """
-        if not self.dynamic:
+        if not (self.dynamic or self.always_checks):
             return True
         shard = shard or self.parameters
         finite = bool(shard.ops.xp.isfinite(shard.gradients).all())
@@ -125,9 +129,10 @@ class LossScaler:
         sum_over_ranks(shard, broken)
         if broken[0]:
             self.scale, self.good = max(self.scale / 2, 1.0), 0
+            self.has_rejected = True
             return False
         self.good += 1
-        if self.good >= self.interval:
+        if self.dynamic and self.good >= self.interval:
             self.scale, self.good = min(self.scale * 2, 2.0**24), 0
         return True
 

@@ -11,6 +11,9 @@ from typing import Any, Generic, TypeVar
 
 from mpidl.comm.codec import pack, unpack
 from mpidl.errors import MpidlError
+from mpidl.files.outages import (
+    try_twice,
+)
 from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.observe.chart import Pictures
 from mpidl.report.comparison import BaselineComparison
@@ -32,7 +35,7 @@ class RunFile(Generic[T]):
         if content is None:
             (folder / self.name).unlink(missing_ok=True)
         else:
-            write_output(folder / self.name, pack((VERSION, content)))
+            try_twice(lambda: write_output(folder / self.name, pack((VERSION, content))))
 
     def read(self, folder: Path) -> T | None:
         """Return the content; None if it is absent, damaged, newer, or encrypted for others."""

@@ -21,6 +21,11 @@ from mpidl.errors import (
     RankLostError,
     SecurityError,
     UnreadableError,
+    outage_code,
+)
+from mpidl.files import read_error
+from mpidl.files.outages import (
+    retrying,
 )
 
 MAGIC = b"\x93MPIDLS1"  # first bytes of an encrypted file, see `mpidl.security.sealing.format`
@@ -36,12 +41,19 @@ class NotAuthentic(OSError):
 
 
 def is_sealed(path: Path | str) -> bool:
-    """Return whether a file is encrypted; False if it is missing or unreadable."""
+    """Return whether a file is encrypted; False if it is missing or forbidden."""
     try:
-        with open(path, "rb", buffering=0) as file:
-            return file.read(len(MAGIC)) == MAGIC
-    except OSError:
+        return _read_magic(path) == MAGIC
+    except OSError as error:
+        if outage_code(error):  # False would make an intact file look damaged
+            raise read_error(error, path) from error
         return False
+
+
+@retrying
+def _read_magic(path: Path | str) -> bytes:
+    with open(path, "rb", buffering=0) as file:
+        return file.read(len(MAGIC))
 
 
 def signature_path(path: Path) -> Path:

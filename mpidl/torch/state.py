@@ -23,6 +23,9 @@ from mpidl.comm import context as job
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
+from mpidl.files.outages import (
+    begin_job,
+)
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
 from mpidl.launch.observer import observed_step
@@ -118,6 +121,8 @@ class State:
 
     def __init__(self, folder: str | Path, *, keep: int = 3, **parts: Any) -> None:
         self._folder, self._keep = Path(folder), keep
+        self._writer = CommitWriter()
+        begin_job(self._writer, lambda: stops.requested)
         self._warn = partial(_warn_once, set())
         self._contents = LoopContents(parts, self._warn)
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()
@@ -128,7 +133,6 @@ class State:
         self._commits = 0
         self._is_periodic = False  # whether `commit` may write in the background
         self._stop_path: Path | None = None  # the checkpoint with which `loop` has stopped
-        self._writer = CommitWriter()
         self._verification = LoopVerification(self._contents.parameters)
         self._nan_watch = NanWatch(self._contents.named_parameters())
         self._lock = lock = LoopLock()
@@ -396,11 +400,7 @@ class State:
         self._writer.wait()
         loops.require_permission("train", context)
         self._lock.before_restore(folder, context, will_save=True)
-        exists = context.on_root(
-            lambda: folder.is_dir() and bool(ckpt.list_checkpoints(folder)),
-            f"looking into {folder}",
-            bool,
-        )
+        exists = context.on_root(partial(loops.can_restore, folder), f"looking into {folder}", bool)
         if exists:
             self._load_newest()
         self._unsaved.advanced(self._generators())

@@ -307,8 +307,10 @@ def _choose_step_options(
         private=private,
         queued=config.fault.mode == "off"
         and config.train.shares != "measured"
+        and not config.train.skip_nonfinite
         and not config.optim.changes_momentum,  # a CUDA graph would keep the first momentum
         ahead=not config.checkpoint.memory_steps,
+        skip_nonfinite=config.train.skip_nonfinite > 0,
     )
 
 

@@ -9,7 +9,10 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm import phases
-from mpidl.errors import CheckpointError, SecurityError
+from mpidl.errors import CheckpointError, SecurityError, outage_code
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.log import logger
 from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
@@ -77,6 +80,8 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
         if best_step != step:
             _load(best, saver)
     except (CheckpointError, SecurityError) as error:
+        if outage_code(error):
+            raise  # a resume runs the test
         # Training is complete and saved. A job may lack the key for its own encrypted files.
         logger.status(
             f"warning: data.test was not evaluated: {error.where}: {error.what}; "
@@ -93,6 +98,7 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
     return FinalTest(quality, str(best), best_step)
 
 
+@retrying
 def find_best(last: Path, last_step: int) -> tuple[Path, int]:
     """Return best.h5 and its step, or the last checkpoint if no epoch was completed."""
     best = last.with_name(ckpt.BEST)

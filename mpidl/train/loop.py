@@ -13,14 +13,19 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from mpidl.checkpoint.lock.job import RunLock
 from mpidl.comm import phases
+from mpidl.comm.objects import largest
+from mpidl.errors import CheckpointError, MpidlError, outage_code
 from mpidl.log import logger
 from mpidl.modeling.evaluate import EpochAverage, step_metrics
 from mpidl.optim import RunState
 from mpidl.step import EPOCH_MEAN
 from mpidl.sync import AsynchronousStrategy, StepScalars
+from mpidl.train.feed.guarded import GuardedBatches
 from mpidl.train.observers.events import (
     EvaluationRecord,
     RunTotals,
@@ -64,13 +69,30 @@ class TrainingLoop:
 
     def run_epochs(self) -> None:
         """Train, evaluate and save, epoch by epoch, until the last step or a stop. Collective."""
-        self._catch_up()
-        while self._timetable.has_steps_left and not self.is_stopped:
-            self._train_until(self._timetable.next_pause)
-            self._evaluate_and_save()
+        with self._stopping_in_outage():
+            self._catch_up()
+            while self._timetable.has_steps_left and not self.is_stopped:
+                self._train_until(self._timetable.next_pause)
+                self._evaluate_and_save()
         run = self._run
         if run.callbacks.has_stopped and run.position.step < run.planned_steps:
             logger.info(f"a callback has ended the run at step {run.position.step}")
+
+    @contextmanager
+    def _stopping_in_outage(self) -> Iterator[None]:
+        """Treat a read that a stop request has cut short as a stop, if the run could save."""
+        run = self._run
+        try:
+            yield
+        except MpidlError as error:
+            is_read = error.agreed and outage_code(error) and not isinstance(error, CheckpointError)
+            if not (is_read and largest(run.context.comm, self.stop_requested)):
+                raise
+            if run.position.step > self._first and not self._timetable.is_saved:
+                raise
+            self.is_stopped = True
+            for observer in run.observers:
+                observer.stopping(run.position.step)
 
     # --- steps ---
     def _train_until(self, end: int) -> None:
@@ -78,6 +100,9 @@ class TrainingLoop:
         if isinstance(run.parts.strategy, AsynchronousStrategy):
             epoch = AsynchronousEpoch(run.parts, run.position, run.observers, run.callbacks)
             self.is_stopped = epoch.run(end, self._report, run.saver.files, self._save_mid_epoch)
+            if self.is_stopped:
+                with self._reading_together():
+                    epoch.raise_read_error()
         else:
             self.is_stopped = self._run_epoch(end)
 
@@ -88,11 +113,22 @@ class TrainingLoop:
         epoch, first = divmod(run.position.step, run.parts.steps)
         for observer in run.observers:
             observer.epoch_started()
-        batches = (parts.shares or parts.feed).epoch(epoch, first)
+        batches = GuardedBatches(
+            (parts.shares or parts.feed).epoch(epoch, first),
+            parts.feed,
+            run.position.step,
+            is_first_of_job=run.position.step == self._first,
+        )
+        # With a custom dataset, replicas would lose their independence to a barrier in each step.
+        is_guarded = not (parts.strategy.averages_locally and batches.is_custom)
         steps = PendingSteps(self._report, parts.step.lag)
         stopped = False
         for index in range(first, first + end - run.position.step):
             step = run.position.step
+            if is_guarded and batches.depends_on_read(step):
+                with self._reading_together(steps):
+                    batches.read(step)
+            run.saver.skips.before_step()
             lr = parts.rate.at(step)
             # On a GPU this only enqueues the step. `steps.add` reads the results `lag` steps later,
             # so the flags below may belong to an earlier step.
@@ -122,6 +158,27 @@ class TrainingLoop:
             observer.epoch_finished()
         return stopped
 
+    @contextmanager
+    def _reading_together(self, pending: PendingSteps | None = None) -> Iterator[None]:
+        """If a `with` block fails on any rank, save the finished steps, and raise on all ranks."""
+        run = self._run
+        step = run.position.step
+        try:
+            with run.context.fail_together(f"training step {step + 1}"):
+                yield
+        except MpidlError as error:
+            if not error.agreed:
+                raise
+            if pending is not None:
+                pending.read()
+            run.saver.proven()  # it is not the checkpoint that is bad
+            if step > self._first and not self._timetable.is_saved:
+                with suppress(MpidlError):  # the first error is the cause
+                    self._save_mid_epoch()
+                    run.saver.files.finish()
+                    logger.status(f"saved step {step}; a resume continues there")
+            raise
+
     def _flags(self) -> StepScalars:
         """Return this rank's stop and checkpoint flags, to be all-reduced with the gradients."""
         files = self._run.saver.files
@@ -142,10 +199,15 @@ class TrainingLoop:
         """
         run = self._run
         self._lock.verify()
+        run.saver.skips.after_step(step, sums)
         count, loss = max(sums.count, 1), sums.mean_loss
         terms = run.parts.step.terms
-        if sums.count:
-            first = (step - 1) % run.parts.steps == 0
+        if run.config.train.skip_nonfinite:
+            terms = {name: pair for name, pair in terms.items() if math.isfinite(pair[0])}
+        first = (step - 1) % run.parts.steps == 0
+        if not math.isfinite(loss):  # a skipped step can only begin the averages of its epoch
+            self._average.add(0.0, 0.0, 0, first=first, terms={})
+        elif sums.count:
             self._average.add(loss * count, sums.correct, int(count), first=first, terms=terms)
         terms = {name: terms[name] for name in terms if not name.startswith(EPOCH_MEAN)}
         record = StepRecord(
@@ -157,6 +219,7 @@ class TrainingLoop:
             lr=lr,
             samples=samples,
             totals=self._totals(step),
+            updates=run.saver.skips.metrics,
         )
         for observer in run.observers:
             observer.step_finished(record)
@@ -222,6 +285,8 @@ class TrainingLoop:
         run = self._run
         parts = run.parts
         step = run.position.step
+        if parts.evaluator is not None and self._timetable.needs_provisional_checkpoint:
+            run.saver.save_provisional(run.position, parts.steps, self._prepare_save(state))
         phases.enter("evaluate")
         make_room(parts.step)
         self._synchronize()
@@ -268,13 +333,18 @@ class TrainingLoop:
     def _save(self, state: RunState | None = None) -> None:
         """Write a checkpoint. `state` is the run state from before the ranks synchronized."""
         run = self._run
+        run.saver.save(run.position, run.parts.steps, self._prepare_save(state))
+
+    def _prepare_save(self, state: RunState | None) -> RunState:
+        """Synchronize and check the replicas, and return the run state to save."""
+        run = self._run
         phases.enter("checkpoint")
         make_room(run.parts.step)
         state = state or run.saver.state()
         run.parts.data.wait_checked()  # never save weights that were trained on corrupt data
         self._synchronize()
         self._guard.check(run.position.step, synchronized=True)
-        run.saver.save(run.position, run.parts.steps, state)
+        return state
 
     def _save_mid_epoch(self) -> None:
         with self._run.replicas_kept() as state:

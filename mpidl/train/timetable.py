@@ -4,6 +4,7 @@
   model that starts as a linear fit is also evaluated before its first step.
 * It saves after each of these evaluations, even without a validation set, and when it is stopped.
 * In between, it saves every `checkpoint.every_steps` steps and `checkpoint.every_minutes` minutes.
+* It also saves before its first evaluation, which may run out of memory, and after a failed read.
 
 For example, 2 epochs of 100 steps with `every_steps = 80` evaluate at steps 100 and 200, and save
 at steps 80, 100, 160 and 200. Each answer is the same on all ranks, and needs no communication.
@@ -118,6 +119,12 @@ class Timetable:
         """Whether an epoch or the run ends at this step, and its checkpoint is not written."""
         is_due = not self.is_mid_epoch or self._run.position.step == self.last_step
         return is_due and not self.is_saved
+
+    @property
+    def needs_provisional_checkpoint(self) -> bool:
+        """Whether the run's first evaluation would put unsaved steps at risk."""
+        position = self._run.position
+        return position.evaluated < 0 < position.step and not self.is_saved
 
     def needs_periodic_checkpoint(self, *, is_time: bool) -> bool:
         """Return whether to save now. If an evaluation is scheduled, the checkpoint follows it.

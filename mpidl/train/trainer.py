@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import gc
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -26,6 +26,9 @@ from mpidl.compat import provide_former_names, with_former_names
 from mpidl.config import Config
 from mpidl.errors import MpidlError
 from mpidl.fault.limits import start_watchdog
+from mpidl.files.outages import (
+    running_job,
+)
 from mpidl.log import Writer, route_messages
 from mpidl.modeling.build import fill_model
 from mpidl.modeling.evaluate import EpochAverage
@@ -193,7 +196,12 @@ class Trainer:
         """
         prepare = partial(self._prepare, resume, auto_resume, resume_from, overwrite)
         with self._closing_if_failed():
-            self.with_fallback(prepare, prepare)
+            try:
+                self.with_fallback(prepare, prepare)
+            except (MpidlError, OSError) as error:
+                if hasattr(self, "saver"):  # a failed rebuild leaves none
+                    self.saver.excuse(error)
+                raise
             self._assembler.log_notes(self.parts)
             if self.context.is_root:
                 code_digest()  # is cached, so its file calls do not delay the first checkpoint
@@ -258,11 +266,14 @@ class Trainer:
     def _closing_if_failed(self) -> Iterator[None]:
         """Close the observers and release the lock if setup code in the `with` block raises."""
         try:
-            with self._operation, route_messages(self._say):
+            with self._operation, route_messages(self._say), self._as_job():
                 yield
         except BaseException:
             self._close_observers()
             raise
+
+    def _as_job(self) -> AbstractContextManager[None]:
+        return running_job(lambda: any(observer.stop_requested for observer in self.observers))
 
     def _close_observers(self) -> None:
         """Close the observers, which may still write, and then unlock the run directory."""
@@ -293,7 +304,7 @@ class Trainer:
         if again:
             self.prepare(auto_resume=True)
         flags = torch_flags(self.config.backend, self.parts.model)
-        with self._operation, route_messages(self._say), flags:
+        with self._operation, route_messages(self._say), flags, self._as_job():
             return self._run()
 
     def _run(self) -> RunResult:
@@ -325,6 +336,7 @@ class Trainer:
             result = self._result(sampler.seen(self.position.step) - sampler.seen(first), loop)
             if not loop.is_stopped:
                 self.saver.select_final(self.position)
+                self.saver.check_best(self.position)
                 test = run_final_test(self.parts.evaluator, self.saver, self.position.step)
                 result = dataclasses.replace(result, test=test)
                 for judge in judges:  # after the last checkpoint, so that it can lose no work

@@ -12,7 +12,7 @@ import errno
 import hashlib
 import os
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -27,6 +27,7 @@ from mpidl.collectives.schedule import segments
 from mpidl.data.storage import hdf5
 from mpidl.files import reserve
 from mpidl.files.sharedfs import PageWriter
+from mpidl.files.threads import OptionalThread
 from mpidl.storage import PLAINTEXT, Protection
 
 BLOCK = 16 << 20  # bytes per checksum, and thus the smallest unit that a rank can verify
@@ -41,33 +42,52 @@ def cut_blocks(pieces: Iterable[ArrayPiece]) -> Iterator[ArrayPiece]:
             yield ArrayPiece(piece.dataset, start, values)
 
 
-def write_pieces(
-    file: PageWriter, offsets: dict[str, int], pieces: list[ArrayPiece], local: str = ""
-) -> list[PartChecksum]:
-    """Write array ranges to a preallocated file, sync it to disk, and return their checksums.
+class PendingBlocks:
+    """This rank's data of a checkpoint, which are kept until `close` in case a write fails.
 
     Args:
-        offsets: Byte offset of each HDF5 dataset.
-        pieces: Contiguous host arrays. The list is emptied, so that their memory can be freed.
-        local: Directory on a fast local disk to spool the pieces to first; "" to write directly.
-
-    Raises:
-        OSError: A write fails.
+        pieces: Contiguous host arrays.
+        local: Directory on a fast local disk to move the data to, which frees their memory; or "".
     """
-    blocks = list(cut_blocks(pieces))
-    pieces.clear()
-    if not local:
-        return _write_blocks(file, offsets, blocks)
-    with TemporaryFile(dir=local) as spool:  # without a name: nothing is left after a crash
-        copied = [(_append(spool, block), block.values.dtype) for block in blocks]
-        blocks.clear()
-        spool.seek(0)
-        parts = _write_blocks(file, offsets, _read_back(spool, copied))
-    if parts != [part for part, _ in copied]:
-        raise OSError(
-            errno.EIO, f"the disk of {local} returns data that differ from what was written"
-        )
-    return parts
+
+    def __init__(self, pieces: Iterable[ArrayPiece], local: str = "") -> None:
+        self._blocks = list(cut_blocks(pieces))
+        self._local = local
+        self._spool: IO[bytes] | None = None
+        self._copied: list[tuple[PartChecksum, Any]] = []
+
+    def write(self, file: PageWriter, offsets: dict[str, int]) -> list[PartChecksum]:
+        """Write the data to a preallocated file, sync it to disk, and return their checksums.
+
+        Args:
+            offsets: Byte offset of each HDF5 dataset.
+        """
+        if self._local and self._blocks:
+            self._move_to_spool()
+        if self._spool is None:
+            return _write_blocks(file, offsets, self._blocks)
+        self._spool.seek(0)
+        parts = _write_blocks(file, offsets, _read_back(self._spool, self._copied))
+        if parts != [part for part, _ in self._copied]:
+            what = f"the disk of {self._local} returns data that differ from what was written"
+            raise OSError(errno.EIO, what)
+        return parts
+
+    def _move_to_spool(self) -> None:
+        with ExitStack() as cleanup:
+            # Without a name, so that nothing is left after a crash
+            spool = cleanup.enter_context(TemporaryFile(dir=self._local))
+            self._copied = [(_append(spool, block), block.values.dtype) for block in self._blocks]
+            spool.flush()
+            cleanup.pop_all()
+        self._spool = spool
+        self._blocks = []
+
+    def close(self) -> None:
+        """Free the data."""
+        self._blocks = []
+        if self._spool is not None:
+            self._spool.close()
 
 
 def _append(file: IO[bytes], block: ArrayPiece) -> PartChecksum:
@@ -87,7 +107,7 @@ def _write_blocks(
 ) -> list[PartChecksum]:
     """Write blocks while two threads compute their checksums and sync them to disk."""
     parts: list[PartChecksum] = []
-    with ThreadPoolExecutor(1) as checksums, ThreadPoolExecutor(1) as disk:
+    with OptionalThread("mpidl-checksum") as checksums, OptionalThread("mpidl-sync") as disk:
         flushed = disk.submit(file.sync)
         for block in blocks:
             digest = checksums.submit(compute_digest, block.values)

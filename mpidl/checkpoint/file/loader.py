@@ -42,6 +42,9 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
 from mpidl.files import sharedfs
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.storage import is_sealed
 
 
@@ -93,6 +96,7 @@ def load_snapshot(
     return snapshot
 
 
+@retrying
 def _read_share(
     path: Path,
     meta: Meta,
@@ -184,6 +188,7 @@ def _reporting_untrusted() -> Iterator[None]:
         ).with_rank(error.rank) from error
 
 
+@retrying
 def _read_head(path: Path) -> _Head:
     """Read the metadata and dataset sizes, and check that checksums cover all data."""
     with open_checkpoint(path) as file:

@@ -31,9 +31,13 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm import transport
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
-from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError
+from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError, outage_code
 from mpidl.files import reading
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.files.outages import (
+    retry_io,
+    retrying,
+)
 from mpidl.messages import MessageText
 from mpidl.models.defaults import add_former_defaults
 from mpidl.optim import RunState
@@ -142,12 +146,15 @@ def frozen_files(path: Path) -> list[Path]:
     return [file for file in (*sources, *map(signature_path, sources)) if file.is_file()]
 
 
+@retrying
 def _try_read_meta(path: Path) -> Meta | None:
-    """Return the metadata of a checkpoint, or None if the file cannot be read."""
+    """Return the metadata of a checkpoint, or None if it is missing, damaged or forbidden."""
     try:
         with open_checkpoint(path) as file:
             return read_meta(file, path)
-    except CheckpointError:
+    except CheckpointError as error:
+        if outage_code(error):  # None could let a worse model replace best.h5
+            raise
         return None
 
 
@@ -160,7 +167,7 @@ def load_for(context: Context, find: Callable[[], Checkpoint], doing: str) -> Ch
     loaded: Checkpoint | None = None
     with context.fail_together(doing):
         if context.is_root:
-            loaded = find()
+            loaded = retry_io(find)
     head = (loaded.path, loaded.meta) if loaded else None
     path, meta = context.bcast_object(head, tuple[Path, Meta])
     buffers = _broadcast_arrays(loaded.buffers if loaded else None, context)

@@ -6,6 +6,7 @@ Only rank 0 needs to know the recipients, and no other rank gets the file key.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +56,8 @@ def write_sealed_checkpoint(
                 sync(partial)
     finally:
         if file is not None:
-            file.close()
+            with suppress(OSError):  # all ranks are raising the error of the failed write
+                file.close()
     return parts
 
 

@@ -1,14 +1,15 @@
 """Writes a checkpoint from all ranks to a temporary file, which is renamed when it is complete.
 
 The file system work is split into tasks that need no MPI calls, so they can run in a thread while
-training continues. The ranks synchronize between tasks.
+training continues. The ranks synchronize between tasks. After an outage of the file system, all
+ranks write the same data again to a new file.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import closing
+from concurrent.futures import Future, wait
+from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -19,21 +20,29 @@ import msgspec
 from mpidl.backend import Array
 from mpidl.checkpoint.file.format import NAN_FILE, SUFFIX, Meta, PartChecksum
 from mpidl.checkpoint.file.frozen import FROZEN, digest_parts, frozen_name
-from mpidl.checkpoint.file.layout import add_metadata, lay_out, verify_parts, write_pieces
+from mpidl.checkpoint.file.layout import PendingBlocks, add_metadata, lay_out, verify_parts
 from mpidl.checkpoint.restarts import note_saved
 from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
-from mpidl.checkpoint.snapshot.pieces import ArrayPiece, Dataset, Snapshot, select
+from mpidl.checkpoint.snapshot.pieces import Dataset, Snapshot, select
 from mpidl.comm.context import Context
-from mpidl.comm.objects import gather_to_root
-from mpidl.errors import CheckpointError, MpidlError, SecurityError
+from mpidl.comm.objects import gather_to_root, largest
+from mpidl.errors import CheckpointError, MpidlError, SecurityError, outage_code
 from mpidl.files import partial_path, publish, sharedfs
 from mpidl.files.lock import RunLockError, verify_lock
+from mpidl.files.outages import (
+    Backoff,
+    retrying,
+)
+from mpidl.files.threads import OptionalThread
+from mpidl.log import logger
 from mpidl.messages import MessageText
 from mpidl.optim import RunState
 from mpidl.storage import Protection, SealFor, choose_protection, current_operation
 
 Task = tuple[str, Callable[[], Any]]  # a description for error messages, and the work
 Tasks = Generator[Task, Any, None]
+# Returns the checksums of all ranks, and the work that remains before the file is published
+DataTasks = Generator[Task, Any, tuple[list[PartChecksum], Callable[[], None]]]
 
 
 class Writing:
@@ -54,7 +63,8 @@ class Writing:
         self.digest = ""
         self._tasks = tasks
         self._context = context
-        self._threads = ThreadPoolExecutor(1, "mpidl-checkpoint") if background else None
+        self._thread = OptionalThread("mpidl-checkpoint")
+        self._thread.is_foreground = not background
         self._activity = ""
         self._task: Future[Any] = Future()
         self._task.set_result(None)
@@ -93,7 +103,7 @@ class Writing:
         except BaseException:
             self._close()
             raise
-        self._task = self._begin(work)
+        self._task = self._thread.submit(work)
         return False
 
     def finish(self) -> None:
@@ -110,19 +120,8 @@ class Writing:
         wait([self._task])
         self._close()
 
-    def _begin(self, work: Callable[[], Any]) -> Future[Any]:
-        if self._threads is not None:
-            return self._threads.submit(work)
-        done: Future[Any] = Future()
-        try:
-            done.set_result(work())
-        except Exception as error:
-            done.set_exception(error)
-        return done
-
     def _close(self) -> None:
-        if self._threads is not None:
-            self._threads.shutdown(wait=False)
+        self._thread.shutdown(wait=False)
 
 
 def begin_writing(
@@ -154,6 +153,7 @@ def begin_writing(
         raise CheckpointError(what, file=path, remedy=error.remedy, agreed=True) from error
     is_frozen = FROZEN in snapshot.datasets  # such a file is named after its digest
 
+    @retrying
     def check() -> None:
         operation.require("train")
         operation.load_signer()
@@ -186,34 +186,77 @@ def _write(
     protection: Protection,
     local: str,
 ) -> Tasks:
-    unfinished, meta = partial_path(path), snapshot.meta
-    complete: Callable[[], None] = _do_nothing
-    try:
-        if protection:
-            from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
+    meta = snapshot.meta
+    if protection:
+        write = partial(_write_sealed, path, snapshot, context, protection)
+        yield from _repeat(path, context, write, partial(conclude, meta))
+        return
+    with closing(PendingBlocks(snapshot.pieces, local)) as blocks:
+        write = partial(_write_plain, path, meta, snapshot.datasets, blocks, context)
+        del snapshot  # so that the memory is freed as soon as it is spooled
+        yield from _repeat(path, context, write, partial(conclude, meta))
 
-            parts = write_sealed_checkpoint(unfinished, snapshot, context, protection)
-        else:
-            tasks = _write_plain(path, meta, snapshot.datasets, [*snapshot.pieces], context, local)
-            del snapshot  # so that the memory is freed as soon as it is written
-            parts, complete = yield from tasks
 
-        def finish() -> None:
-            complete()
-            conclude(meta, parts)
+def _repeat(
+    path: Path,
+    context: Context,
+    write: Callable[[], DataTasks],
+    conclude: Callable[[Sequence[PartChecksum]], None],
+) -> Tasks:
+    """Yield the tasks of one attempt after another, until the file is published or time is up."""
+    backoff: Backoff | None = None
 
-        yield f"finishing {path}", finish
-    except RunLockError:
-        raise  # the partial file may belong to the other job by now
-    except MpidlError as error:
+    def remove_partial() -> None:
         if context.is_root:
-            unfinished.unlink(missing_ok=True)
-        remedy = error.remedy or "check the file system"
+            verify_lock(path)
+            partial_path(path).unlink(missing_ok=True)
+
+    def finish(parts: Sequence[PartChecksum], complete: Callable[[], None]) -> None:
+        complete()
+        conclude(parts)
+
+    while True:
+        try:
+            if backoff is not None:
+                yield "waiting for the file system", backoff.pause
+                # A file whose fsync has failed may have lost pages, and is never used again.
+                yield f"removing {partial_path(path)}", remove_partial
+            parts, complete = yield from write()
+            yield f"finishing {path}", partial(finish, parts, complete)
+            return
+        except RunLockError:
+            raise  # the partial file may belong to the other job by now
+        except MpidlError as error:
+            with suppress(OSError, RunLockError):
+                remove_partial()
+            is_first = backoff is None
+            backoff = backoff or Backoff()
+            may_pass = error.agreed and outage_code(error)
+            if not may_pass or largest(context.comm, backoff.gives_up()):
+                raise _explain(error, path) from error
+            if is_first and context.is_root:
+                cause = backoff.describe(error.replace(file=path))
+                logger.warning(f"{path} could not be written: {cause}")
+
+
+def _explain(error: MpidlError, path: Path) -> CheckpointError:
+    remedy = error.remedy or "check the file system"
+    with suppress(OSError):
         if step_in_name(path) >= 0 and any(path.parent.glob(f"*{SUFFIX}")):
             intact = f"; earlier checkpoints in {path.parent} are intact: use --resume"
             remedy = MessageText(remedy, intact)
-        what = f"the checkpoint could not be written: {error.what}"
-        raise CheckpointError(what, file=path, remedy=remedy, agreed=error.agreed) from error
+    what = f"the checkpoint could not be written: {error.what}"
+    return CheckpointError(what, file=path, remedy=remedy, agreed=error.agreed)
+
+
+def _write_sealed(
+    path: Path, snapshot: Snapshot, context: Context, protection: Protection
+) -> DataTasks:
+    """Write an encrypted file in the calling thread, which leaves no task to yield."""
+    from mpidl.checkpoint.file.sealed import write_sealed_checkpoint
+
+    yield from ()
+    return write_sealed_checkpoint(partial_path(path), snapshot, context, protection), _do_nothing
 
 
 def _do_nothing() -> None:
@@ -224,15 +267,10 @@ def _write_plain(
     path: Path,
     meta: Meta,
     datasets: dict[str, Dataset],
-    pieces: list[ArrayPiece],
+    blocks: PendingBlocks,
     context: Context,
-    local: str,
-) -> Generator[Task, Any, tuple[list[PartChecksum], Callable[[], None]]]:
-    """Yield the tasks that write and verify an unencrypted file.
-
-    Returns:
-        The checksums of all ranks, and the work that remains before the file is published.
-    """
+) -> DataTasks:
+    """Yield the tasks that write and verify an unencrypted file."""
     unfinished, is_shared = partial_path(path), context.nodes > 1 and context.size > 1
     create = partial(lay_out, unfinished, datasets, context.size) if context.is_root else dict
     offsets = context.bcast_object((yield f"creating {unfinished}", create), dict[str, int])
@@ -243,7 +281,7 @@ def _write_plain(
 
     def write() -> tuple[list[PartChecksum], list[sharedfs.Fragment]]:
         with closing(sharedfs.PageWriter(unfinished, is_shared=is_shared)) as file:
-            parts = write_pieces(file, offsets, pieces, local)
+            parts = blocks.write(file, offsets)
         if context.size > 1 and not is_shared:  # the ranks of one host see each other's writes
             verify(parts)
         return parts, file.fragments

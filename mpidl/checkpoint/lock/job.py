@@ -14,6 +14,9 @@ from mpidl.checkpoint.restarts import note_resumable
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.files.lock import LockFile, RunLockError, acquire_lock, check_unlocked
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.log import logger
 
 
@@ -46,7 +49,7 @@ class RunLock:
             confirm_shared(context, self._directory)
             self._is_confirmed = True
         self._launch = context.bcast_object(self._launch, str)
-        context.on_root(self.acquire_locally, f"locking {self._directory}")
+        context.on_root(retrying(self.acquire_locally), f"locking {self._directory}")
 
     def acquire_locally(self) -> None:
         """Take or verify the lock in this process only; see `acquire`."""
@@ -137,12 +140,14 @@ class LoopLock:
             if not self._has_restored:
                 context.on_root(partial(keep_unrestored, folder, step), f"looking into {folder}")
             self._checked.add(folder)
-        context.on_root(partial(folder.mkdir, parents=True, exist_ok=True), f"creating {folder}")
+        create = partial(folder.mkdir, parents=True, exist_ok=True)
+        context.on_root(retrying(create), f"creating {folder}")
 
 
 def _directory_to_lock(folder: Path, context: Context) -> Path:
     """Return `folder`, or its parent if `folder` is the checkpoints folder of `mpidl train`."""
 
+    @retrying
     def choose() -> str:
         path = folder.absolute()
         is_in_run = path.name == "checkpoints" and (path.parent / "config.json").is_file()

@@ -43,6 +43,10 @@ from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
 from mpidl.data.admission import DataAccess
+from mpidl.errors import MpidlError
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.log import current_writer, logger, route_messages
 from mpidl.storage import choose_protection, is_sealed, requiring
 
@@ -63,6 +67,7 @@ class FrozenStore:
         self._folder = folder
         self._context = context
         self._seal_for = seal_for
+        self._lost: set[str] = set()  # digests of deleted files
         self._reference: FrozenFile | None = None
         self.external: ExternalFile | None = None
 
@@ -83,6 +88,24 @@ class FrozenStore:
         is_encrypted = bool(choose_protection(self._seal_for, self._context, stored=True))
         was_encrypted = self._context.on_root(partial(is_sealed, path), f"reading {path}", bool)
         return was_encrypted == is_encrypted
+
+    def forget_missing(self) -> None:
+        """Make the next checkpoint write the files again that have been deleted. Collective."""
+        if self._is_missing(self._reference):
+            self._reference = None
+        if self._is_missing(self.external):
+            self.external = None
+
+    def _is_missing(self, reference: frozen.Reference | None) -> bool:
+        if reference is None:
+            return False
+        path = self._folder / frozen.frozen_name(reference.digest)
+        if self._context.on_root(retrying(path.exists), f"looking for {path}", bool):
+            return False
+        self._lost.add(reference.digest)
+        if self._context.is_root:
+            logger.warning(f"{path} is missing, perhaps after a purge: writing it again")
+        return True
 
     def save_external(self, weights: Any) -> ExternalFile:
         """Write a model's `ExternalWeights` unless their file exists. Collective.
@@ -156,6 +179,11 @@ class FrozenStore:
         contents = Snapshot(Meta.of({}), {frozen.FROZEN: dataset}, pieces)
         writing = begin_writing(path, contents, self._context, seal_for=self._seal_for)
         writing.finish()
+        if self._context.is_root and self._lost and writing.digest not in self._lost:
+            logger.warning(
+                "earlier checkpoints, which may include best.h5, cannot use the new file of frozen "
+                "weights, because the ranks or the frozen weights have changed since the first"
+            )
         return self._context.bcast_object(writing.digest, str)
 
 
@@ -170,6 +198,7 @@ class FileStore:
 
     Attributes:
         saved: The newest complete file that this job has written or read.
+        has_failed: Whether the latest checkpoint could not be written.
         streamed: Keep no copy of the parameters and optimizer buffers of a file that is loaded.
         frozen: The file of frozen weights.
     """
@@ -185,6 +214,7 @@ class FileStore:
     ) -> None:
         self.folder = folder
         self.saved: Path | None = None
+        self.has_failed = False
         self.streamed = False
         self.frozen = FrozenStore(folder, context, seal_for)
         self._context = context
@@ -221,6 +251,7 @@ class FileStore:
         since = time.monotonic() if since is None else since
         path, chosen = checkpoint_path(self.folder, snapshot.meta.step), self._config
         self._then = then
+        self.has_failed = True  # unless the next call returns
         self._writing = begin_writing(
             path,
             snapshot,
@@ -230,10 +261,16 @@ class FileStore:
             seal_for=self._seal_for,
             local=self._local,
         )
+        self.has_failed = False
         self._begun = time.monotonic()
         self._cost = self._begun - since
         if not self._background:
             self.finish()
+
+    def save_provisional(self, snapshot: Snapshot) -> None:
+        """Write a checkpoint that `save` will replace, and wait for it. No file is deleted."""
+        path = checkpoint_path(self.folder, snapshot.meta.step)
+        begin_writing(path, snapshot, self._context, seal_for=self._seal_for).finish()
 
     @property
     def is_due(self) -> bool:
@@ -268,7 +305,11 @@ class FileStore:
         if writing is None:
             return
         started, self._writing = time.monotonic(), None
-        complete = writing.advance()
+        try:
+            complete = writing.advance()
+        except MpidlError:
+            self.has_failed = True
+            raise
         self._cost += time.monotonic() - started
         if not complete:
             self._writing = writing
@@ -339,6 +380,7 @@ class FileStore:
         loaded, later = self.saved, list[Path]()
         assert loaded is not None
 
+        @retrying
         def tidy() -> Path:
             later.extend(set_aside_later(self.folder, loaded, step))
             self.remove_unfinished()

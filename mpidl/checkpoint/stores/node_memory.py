@@ -14,7 +14,7 @@ import shutil
 import socket
 import struct
 import time
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.errors import CollectiveError, ConfigError
 from mpidl.files import is_own, node_folder, partial_path
+from mpidl.files.threads import OptionalThread
 from mpidl.log import logger
 
 MAGIC = b"mpidlNF1"
@@ -169,7 +170,7 @@ class NodeStore:
         self._folder = agree_on_folder(run, context, local)
         self._partners = PartnerStore(context) if context.nodes > 1 else None
         self._last = 0  # step of the last state
-        self._thread = ThreadPoolExecutor(1, "mpidl-node-memory")
+        self._thread = OptionalThread("mpidl-node-memory")
         self._writing: Future[None] | None = None
 
     def start(self, step: int) -> None:

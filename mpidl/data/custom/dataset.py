@@ -33,6 +33,9 @@ from mpidl.data.custom.seeding import (
 from mpidl.data.schema.ranges import Indices
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
+from mpidl.files.outages import (
+    retry_io,
+)
 from mpidl.nn.torch.tracking.failures import describe_failure
 from mpidl.usercode import generators
 from mpidl.usercode.allowed import find_code
@@ -284,7 +287,7 @@ class CustomDataset:
             if self.legacy_seeds:
                 reseed(seed)
                 return self.samples[index]
-            return read_sample(self.samples, index, seed, self._owned, reseed)
+            return retry_io(partial(read_sample, self.samples, index, seed, self._owned, reseed))
         except (Exception, SystemExit) as error:
             what = f"sample {index} of {self.name} cannot be read"
             raise user_code_error(what, error, self.setting) from error

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from operator import itemgetter
-from threading import Event, Lock
+from threading import Event, Lock, main_thread
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -158,6 +158,7 @@ class Loader:
         self._waits = True
         self._has_started = False
         self._has_loaded = False
+        self._has_thread = False
         self._noted = False
         self._keep = keep and sampler.window is None
         self._buffers: Arrays = {}
@@ -261,7 +262,12 @@ class Loader:
         future: _Pending = Future()
         waiting.append(future)
         if self._pool is not None:
-            self._pool.submit(self._load, epoch, windows, waiting)
+            try:
+                self._pool.submit(self._load, epoch, windows, waiting)
+            except RuntimeError:  # no further thread can start; the first one takes the queued call
+                if not self._has_thread or self._closed.is_set() or not main_thread().is_alive():
+                    raise
+            self._has_thread = True
         else:
             self._load(epoch, windows, waiting)
         return future

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Generator
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import starmap
 from threading import Event
 
@@ -14,6 +14,7 @@ from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.staged_copy import cancel_waits_on
+from mpidl.files.threads import OptionalThread
 
 
 def count_read_threads(context: Context | None) -> int:
@@ -37,7 +38,7 @@ def read_ahead(
         yield from starmap(read, pieces)
         return
     ended = Event()
-    pool = ThreadPoolExecutor(1, "mpidl-prefetch", initializer=cancel_waits_on, initargs=(ended,))
+    pool = OptionalThread("mpidl-prefetch", partial(cancel_waits_on, ended))
     try:
         current = pool.submit(read, *pieces[0])
         for piece in pieces[1:]:

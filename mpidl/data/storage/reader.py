@@ -32,14 +32,18 @@ from mpidl.data.schema.views import SampleView
 from mpidl.data.storage.arrays.latency import RangeTask
 from mpidl.data.storage.arrays.results import allocate_array, with_ragged
 from mpidl.data.storage.arrays.shard_index import index_file_name
-from mpidl.data.storage.arrays.tasks import WAITING_THREADS, run_tasks
+from mpidl.data.storage.arrays.tasks import WAITING_THREADS, retry_read, run_tasks
 from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
-from mpidl.errors import DataError
+from mpidl.errors import DataError, outage_code
+from mpidl.files.outages import (
+    retrying,
+)
+from mpidl.log import logger
 from mpidl.storage import current_operation
 
 if TYPE_CHECKING:
@@ -94,6 +98,7 @@ class Reader:
     _verifies_blocks = False
     _varies = False  # see `VolumeReader`
     _checks_on_open = False  # whether `_check_shards` has left out files
+    _avoids_mpio = False  # after a read through MPI-IO has failed
     _cheap_reads = RECENT_READS  # since a read from a shard last had to decode or hash
 
     def __init__(
@@ -145,6 +150,7 @@ class Reader:
         if self.manifest.shards:  # the reader of a custom dataset has no files
             self._cache.owners.add(self)
 
+    @retrying
     def _read_manifest(self) -> bytes:
         if self.copy is None and self.folder.exists():  # staging has checked a copy's original
             current_operation().authorize_data(self.folder)
@@ -170,6 +176,7 @@ class Reader:
         self._cutter = self._view.cutter
         self.driver = self._choose(driver)
 
+    @retrying
     def _check_shards(
         self, stored: bytes, verify: bool, verification: ChecksumPolicy | None
     ) -> None:
@@ -480,10 +487,19 @@ class Reader:
         ]
 
     def _run(self, tasks: list[RangeTask], threads: int) -> None:
-        if self.uses_mpi:
-            for task, _ in tasks:
-                task(threads)
-        else:
+        if self.uses_mpi and not self._avoids_mpio:
+            try:
+                for task, _ in tasks:
+                    task(threads)
+                return
+            except DataError as error:
+                if self._is_collective and not error.agreed:
+                    raise
+                # MPI-IO hides the cause of an error, and one rank cannot open its file again.
+                self._avoids_mpio = True
+                if not error.agreed or (self.context and self.context.is_root):
+                    logger.notice(f"MPI-IO cannot read {error.file}: using the driver 'posix'")
+        with together(self.context if self._is_collective else None, f"reading {self.folder}"):
             self._cache.memory.latency.run(tasks, threads, is_cpu_bound=self.is_cpu_bound)
 
     @cached_property
@@ -527,7 +543,9 @@ class Reader:
     @contextmanager
     def _using(self, index: int, names: Collection[str]) -> Iterator[ShardFile]:
         """Keep a file open for reads of some fields, and check afterward that it is unchanged."""
-        entry = None if self._shared_file else self._cache.acquire(index, self._open_shard)
+        entry = None
+        if self._shared_file is None or self._avoids_mpio:
+            entry = self._cache.acquire(index, self._open_shard)
         try:
             file = self._shared_file if entry is None else entry.file
             assert file is not None
@@ -537,6 +555,10 @@ class Reader:
             yield file
             file.check_unchanged()
             self._cheap_reads = self._cheap_reads + 1 if file.costly_reads == before else 0
+        except Exception as error:
+            if entry is not None and outage_code(error):
+                self._cache.discard(entry)  # a stale handle never works again
+            raise
         finally:
             if entry is not None:
                 self._cache.release(entry)
@@ -577,7 +599,7 @@ class Reader:
                 self._verified[index] = stamp
 
         with self._cache.verifying:
-            run_tasks((partial(verify, index) for index in new), threads)
+            run_tasks((partial(retry_read, partial(verify, index)) for index in new), threads)
 
     def _open_shard(self, index: int) -> ShardFile:
         self._verify_new([index], 1)

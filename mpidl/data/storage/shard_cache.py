@@ -12,6 +12,9 @@ from threading import Lock
 from weakref import WeakSet
 
 from mpidl.data.storage.shard_file import ShardFile, ShardMemory
+from mpidl.files.outages import (
+    ignoring_outages,
+)
 
 MAX_OPEN_FILES = 8192  # per cache
 MAX_HEAVY_FILES = 256  # if open files hold buffers of HDF5 or of decryption
@@ -162,6 +165,12 @@ class ShardCache:
                 return
         _close_files([entry])
 
+    def discard(self, entry: CachedShard) -> None:
+        """Make the next `acquire` open a file again. Call it before `release`."""
+        with _budget.lock:
+            if self._entries.get(entry.index) is entry:
+                del self._entries[entry.index]
+
     def open_files(self) -> list[ShardFile]:
         """Return the files that are open now. Another thread may close them at any time."""
         with _budget.lock:
@@ -207,4 +216,5 @@ class ShardCache:
 def _close_files(entries: list[CachedShard]) -> None:
     for entry in entries:
         if entry.file is not None:
-            entry.file.close()
+            with ignoring_outages():
+                entry.file.close()

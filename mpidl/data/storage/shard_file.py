@@ -28,7 +28,7 @@ from mpidl.data.storage.arrays.latency import LatencyGauge
 from mpidl.data.storage.arrays.shard_index import list_arrays, read_index
 from mpidl.data.storage.arrays.slabs import SlabArray
 from mpidl.data.storage.arrays.stored_array import ByteSource, StoredArray
-from mpidl.data.storage.arrays.tasks import run_tasks
+from mpidl.data.storage.arrays.tasks import retry_read, run_tasks
 from mpidl.data.storage.hdf5 import (
     is_record,
     kind_of,
@@ -206,7 +206,7 @@ class ShardFile:
     def open_mpio(self, context: Context) -> None:
         """Make all later reads go through MPI-IO. Collective."""
         self._mpio = open_file(self.path, comm=context.comm)
-        self._together = partial(context.fail_together, f"verifying {self.path}")
+        self._together = partial(context.fail_together, f"reading {self.path}")
 
     @property
     def is_light(self) -> bool:
@@ -431,10 +431,10 @@ class ShardFile:
         if self._mpio is not None:
             # Not cached: HDF5 cannot close a shared file with open datasets after a failure.
             read = read_ranges_collectively if collective else read_ranges
-            read(self._mpio[name], rows, buffer, part)
-            if self._verifier is not None:
-                # A rank that failed alone would leave the others in the next collective read.
-                with self._together() if collective else nullcontext(), self._reading():
+            # A rank that failed alone would leave the others in the next collective read.
+            with self._together() if collective else nullcontext(), self._reading():
+                read(self._mpio[name], rows, buffer, part)
+                if self._verifier is not None:
                     array.verify(self._verifier, rows, buffer, part, threads)
         elif buffer.size:
             buffer.fill(0)  # HDF5 skips unwritten chunks if the dataset has no fill value
@@ -456,6 +456,9 @@ class ShardFile:
             )
 
     def _stat(self) -> Stamp:
+        return retry_read(self._stat_once)
+
+    def _stat_once(self) -> Stamp:
         try:
             return Stamp.of(self.path)
         except FileNotFoundError:

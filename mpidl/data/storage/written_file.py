@@ -90,7 +90,11 @@ class WrittenFile(io.RawIOBase):
         return data
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        self._position = offset + (0, self._position, self._target.size)[whence]
+        if whence == os.SEEK_END:
+            offset += self._target.size
+        elif whence == os.SEEK_CUR:
+            offset += self._position
+        self._position = offset
         return self._position
 
     def tell(self) -> int:

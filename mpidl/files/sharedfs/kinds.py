@@ -18,13 +18,19 @@ def mounts() -> str:
 
 
 def find_kind(path: str, table: str) -> str:
-    """Return the type of the file system that contains `path`.
+    """Return the type of the file system that contains `path`; see `find_mount`."""
+    return find_mount(path, table)[1]
+
+
+def find_mount(path: str, table: str) -> tuple[Path, str]:
+    """Return the mount point and the type of the file system that contains `path`.
 
     Args:
         table: Text of /proc/self/mountinfo. The last mount on a mount point takes precedence.
     """
     real = Path(os.path.realpath(path))
-    best, kind = -1, "unknown"
+    best = Path("/")
+    kind = "unknown"
     for line in table.splitlines():
         left, _, right = line.partition(" - ")
         words = left.split()
@@ -32,9 +38,10 @@ def find_kind(path: str, table: str) -> str:
             continue
         # spaces and the like are written as octal numbers there
         point = Path(words[4].encode("latin-1", "replace").decode("unicode_escape"))
-        if real.is_relative_to(point) and len(point.parts) >= best:
-            best, kind = len(point.parts), right.split()[0]
-    return kind
+        if real.is_relative_to(point) and len(point.parts) >= len(best.parts):
+            best = point
+            kind = right.split()[0]
+    return best, kind
 
 
 def is_local(path: Path) -> bool:

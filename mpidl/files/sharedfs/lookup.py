@@ -12,6 +12,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG
 
+from mpidl.errors import outage_code
+
 MISSING = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 _STAMP = "%Y%m%d-%H%M%S"
 
@@ -34,9 +36,21 @@ def _open_directory(folder: Path) -> bool:
 
 
 def exists(path: Path) -> bool:
-    """Return whether `path` exists on the file server."""
+    """Return whether `path` exists on the file server. Raise OSError during an outage."""
+    with suppress(OSError):  # a handle is stale once if another host has replaced the file
+        return _look_up(path)
+    return _look_up(path)
+
+
+def _look_up(path: Path) -> bool:
     refresh(path)
-    return os.path.exists(path)  # noqa: PTH110 (Path.exists raises on ESTALE)
+    try:
+        path.stat()
+    except (OSError, ValueError) as error:
+        if outage_code(error):  # False would make a job start over
+            raise
+        return False
+    return True
 
 
 def stat(path: Path) -> os.stat_result:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -12,12 +13,21 @@ import msgspec
 
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
+from mpidl.comm.objects import largest
 from mpidl.comm.signals import StopRequest
 from mpidl.data.formats import choose_importers, open_tables
 from mpidl.data.schema.field import is_cut
 from mpidl.data.schema.plan import OPEN
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
 from mpidl.files import check_folder, partial_path, refuse_existing, writing
+from mpidl.files.outages import (
+    BRIEF_SECONDS,
+    SAME_OUTAGE_SECONDS,
+    Backoff,
+    ignoring_outages,
+    retry_io,
+    running_job,
+)
 from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.samples import as_trained, is_dataset
 from mpidl.inference.jobs.choice import PredictionSettings, WorkChooser
@@ -114,6 +124,7 @@ class PredictionJob:
         self._open_work = open_work or WorkChooser(predictor, settings, context)
         self._loop = ChunkLoop(context, skips=settings.errors is not None)
         self._has_previewed = False
+        self._opened: list[PredictionResult] = []  # the progress at the start of each attempt
         if open_work is None and predictor.options.engine != "auto" and context.is_root:
             logger.notice("--engine has no effect: it applies only to text generation")
 
@@ -129,6 +140,7 @@ class PredictionJob:
         """Compute the results for `paths` and write them to `out`. Collective.
 
         A signal stops all ranks after their current forward passes. Repeat the call to resume.
+        After an outage of the file system, a job with an output file resumes by itself.
 
         Args:
             paths: A stored dataset, raw files, or the name of a custom dataset.
@@ -141,6 +153,54 @@ class PredictionJob:
             DataError: Samples cannot be read, or the file cannot be written.
             ConfigError: The output file exists, or its path is invalid.
         """
+        self._opened = []
+        if out is None:
+            return self._attempt(paths, out, stop, restart, begin)
+        with running_job(lambda: stop.stop_requested):
+            result = self._outlast(
+                lambda: self._attempt(paths, out, stop, restart and not self._opened, begin), stop
+            )
+        return replace(result, new_chunks=result.done - self._opened[0].done)
+
+    def _outlast(
+        self, attempt: Callable[[], PredictionResult], stop: StopRequest
+    ) -> PredictionResult:
+        """Repeat a job on all ranks while outages end it. Each attempt keeps the synced chunks."""
+        comm = self.context.comm
+        backoff = None
+        excused = -1
+        while True:
+            began = time.monotonic()
+            try:
+                return attempt()
+            except MpidlError as error:
+                if not (error.agreed and outage_code(error)):
+                    raise
+                unfinished = [result for result in self._opened[-1:] if not result.complete]
+                if largest(comm, stop.stop_requested) and unfinished:
+                    return unfinished[0]
+                # An attempt that has run for long may have met a new outage. That excuse is good
+                # only once for each number of finished chunks.
+                done = max((result.done for result in self._opened), default=0)
+                is_new = time.monotonic() - began > SAME_OUTAGE_SECONDS and done > excused
+                if is_new and backoff is not None:
+                    excused = done
+                if is_new or backoff is None:
+                    backoff = Backoff()
+                    if self.context.is_root and backoff.limit > BRIEF_SECONDS:
+                        logger.notice(backoff.describe(error))
+                if largest(comm, backoff.gives_up()):
+                    raise
+            backoff.pause()
+
+    def _attempt(
+        self,
+        paths: Sequence[Path],
+        out: Path | None,
+        stop: StopRequest,
+        restart: bool,
+        begin: Begin,
+    ) -> PredictionResult:
         context = self.context
         context.on_root(lambda: self._check(paths, out), f"checking {out or 'the options'}")
         if out is not None:
@@ -154,6 +214,7 @@ class PredictionJob:
             else:
                 store = self._open_file(work, out, resources, restart=restart)
             layout, resumed = store.layout, work.layout.chunks - len(store.pending)
+            self._opened.append(PredictionResult(layout.samples, resumed, layout.chunks))
             if not self._has_previewed:
                 self._has_previewed = True
                 with context.fail_together("showing the first example"):
@@ -319,13 +380,16 @@ class PredictionJob:
         if out.suffix == METRICS and (evaluation := result.evaluation):
             record = evaluation.record() | dict(evaluation.details) | {"about": layout.about}
             write_result(out, [msgspec.json.encode(record), b"\n"], store.path, **written)
-            remove_partial(store.path)
+            with ignoring_outages():
+                remove_partial(store.path)
             return None
         classes = predictor.spec.target.classes
         classes = len(layout.notes.class_names) if predictor.is_custom else classes
         if out.suffix in (HDF5, NETCDF):
             store.finish(overwrite=settings.overwrite)
-            return count_labels(out, classes) if classes else None
+            with ignoring_outages():  # the job is complete, and cannot be repeated
+                return retry_io(lambda: count_labels(out, classes) if classes else None)
+            return None
         with store.completed() as file:
             per_class = count_labels(file, classes) if classes else None
             if settings.join:

@@ -10,7 +10,7 @@ from pathlib import Path
 from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.compat import differences
-from mpidl.errors import ConfigError, DataError, SecurityError
+from mpidl.errors import ConfigError, DataError, SecurityError, outage_code
 from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.recorder import Recorder, open_recorder
@@ -47,7 +47,11 @@ class JobMonitor:
             yield
         except BaseException as error:
             recorder.close(error)
-            if isinstance(error, ConfigError | DataError | SecurityError) and error.agreed:
+            if (
+                isinstance(error, ConfigError | DataError | SecurityError)
+                and error.agreed
+                and not outage_code(error)
+            ):
                 self._remove(recorder.path.parent, folder)  # the message tells more
             raise
         self._finish(recorder, folder)

@@ -24,7 +24,8 @@ from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
 from mpidl.comm.signals import StopRequest
 from mpidl.compat.names import provide_former_names
-from mpidl.errors import DataError, SecurityError
+from mpidl.errors import DataError, SecurityError, outage_code
+from mpidl.files.threads import OptionalThread
 from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, assemble_chunk
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
@@ -197,7 +198,7 @@ class ChunkLoop:
         self._most = 1
         phases.enter("read", 0)
         with (
-            ThreadPoolExecutor(1, thread_name_prefix="mpidl-read") as pool,
+            OptionalThread("mpidl-read") as pool,
             self._context.fail_together("predicting"),
         ):
             try:
@@ -269,6 +270,8 @@ class ChunkLoop:
             phases.note_progress()
 
     def _accept(self, claim: _Claim, item: Computed | Failed) -> None:
+        if isinstance(item, Failed) and outage_code(item.error):
+            raise item.error  # the record is not bad
         if isinstance(item, Failed) and not self._skips:
             remedy = "; or ".join(filter(None, (item.error.remedy, SKIP)))
             raise item.error.replace(remedy=remedy) from item.error

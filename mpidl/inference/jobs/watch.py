@@ -29,6 +29,9 @@ from mpidl.errors import (
 )
 from mpidl.files import partial_path, reading, sharedfs, writing
 from mpidl.files.decoding import decode_json
+from mpidl.files.outages import (
+    ignoring_outages,
+)
 from mpidl.inference.jobs.job import PredictionJob, PredictionResult, hdf5_beside
 from mpidl.inference.results.store import OtherPrediction, remove_partial
 from mpidl.log import logger
@@ -115,7 +118,9 @@ class Inbox:
     @property
     def told_to_stop(self) -> bool:
         """Return whether a file named STOP exists."""
-        return sharedfs.exists(self.folder / STOP)
+        with ignoring_outages():
+            return sharedfs.exists(self.folder / STOP)
+        return False
 
     def ready(self) -> list[Ready]:
         """Return the complete, unprocessed files, oldest first.

@@ -90,8 +90,8 @@ def publish_result(partial: Path, final: Path, kept: Path, *, overwrite: bool) -
         DataError: `final` exists and `overwrite` is false. It is left unchanged.
     """
     if overwrite:
-        publish(partial, final)
-    elif not publish_new(partial, final):
+        publish(partial, final, is_repeatable=False)
+    elif not publish_new(partial, final, is_repeatable=False):
         raise DataError(
             "was created by another process meanwhile; the predictions are complete in "
             f"{kept.name}",

@@ -29,9 +29,13 @@ from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.errors import UNDECODABLE, DataError, UnreadableError
+from mpidl.errors import UNDECODABLE, DataError, UnreadableError, outage_code
 from mpidl.files import partial_path, reading, reserve, sharedfs, sync, write_atomically, writing
 from mpidl.files.decoding import decode_msgpack
+from mpidl.files.outages import (
+    ignoring_outages,
+    retry_io,
+)
 from mpidl.inference.results import journal
 from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
@@ -243,7 +247,9 @@ class PredictionFile:
             known = json.loads(attribute) if isinstance(attribute, str) else None
         except UnreadableError:
             raise
-        except (DataError, OSError, ValueError, RecursionError):
+        except (DataError, OSError, ValueError, RecursionError) as error:
+            if outage_code(error):
+                raise
             known = None
         if not isinstance(known, dict):
             raise OtherPrediction(
@@ -500,8 +506,8 @@ class PredictionFile:
         finally:
             with suppress(OSError):
                 copy.unlink(missing_ok=True)
-        with writing(self.final):
-            remove_partial(self.path)
+        with writing(self.final), ignoring_outages():  # the output is complete
+            retry_io(lambda: remove_partial(self.path))
             sync(self.final.parent)
 
     def _create_key(self) -> Any:

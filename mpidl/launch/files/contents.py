@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import zipfile
 from contextlib import suppress
@@ -20,7 +21,10 @@ def find_defect(path: Path) -> str:
     with suppress(OSError), path.open("rb") as file:
         start = file.read(4)
         if not start or (start == b"PK\3\4" and not zipfile.is_zipfile(file)):  # of torch.save
-            return "is truncated"
+            # `is_zipfile` also returns False after an I/O error, which this read would raise.
+            if not zipfile.is_zipfile(path):
+                os.pread(file.fileno(), 1, max(path.stat().st_size - 1, 0))
+                return "is truncated"
     return ""
 
 

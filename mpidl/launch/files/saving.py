@@ -7,6 +7,7 @@ import os
 import shutil
 import socket
 import stat
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
+from mpidl.errors import outage_code
 from mpidl.files import sharedfs, sync
 from mpidl.launch.files.record import SCRATCH_PREFIX
 from mpidl.log import logger
@@ -22,6 +24,7 @@ MARKERS = ".saving"  # in the run directory; has a file for each save in progres
 SAVE_SECONDS = 600.0  # that the end of a job waits for such a save
 _FULL = errno.ENOSPC, errno.EDQUOT
 _PROBE_BYTES = 1 << 20
+_cramped: set[Path] = set()  # files beside which a second copy did not fit
 
 
 def _writer_name() -> str:
@@ -75,7 +78,7 @@ def replace_safely(
 
     Returns:
         False, with the file unchanged, if a rename would differ from a write in place, or if the
-        disk cannot hold both files.
+        disk cannot hold both files. See `keeping_copy` for the write in place.
     """
     target = Path(os.path.realpath(name))
     if not _can_replace(target):
@@ -98,11 +101,99 @@ def replace_safely(
             return False
         try:
             partial.replace(target)
-        except OSError:  # the file is a mount point, as in a container
-            shutil.copyfile(partial, target)
+        except OSError as error:
+            if outage_code(error):
+                raise
+            with keeping_copy(name):  # the file is a mount point, as in a container
+                shutil.copyfile(partial, target)
         return True
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
+
+
+@contextmanager
+def keeping_copy(name: str) -> Iterator[None]:
+    """Keep the content of a file safe while a `with` block overwrites it on a full disk.
+
+    Raises:
+        OSError: The quota is exceeded, and the write could only destroy the file.
+    """
+    target = Path(os.path.realpath(name))
+    if not (target.is_file() and target.stat().st_size and os.access(target, os.R_OK | os.W_OK)):
+        yield
+        return
+    shortage = _find_shortage(target.parent)
+    if shortage is None and target not in _cramped:
+        yield
+        return
+    copy = _copy_aside(target)
+    # Others may have exceeded the quota by more than truncating this file would free.
+    if (
+        shortage is not None
+        and shortage.errno == errno.EDQUOT
+        and not (copy and _can_rewrite(target))
+    ):
+        _remove_copy(copy)
+        raise OSError(shortage.errno, f"{shortage.strerror}; the file is unchanged", name)
+    try:
+        yield
+        sync(target)  # NFS reports an exceeded quota only now
+    except BaseException:
+        if copy is not None:
+            _restore(copy, target)
+        raise
+    _remove_copy(copy)
+
+
+def _find_shortage(folder: Path) -> OSError | None:
+    """Return the error if not even a small file fits into a folder."""
+    try:
+        with tempfile.TemporaryFile(dir=folder, prefix=SCRATCH_PREFIX) as file:
+            file.write(os.urandom(sharedfs.PAGE))
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        if error.errno in _FULL:
+            return error
+    return None
+
+
+def _can_rewrite(target: Path) -> bool:
+    """Return whether the file system accepts a write that needs no further space."""
+    try:
+        with target.open("r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), file.read(1), 0)
+            os.fsync(file.fileno())
+    except OSError:
+        return False
+    return True
+
+
+def _copy_aside(target: Path) -> Path | None:
+    """Copy a file into a private temporary folder; return None if it does not fit there."""
+    copy = None
+    try:
+        copy = Path(tempfile.mkdtemp(prefix=SCRATCH_PREFIX), target.name)
+        return shutil.copyfile(target, copy)
+    except OSError:
+        _remove_copy(copy)
+        return None
+
+
+def _remove_copy(copy: Path | None) -> None:
+    if copy is not None:
+        shutil.rmtree(copy.parent, ignore_errors=True)
+
+
+def _restore(copy: Path, target: Path) -> None:
+    try:
+        shutil.copyfile(copy, target)
+        sync(target)
+    except OSError:
+        node = socket.gethostname()
+        logger.warning(f"cannot restore {target}; fetch its previous content from {copy} on {node}")
+    else:
+        _remove_copy(copy)
 
 
 def _can_replace(target: Path) -> bool:
@@ -179,6 +270,7 @@ def _is_disk_full(error: Exception, partial: Path) -> bool:
 
 @cache
 def _warn_of_space(target: Path) -> None:
+    _cramped.add(target)
     logger.warning(
         f"the disk cannot hold a second copy of {target}, so it is overwritten in place; a kill "
         "during that save would destroy it"

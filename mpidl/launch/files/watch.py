@@ -133,8 +133,11 @@ class FileWatch:
 
             observer = self._observer
             with saving.announcing_save(observer.run) if observer.ranks > 1 else nullcontext():
-                if not (isinstance(f, str | os.PathLike) and self._replace(os.fsdecode(f), write)):
+                if not (self._protects and isinstance(f, str | os.PathLike)):
                     write(f)
+                elif not self._replace(os.fsdecode(f), write):
+                    with saving.keeping_copy(os.fsdecode(f)):
+                        write(f)
 
         @wraps(original)
         def save(obj: object, f: Any, *args: Any, **options: Any) -> None:
@@ -153,7 +156,7 @@ class FileWatch:
             self._run_hook(self._before_write, normal_path(name), True)
             self._record(FileEvent("scratch", str(scratch)))
 
-        if not (self._protects and saving.replace_safely(name, write, before)):
+        if not saving.replace_safely(name, write, before):
             return False
         self._on_native(name, "w", True)
         return True

@@ -125,12 +125,14 @@ class _LocalJob:
         ending = read_job_ending(max(jobs))
         if ending is not None and ending.is_final:
             return replace(result, is_final=True)
+        if ending is not None and ending.is_outage:  # the launchers of all nodes pause
+            result = replace(result, is_outage=True)
         if nodes.node_rank:
             return result
         if ending is None and (flights := flight.read_all(max(jobs))):
             logger.error(f"{diagnose(flights).sentence} (exit status {status})")
         elif ending is not None and ending.status != LOST:
-            result = AttemptResult("exception", status, ending.text.partition("\n")[0])
+            result = replace(result, outcome="exception", cause=ending.text.partition("\n")[0])
         tracker = CheckpointTracker(nodes.run)
         tracker.catch_up()
         return replace(
@@ -141,6 +143,14 @@ class _LocalJob:
 
     def fall_back(self) -> None:
         CheckpointTracker(self._nodes.run).reject_newest()
+
+    def pause(self, seconds: float) -> AttemptResult | None:
+        end = time.monotonic() + seconds
+        while time.monotonic() < end:
+            if self._is_canceled():
+                return AttemptResult("canceled", 1)
+            time.sleep(POLL_SECONDS)
+        return None
 
     def _is_canceled(self) -> bool:
         return bool(self._canceled_by or set(self._signals) - {signal.SIGUSR1})

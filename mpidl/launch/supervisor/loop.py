@@ -26,6 +26,9 @@ class SupervisedJob(Protocol):
     def fall_back(self) -> None:
         """Make the next attempt skip the newest checkpoint."""
 
+    def pause(self, seconds: float) -> AttemptResult | None:
+        """Wait before the next attempt. Return the reason if the job has to end meanwhile."""
+
 
 def supervise(
     job: SupervisedJob, history: AttemptHistory, max_restarts: int | None = None
@@ -39,6 +42,10 @@ def supervise(
         if decision.action != "restart":
             return result, decision
         history = decision.history
+        if decision.pause:
+            logger.notice(f"waiting {decision.pause:g} s for the file system")
+            if (ended := job.pause(decision.pause)) is not None:
+                return ended, decide_restart(history, ended, max_restarts)
         logger.notice(f"{result.cause}: starting again (attempt {history.attempts + 1})")
 
 

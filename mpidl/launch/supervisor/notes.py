@@ -14,6 +14,7 @@ They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixe
 * `request`, `leader`, `split`: the expected ranks, the process that is rank 0, and the error if
   there are several (`mpidl.launch.supervisor.request`)
 * `attempts`: the supervisor's own state, which a requeued job reads
+* `outage`: the file system error that has ended the attempt; `probe` tests for one
 * `final`: the attempt has ended with an error after which a restart could only do harm
 * `hardware`: the node whose hardware has caused the attempt's error
 * `must-load`: the script is restarted only because it seems to resume itself
@@ -33,8 +34,12 @@ from functools import cache
 from pathlib import Path
 
 from mpidl.environment import SAVED
-from mpidl.errors import LOST, MpidlError, RankLostError
+from mpidl.errors import LOST, OUTAGE, MpidlError, RankLostError, outage_code
 from mpidl.files import sharedfs
+from mpidl.files.outages import (
+    describe_outage,
+    try_twice,
+)
 from mpidl.launch.ending import claim_file
 
 # Errors of CUDA, HIP and NVML that a faulty device or driver causes, unlike a bug of the program
@@ -75,16 +80,34 @@ class JobNotes:
         """Return the text of a note, or None if it does not exist."""
         if self.prefix:
             with suppress(OSError):
-                return sharedfs.read_current(self.path(kind)).decode(errors="replace")
+                content = try_twice(lambda: sharedfs.read_current(self.path(kind)))
+                return content.decode(errors="replace")
         return None
 
-    def write(self, kind: str, text: str = "") -> None:
-        """Replace a note atomically. Several ranks may do so at once."""
-        if self.prefix:
-            partial = self.path(f"{kind}.{os.urandom(4).hex()}")
-            with suppress(OSError):
-                partial.write_bytes(text.encode(errors="replace"))
-                partial.replace(self.path(kind))
+    def write(self, kind: str, text: str = "") -> OSError | None:
+        """Replace a note atomically, or return the error. Several ranks may write at once."""
+        partial = self.path(f"{kind}.{os.urandom(4).hex()}")
+
+        def replace() -> None:
+            partial.write_bytes(text.encode(errors="replace"))
+            partial.replace(self.path(kind))
+
+        try:
+            if self.prefix:
+                try_twice(replace)
+        except OSError as error:
+            return error
+        return None
+
+    def find_outage(self) -> str:
+        """Describe the outage that a rank has noted, or that prevents notes; else return ""."""
+        if noted := self.read("outage"):
+            return noted
+        error = self.write("probe", "probe")
+        self.remove("probe")
+        if error is None or not outage_code(error):
+            return ""
+        return describe_outage(OSError(error.errno, error.strerror, self.prefix))
 
     def claim(self, kind: str, text: str) -> bool:
         """Create a note; return False if another process has created it first."""
@@ -96,7 +119,7 @@ class JobNotes:
         for kind in kinds if self.prefix else ():
             with suppress(OSError):
                 sharedfs.refresh(self.path(kind))
-                self.path(kind).unlink()
+                try_twice(self.path(kind).unlink)
 
     def write_ending(self, status: int, text: str = "") -> None:
         """Record why a rank ends the attempt. srun reports only the highest status of all ranks."""
@@ -126,6 +149,16 @@ def note_progress(mark: str) -> None:
 def note_chunk() -> None:
     """Record that results have been delivered. Only a process's first call writes the note."""
     note_progress(os.urandom(8).hex())
+
+
+def note_outage(error: BaseException) -> int:
+    """Record that a file system ends this rank, and return its exit status.
+
+    If the note cannot be written, the status reports the outage to the supervisor.
+    """
+    if JobNotes.of_this_job().write("outage", describe_outage(error)):
+        return OUTAGE
+    return 1
 
 
 def note_failure(error: BaseException) -> None:

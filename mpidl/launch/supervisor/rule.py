@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from mpidl.compat import differences
 
 MAX_IDLE = 5  # attempts in a row without progress after which a job ends
+OUTAGE_PAUSES = (5.0, 30.0, 120.0)  # seconds before the restarts that precede a requeue
+MAX_OUTAGE_REQUEUES = 3  # without progress
 # "killed" includes crashes and hangs; "evicted" is a preemption or a lost node.
 AttemptOutcome = Literal["finished", "canceled", "stopped", "exception", "killed", "evicted"]
 _NUMBER = re.compile(r"0x[0-9a-f]+|\d+")
@@ -28,6 +30,7 @@ class AttemptResult(msgspec.Struct, frozen=True):
         can_fall_back: Whether another attempt could use the checkpoint before the newest.
         is_final: Whether another attempt could only do harm.
         bad_node: The node whose hardware has caused the exception, if the job can avoid it.
+        is_outage: Whether a file system has caused the failure; see `mpidl.files.outages`.
     """
 
     outcome: AttemptOutcome
@@ -39,6 +42,7 @@ class AttemptResult(msgspec.Struct, frozen=True):
     can_fall_back: bool = False
     is_final: bool = False
     bad_node: str = ""
+    is_outage: bool = False
 
 
 class AttemptHistory(msgspec.Struct, frozen=True):
@@ -50,6 +54,7 @@ class AttemptHistory(msgspec.Struct, frozen=True):
         errors: The exceptions since the last progress, without their numbers and addresses.
         has_fallen_back: Whether the previous checkpoint was chosen since the last progress.
         has_excluded: Whether the job was ever requeued without a node.
+        outages: Attempts that a file system has ended since the last progress; not in `idle`.
     """
 
     attempts: int = 0
@@ -58,6 +63,7 @@ class AttemptHistory(msgspec.Struct, frozen=True):
     errors: tuple[str, ...] = ()
     has_fallen_back: bool = False
     has_excluded: bool = False
+    outages: int = 0
 
 
 class RestartDecision(msgspec.Struct, frozen=True):
@@ -69,6 +75,7 @@ class RestartDecision(msgspec.Struct, frozen=True):
         falls_back: Whether the next attempt must skip the newest checkpoint.
         reason: Why an unfinished job is given up; empty if that needs no explanation.
         excluded: The node that the new allocation must not have, or "".
+        pause: Seconds to wait before a restart.
     """
 
     action: Literal["end", "restart", "requeue"]
@@ -76,6 +83,7 @@ class RestartDecision(msgspec.Struct, frozen=True):
     falls_back: bool = False
     reason: str = ""
     excluded: str = ""
+    pause: float = 0.0
 
 
 def decide_restart(
@@ -93,10 +101,12 @@ def decide_restart(
             history.attempts + 1, has_progressed=True, has_excluded=history.has_excluded
         )
     else:
-        idle = history.idle + (result.outcome != "canceled")
+        idle = history.idle + (result.outcome != "canceled" and not result.is_outage)
         history = replace(history, attempts=history.attempts + 1, idle=idle)
     if result.outcome in ("finished", "canceled") or result.is_final:
         return RestartDecision("end", history)
+    if result.is_outage and (result.can_resume or max_restarts is not None):
+        return _outlast(history, result, max_restarts)
 
     bug = ""
     if result.outcome == "exception":
@@ -130,3 +140,23 @@ def decide_restart(
     if result.is_out_of_time or result.outcome in ("stopped", "evicted"):
         return RestartDecision("requeue", continued, falls_back)
     return RestartDecision("restart", continued, falls_back)
+
+
+def _outlast(
+    history: AttemptHistory, result: AttemptResult, max_restarts: int | None
+) -> RestartDecision:
+    """Wait for a file system, and blame neither a checkpoint nor a node."""
+    requeues, restarts = divmod(history.outages, len(OUTAGE_PAUSES) + 1)
+    history = replace(history, outages=history.outages + 1)
+    if max_restarts is not None:
+        if history.attempts > max_restarts:
+            return RestartDecision("end", history)
+        return RestartDecision("restart", history, pause=max(OUTAGE_PAUSES[: history.outages]))
+    if result.outcome == "exception" and differences.EXCEPTION_RESTARTS.is_restored:
+        return RestartDecision("end", history)
+    if restarts < len(OUTAGE_PAUSES) and not result.is_out_of_time:
+        return RestartDecision("restart", history, pause=OUTAGE_PAUSES[restarts])
+    if requeues < MAX_OUTAGE_REQUEUES:
+        return RestartDecision("requeue", history)
+    reason = f"the file system has failed in {history.outages} attempts without progress"
+    return RestartDecision("end", history, reason=reason)

@@ -94,7 +94,11 @@ class CommitWriter:
         arguments = self._complete, writing, self._context.comm
         self._thread = threading.Thread(None, copy_context().run, THREAD_NAME, arguments)
         _join_at_exit()
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:  # the process may start no further thread
+            self._thread = None
+            self._complete(writing, self._context.comm)
 
     def _copy_if_possible(self, snapshot: Snapshot, context: Context) -> Snapshot | None:
         """Return a copy for a background write, unless any rank must write at once. Collective."""

@@ -25,6 +25,9 @@ from mpidl.accelerator.checksums import HostChecksums
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import STOPPED, CheckpointError, ConfigError, MpidlError
 from mpidl.files import sharedfs, write_file
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.launch.identity import check_identity, record_checkpoint
 from mpidl.log import logger
 from mpidl.nn.torch.snapshot import codec
@@ -201,7 +204,7 @@ class TrainerCheckpoints(ExitStack[bool | None]):
     def read_rank_state(self, path: Path) -> dict[str, Any] | None:
         """Return what `write_rank_state` wrote; None if a rank has no such file. Collective."""
         file = self._rank_file(path)
-        if self._any_rank(not sharedfs.exists(file))[0]:
+        if self._any_rank(not retrying(sharedfs.exists)(file))[0]:
             self.warn(
                 f"{path} was not written by this callback on {self.size} rank(s), so training "
                 "continues with other random numbers and possibly other batches"

@@ -129,11 +129,13 @@ class RankSpeeds:
 
     def epoch(self, epoch: int, first_step: int = 0) -> Iterator[StepBatch]:
         """Yield the batches of `Feed.epoch`, comparing speeds periodically. Collective."""
-        for batch in self.feed.epoch(epoch, first_step):
+        batches = self.feed.epoch(epoch, first_step)
+        for _ in range(first_step, self.feed.sampler.steps):
+            # Before the read, since a rank whose read fails would miss the collective.
             if self._steps == LOOK or (self._steps and self._steps % OFTEN == 0):
                 self._report_stragglers()
             self._steps += 1
-            yield batch
+            yield next(batches)
 
     def _report_stragglers(self) -> None:
         """Log the stragglers that have not been reported yet. Collective."""

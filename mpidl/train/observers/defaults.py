@@ -22,6 +22,7 @@ from mpidl.errors import (
     MpidlError,
     SecurityError,
     ShapeError,
+    outage_code,
     wrap,
 )
 from mpidl.fault.flight import prune_jobs
@@ -165,7 +166,7 @@ class FlightObserver(Observer):
         error = sys.exc_info()[1]
         if self._recorder is not None:
             self._recorder.close(error)
-            is_bad_input = isinstance(error, BAD_INPUT) and error.agreed
+            is_bad_input = isinstance(error, BAD_INPUT) and error.agreed and not outage_code(error)
             if is_bad_input and not self._has_started:
                 self._discard(self._recorder.path)
             elif not self._has_started:

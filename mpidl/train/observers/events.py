@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import InitVar, dataclass, replace
+from dataclasses import InitVar, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -74,6 +74,7 @@ class StepRecord:
         lr: Learning rate.
         samples: Size of the global batch; an estimate with asynchronous strategies.
         totals: The totals at the end of this step.
+        updates: "loss_scale" and "skipped_steps", if the run can skip updates.
     """
 
     step: int
@@ -84,6 +85,7 @@ class StepRecord:
     lr: float
     samples: int
     totals: RunTotals
+    updates: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

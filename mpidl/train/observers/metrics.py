@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -66,6 +67,8 @@ class MetricsObserver(Observer):
 
     def step_finished(self, record: StepRecord) -> None:
         """Write the first step and every `log_every`-th step."""
+        if not math.isfinite(record.loss):  # JSON has no NaN; the next record counts the skip
+            return
         self._last = record
         if record.step % self._every == 0 or record.step == 1:
             self._write_step()
@@ -77,7 +80,7 @@ class MetricsObserver(Observer):
             values = {"epoch": record.epoch, "loss": record.loss, **record.metrics}
             values["lr"] = record.lr
             spent = self._spent(record.step, often=True)
-            self._add("step", record.step, values | spent | asdict(record.totals))
+            self._add("step", record.step, values | record.updates | spent | asdict(record.totals))
 
     def recovered(self, record: Recovery) -> None:
         values = {"lost": record.lost, "ranks": record.ranks, "seconds": record.seconds}
@@ -99,6 +102,8 @@ class MetricsObserver(Observer):
         self._write_step()
         if result.test is not None:
             self._add("test", result.steps, result.test.record())
+        if self._log is not None:
+            self._log.flush()
 
     def close(self) -> None:
         if not has_lost_lock(self._folder):

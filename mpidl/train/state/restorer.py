@@ -20,6 +20,9 @@ from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.errors import CheckpointError, ConfigError, FrozenWeightsError
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.log import logger
 from mpidl.messages import MessageText, SettingName
 from mpidl.optim import RunState
@@ -160,7 +163,7 @@ class Restorer:
 
             compare_with_checkpoint(self.sample_hashes, meta.sample_hashes)
         undo = partial(restore_scheduled_best, self.folder, meta.step)
-        self.context.on_root(undo, "restoring best.h5")
+        self.context.on_root(retrying(undo), "restoring best.h5")
         find_best = partial(self._best_score, meta.best_score, in_memory=file is None)
         best, is_rescored = self.context.on_root(
             find_best, "reading best.h5", tuple[float | None, bool]
@@ -195,6 +198,9 @@ class Restorer:
             held_out = {repr((data[split], data.get(f"{split}_args"))) for split in splits}
             # ordered as `DataSets.readers`: training, validation, test
             digests = [*meta.origins[-1].data.values()] if meta.origins else []
+            is_same_name = data.get("validation") == self.config.data.validation
+            if is_same_name and validation.digest in digests:  # a dataset may serve two splits
+                return False
             selecting = digests[-len(held_out) :][:1]
             return bool(selecting) and selecting != [validation.digest]
 

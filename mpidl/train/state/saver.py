@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import count
 from pathlib import Path
 from typing import Any, get_args
 
@@ -22,7 +23,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.retention import SCHEDULED_BEST, link_final_as_best
+from mpidl.checkpoint.retention import SCHEDULED_BEST, link_final_as_best, warn_if_best_is_lost
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
@@ -33,9 +34,19 @@ from mpidl.config.load import WRITER
 from mpidl.data.loading.label_mix import warn_if_sorted
 from mpidl.data.loading.sampler import Order
 from mpidl.data.loading.training import WindowSize, check_window_memory, has_grown
-from mpidl.errors import ConfigError, MpidlError, NumericsError, PlatformError, UnreadableError
+from mpidl.errors import (
+    ConfigError,
+    MpidlError,
+    NumericsError,
+    PlatformError,
+    UnreadableError,
+    outage_code,
+)
 from mpidl.files import sync, write_file
 from mpidl.files.lock import has_lost_lock, verify_lock
+from mpidl.files.outages import (
+    retrying,
+)
 from mpidl.log import logger
 from mpidl.messages import MessageText, Option, SettingName
 from mpidl.modeling.python_state import (
@@ -57,6 +68,7 @@ from mpidl.train.state.changes import settings_to_store
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
+from mpidl.train.step.skips import SkippedUpdates
 from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.copies import keep_earlier_copy, write_copies
 from mpidl.usercode.stored_models import StoredModel, find_pretrained_names, store_models
@@ -90,6 +102,8 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
                 SettingName("train.output"),
             ),
         )
+    if not overwrite:
+        _keep_metrics(output)
     patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS)
     old = (path for pattern in patterns for path in folder.glob(pattern))
     results = (output / name for name in (METRICS, *RESULT_FILES))
@@ -102,6 +116,19 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     for path in (output / "tensorboard").glob("events.*"):
         path.unlink()
     folder.mkdir(parents=True, exist_ok=True)
+
+
+def _keep_metrics(output: Path) -> None:
+    """Rename the metrics of an earlier job that has left no checkpoint, and log a warning."""
+    path = output / METRICS
+    if not (path.is_file() and path.stat().st_size):
+        return
+    names = (path.with_stem(f"{path.stem}-{number}") for number in count(1))
+    kept = path.rename(next(name for name in names if not name.exists()))
+    logger.warning(
+        f"{output} has no checkpoint, so the run starts over at step 0. An earlier job has ended "
+        f"before it saved, or its checkpoints were deleted; its metrics are kept as {kept.name}"
+    )
 
 
 class Saver:
@@ -127,9 +154,13 @@ class Saver:
             parts.model, parts.step.optimizer, parts.strategy, context, parts.step.division
         )
         self._observers = observers
+        self.skips = SkippedUpdates(
+            parts.step, config.train.skip_nonfinite, is_root=context.is_root
+        )
         self.stateful: dict[str, Stateful] = {
             "strategy": parts.strategy,
             "scaler": parts.step.scaler,
+            "skips": self.skips,
             SECTION: parts.step.shared,
             "dynamic": parts.step.dynamic,
             "average": average,
@@ -151,6 +182,7 @@ class Saver:
         self._current = (-1, -1)  # step, and step of the evaluation, of the newest checkpoint
         self._new_code: dict[str, str] = {}  # for `origin`
         self._is_proven = False
+        self._has_lost_best = False
         self._opened_files: dict[str, str] = {}
         self._pretrained: dict[str, StoredModel] = {}
         self._uses_chat_template: bool | None = None
@@ -212,7 +244,7 @@ class Saver:
 
     def is_current(self, position: Position) -> bool:
         """Return whether the newest checkpoint includes the current step and its evaluation."""
-        return self._current == (position.step, position.evaluated)
+        return self._current == (position.step, position.evaluated) and not self.files.has_failed
 
     def check_protection(self) -> None:
         """If the run has encrypted inputs, check that it can encrypt checkpoints. Collective.
@@ -253,6 +285,7 @@ class Saver:
         # The snapshots in node memory are keyed by the mtime of config.json, so locate them first.
         stale_snapshots = NodeStore(output, self.context, config.checkpoint.local)
 
+        @retrying
         def begin() -> None:
             verify_lock(output / "config.json")  # loading weights or a checkpoint can take long
             prepare()
@@ -283,6 +316,7 @@ class Saver:
         if origin is not None:
             self._current = (at.step, at.evaluated)
             self._begin_run(partial(self._complete_best, at))
+            self.check_best(at)
         return at, state
 
     def _complete_best(self, at: Position) -> None:
@@ -295,6 +329,11 @@ class Saver:
         ):
             ckpt.link_best(saved)
 
+    def check_best(self, at: Position) -> None:
+        """Log one warning if best.h5 has been deleted. Not collective."""
+        if self.context.is_root and self.files.saved and not self._has_lost_best:
+            self._has_lost_best = warn_if_best_is_lost(self.files.saved, at.best_score)
+
     def select_final(self, at: Position) -> None:
         """Link the last checkpoint as best.h5 if its unscheduled evaluation is the best."""
         last = at.last
@@ -303,6 +342,7 @@ class Saver:
         if last is None or saved is None or not is_unscheduled:
             return
 
+        @retrying
         def link() -> None:
             if at.best_score is None and not self.config.train.steps:
                 return  # without best.h5, commands use the last checkpoint
@@ -385,6 +425,12 @@ class Saver:
             self.proven()
             raise
 
+    def excuse(self, error: BaseException) -> None:
+        """If an outage ends this job, count it neither against the checkpoint nor as a crash."""
+        if outage_code(error):
+            self.proven()
+            self._reset_crash_count()
+
     def load_weights(self, snapshots: Sequence[ckpt.Snapshot]) -> None:
         """Fill the model and the optimizer from snapshots, to evaluate them."""
         state = self.arrays.fill(snapshots)
@@ -461,6 +507,8 @@ class Saver:
         self.files.finish()
         started = time.monotonic()
         step, last = position.step, position.last
+        self.check_best(position)
+        self._restore_frozen()
         best, saved_position = False, position
         if last is not None and self._is_eligible(position, steps):
             best = position.is_better(last.score, position.best_score)
@@ -484,6 +532,20 @@ class Saver:
             with suppress(OSError):
                 sync(self.output / METRICS)
         self.files.save(snapshot, best=best, since=started, then=on_saved)
+
+    def save_provisional(self, position: Position, steps: int, state: RunState) -> None:
+        """Write a checkpoint that `save` will replace, without notifying observers or callbacks."""
+        self.files.finish()
+        self._restore_frozen()
+        snapshot = self._without_frozen(self.select(position, steps, state))
+        if self.model.ops.name != "numpy":
+            snapshot = snapshot.copy(self.model.ops.to_host)
+        self.files.save_provisional(snapshot)
+
+    def _restore_frozen(self) -> None:
+        """Notice if a purge has deleted the frozen weights, which are the oldest file of a run."""
+        self.files.frozen.forget_missing()
+        self._save_external()
 
     def _without_frozen(self, selected: ckpt.Snapshot) -> ckpt.Snapshot:
         """Replace a snapshot's frozen weights with a reference to a shared file. Collective."""
@@ -518,6 +580,7 @@ class Saver:
                 with suppress(MpidlError):  # the first error is the cause
                     self.files.finish()
                 self._reset_crash_count()
+            self.excuse(error)
             if isinstance(error, (ConfigError, PlatformError, UnreadableError)):
                 self.proven()  # it is not the checkpoint that is bad
             raise

@@ -11,6 +11,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm import phases
 from mpidl.sync import AsynchronousStrategy, StepScalars
 from mpidl.train.assemble import Parts
+from mpidl.train.feed.guarded import GuardedBatches
 from mpidl.train.observers.events import Observer
 from mpidl.train.state.position import Position
 from mpidl.train.step.optimizer_step import sums_on_servers
@@ -30,13 +31,14 @@ class RoundCallbacks(Protocol):
         """Exchange the callbacks' requests and errors between the ranks. Collective."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class AsynchronousEpoch:
     """The steps until the next evaluation, with an asynchronous strategy.
 
     The ranks have a consistent state only when they synchronize. The epoch is therefore split into
     rounds, which end when a checkpoint or snapshot is due. An error on one rank aborts the job,
-    because no collective could deliver it to the others.
+    because no collective could deliver it to the others. A rank that cannot read requests a stop
+    instead, so that the run can save.
 
     Attributes:
         position: The position of the run, whose step is advanced after each round.
@@ -46,6 +48,12 @@ class AsynchronousEpoch:
     position: Position
     observers: Sequence[Observer]
     callbacks: RoundCallbacks
+    _read_error: Exception | None = None
+
+    def raise_read_error(self) -> None:
+        """Raise the error because of which this rank has requested a stop, if there is one."""
+        if self._read_error is not None:
+            raise self._read_error
 
     def run(self, end: int, report: Report, files: FileStore, save: Callable[[], None]) -> bool:
         """Run the rounds of the epoch. Return True if the ranks agreed to stop. Collective.
@@ -87,6 +95,8 @@ class AsynchronousEpoch:
 
     @property
     def _stop_requested(self) -> bool:
+        if self._read_error is not None:
+            return True
         return any(observer.stop_requested for observer in self.observers)
 
     def _run_round(
@@ -114,13 +124,22 @@ class AsynchronousEpoch:
         """Run the steps that the strategy hands to this rank; return their sums and their count."""
         parts, first = self.parts, self.position.step
         sums, done = StepScalars(), 0
-        batches = parts.feed.endless(first, epochs, with_empty=sums_on_servers(strategy))
+        endless = parts.feed.endless(first, epochs, with_empty=sums_on_servers(strategy))
+        batches = GuardedBatches(endless, parts.feed, first, is_first_of_job=True)
         if strategy.context.rank >= strategy.workers:
             if phases.current()[0] == "setup":  # end this phase, whose duration the watchdog limits
                 phases.enter("read", first + 1)
             phases.enter("reduce", first + 1)
         strategy.serve()
-        while not self._stop_requested and (ticket := strategy.next_step()) is not None:
+        while not self._stop_requested:
+            if strategy.context.rank < strategy.workers and batches.depends_on_read(first + done):
+                try:
+                    batches.read(first + done)
+                except Exception as error:
+                    self._read_error = error
+                    break
+            if (ticket := strategy.next_step()) is None:
+                break
             step = first + ticket // strategy.workers
             lr = parts.rate.at(step)
             scalars = parts.step.run(batches, lr, step=step)

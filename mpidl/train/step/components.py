@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from mpidl.backend import Array
+from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.nn import Forward, GradientsReady, Loss, Model
 from mpidl.optim import LossScaler, Optimizer, Stateful
@@ -20,6 +21,12 @@ if TYPE_CHECKING:
 
 MicroBatch = tuple[Array, Array]  # inputs (n, ...) and targets (n, ...), on the device
 PendingResult = Callable[[], StepScalars]  # waits for a step; returns its result or raises
+
+
+def enter_read(step: int) -> None:
+    """Begin the first phase of a zero-based step, unless the loop has done so to read its batch."""
+    if phases.current() != ("read", step + 1):
+        phases.enter("read", step + 1)
 
 
 @dataclass(frozen=True)
@@ -61,6 +68,8 @@ class StepOptions:
             False with fault tolerance, or if the speed of the ranks is measured.
         ahead: Allow step n + 1 to be enqueued before the results of step n are read on the host.
         timed: Wraps the callback that sends gradients in the backward pass, to measure its time.
+        skip_nonfinite: If the loss or a gradient is not finite, skip the update instead of raising
+            an error. Requires `queued=False` and a strategy that sums gradients.
     """
 
     micro_batches: int = 1
@@ -73,6 +82,7 @@ class StepOptions:
     queued: bool = True
     ahead: bool = True
     timed: Callable[[GradientsReady], GradientsReady] | None = None
+    skip_nonfinite: bool = False
 
 
 class StepComponents(Protocol):

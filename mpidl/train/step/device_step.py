@@ -17,7 +17,13 @@ from mpidl.errors import MpidlError
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy, StepScalars, SynchronousStrategy
-from mpidl.train.step.components import MicroBatch, PendingResult, StepBatch, StepOptions
+from mpidl.train.step.components import (
+    MicroBatch,
+    PendingResult,
+    StepBatch,
+    StepOptions,
+    enter_read,
+)
 from mpidl.train.step.device_update import SCALARS, DeviceOptimizerStep
 from mpidl.train.step.graphs import GraphCache, find_capture_obstacle, located
 from mpidl.train.step.parts.batch_passes import BatchPasses, ModelPasses
@@ -84,7 +90,7 @@ class QueuedModelResults(QueuedResults):
         self, batches: Iterator[StepBatch], lr: float, step: int, flags: StepScalars | None
     ) -> PendingResult:
         device = self._device
-        phases.enter("read", step + 1)
+        enter_read(step)
         device.upload_state()
         local, staged, divisor = self._stage(batches)
         device.host_keys[...] = [self._key(step, index) for index in range(self.step.micro_batches)]

@@ -183,6 +183,8 @@ class DeviceOptimizerStep:
         sums = StepScalars(*outcome[SCALARS : 2 * SCALARS])
         state = outcome[2 * SCALARS :]
         updates, scale, good = (state[_HELD[name]] for name in ("updates", "scale", "good"))
+        if self.step.scaler.dynamic and updates == self._uploaded[0]:
+            self.step.scaler.has_rejected = True
         self._uploaded = int(updates), scale, int(good)
         self.step.optimizer.count, self.step.scaler.scale, self.step.scaler.good = self._uploaded
         if not state[_HELD["halted"]]:

@@ -24,14 +24,14 @@ data = torch.utils.data
 @pytest.fixture
 def before_write(monkeypatch):
     """Return a function that sets what happens before a rank writes its share."""
-    original = file_writer.write_pieces
+    original = file_writer.PendingBlocks.write
 
     def set_action(action):
         def write(*arguments):
             action()
             return original(*arguments)
 
-        monkeypatch.setattr(file_writer, "write_pieces", write)
+        monkeypatch.setattr(file_writer.PendingBlocks, "write", write)
 
     return set_action
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from mpidl.log import route_notes
-from mpidl.observe import metrics
+from mpidl.observe import tensorboard
 from mpidl.observe.metrics import MetricsLog, read_metrics
 
 
@@ -104,11 +104,11 @@ def test_without_tensorboard_there_is_a_note(
 
 def test_quick_steps_do_not_pile_up_for_tensorboard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the run would wait for their curves at its end; metrics.jsonl has all."""
-    monkeypatch.setattr(metrics, "MAX_WAITING", 3)
+    monkeypatch.setattr(tensorboard, "MAX_WAITING", 3)
     board: Any = SimpleNamespace(records=queue.SimpleQueue())
     for step in range(5):
-        metrics._Board.add(board, "step", step, {})
-    metrics._Board.add(board, "evaluation", 5, {})
+        tensorboard.TensorBoardThread.add(board, "step", step, {})
+    tensorboard.TensorBoardThread.add(board, "evaluation", 5, {})
     assert [board.records.get()[1] for _ in range(board.records.qsize())] == [0, 1, 2, 5]
 
 
@@ -125,6 +125,6 @@ def test_a_resumed_job_writes_the_events_that_a_killed_job_lost(tmp_path: Path) 
     write(range(9, 11))
     write(range(11, 12))
     files = (tmp_path / "tensorboard").iterdir()
-    events = [event for file in files for event in metrics._read_events(file.read_bytes())]
+    events = [event for file in files for event in tensorboard._read_events(file.read_bytes())]
     values = [(event.step, value.simple_value) for event in events for value in event.summary.value]
     assert sorted(values) == [(step, step / 2) for step in range(1, 12)]

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mpidl.checkpoint.file.layout import write_pieces
+from mpidl.checkpoint.file.layout import PendingBlocks
 from mpidl.checkpoint.restarts import read_restarts
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.checkpoint.stores.node_memory import agree_on_folder
@@ -144,7 +144,7 @@ def test_an_error_of_the_disk_in_the_last_moment_is_told(
         pytest.raises(OSError, match="Input/output"),
         closing(PageWriter(tmp_path / "file")) as file,
     ):
-        write_pieces(file, {"a": 0}, [ArrayPiece("a", 0, np.zeros(10, np.float32))])
+        PendingBlocks([ArrayPiece("a", 0, np.zeros(10, np.float32))]).write(file, {"a": 0})
 
 
 def test_only_what_was_unknown_is_taken_over() -> None:

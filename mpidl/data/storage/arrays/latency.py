@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from mpidl.data.storage.arrays.tasks import WAITING_THREADS, run_tasks
+from mpidl.data.storage.arrays.tasks import WAITING_THREADS, retry_read, run_tasks
 
 SLOW_RANGE = 1.5e-4  # seconds of waiting per range, above which a task counts as slow
 MIN_WAIT_RATIO = 3  # to its CPU time; a task waits about that time for other threads of Python
@@ -46,7 +46,7 @@ class LatencyGauge:
         return max(ranges if self._is_fast else -(-ranges // WAITING_THREADS), 1)
 
     def run(self, tasks: Sequence[RangeTask], threads: int, *, is_cpu_bound: bool) -> None:
-        """Run the tasks of one read, with the errors of `run_tasks`.
+        """Run the tasks of one read, with the errors of `run_tasks`. An outage repeats a task.
 
         Args:
             threads: The cores that may decode and verify.
@@ -64,7 +64,7 @@ class LatencyGauge:
 
         if self.is_slow:
             self._wide_reads -= 1
-        calls = [partial(run_task, *task) for task in tasks]
+        calls = [partial(retry_read, partial(run_task, *task)) for task in tasks]
         run_tasks(calls, threads if is_cpu_bound else 1, is_waiting=lambda: self.is_slow)
 
     def _record(self, waited: float, busy: float, ranges: int) -> None:

@@ -6,16 +6,29 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from contextvars import copy_context
-from functools import cache
+from functools import partial
+from threading import Event
+from typing import TypeVar
 
 from mpidl.data.storage.staged_copy import raise_if_canceled
+from mpidl.files.outages import (
+    retry_io,
+)
 
 MIN_TASK_BYTES = 256 << 10  # a smaller task does not repay its time under the GIL
 MAX_TASK_BYTES = 4 << 20  # bounds each thread's buffer
 WAITING_THREADS = 16  # of a read whose tasks wait for the file system
 ReadTask = Callable[[], object]
+T = TypeVar("T")
+
+_pools: dict[int, ThreadPoolExecutor] = {}  # by their number of threads
+_at_thread_limit = Event()
+
+
+def retry_read(read: Callable[[], T]) -> T:
+    """Call `read` until it outlasts an outage of the file system, or this thread is canceled."""
+    return retry_io(read, raise_if_canceled)
 
 
 def choose_task_bytes(total: int, threads: int) -> int:
@@ -52,11 +65,17 @@ def run_tasks(
             except BaseException as error:
                 errors[number] = error
 
+    def assist(done: Future[None]) -> None:
+        if done.set_running_or_notify_cancel():
+            work()
+            done.set_result(None)
+
     def start_helpers(total: int) -> None:
         for _ in range(min(total, len(pending)) - 1):
-            with suppress(RuntimeError):  # no thread can start, or the interpreter is exiting
-                # The context has the event that cancels this thread's waits.
-                helpers.append(_get_pool(total - 1).submit(copy_context().run, work))
+            # Not the pool's future: a call whose `submit` has raised may still run.
+            helpers.append(Future())
+            # The context has the event that cancels this thread's waits.
+            _submit(total - 1, partial(copy_context().run, assist, helpers[-1]))
 
     start_helpers(threads)
     if is_waiting is not None and threads < WAITING_THREADS:
@@ -70,9 +89,18 @@ def run_tasks(
         raise errors[min(errors)]
 
 
-@cache
-def _get_pool(helpers: int) -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(helpers, "mpidl-read")
+def _submit(threads: int, call: ReadTask) -> None:
+    """Pass a call to a pool. If a thread cannot start, end all pools: other work needs threads."""
+    if _at_thread_limit.is_set():
+        return
+    if threads not in _pools:
+        _pools[threads] = ThreadPoolExecutor(threads, "mpidl-read")
+    try:
+        _pools[threads].submit(call)
+    except RuntimeError:  # also if the interpreter is exiting
+        _at_thread_limit.set()
+        for pool in list(_pools.values()):
+            pool.shutdown(wait=False, cancel_futures=True)
 
 
-os.register_at_fork(after_in_child=_get_pool.cache_clear)
+os.register_at_fork(after_in_child=_pools.clear)

@@ -27,6 +27,9 @@ from mpidl.data.storage.arrays.slabs import SlabArray, to_ranges
 from mpidl.data.storage.arrays.tasks import run_tasks
 from mpidl.data.storage.shard_file import ShardFile
 from mpidl.errors import DataError
+from mpidl.files.outages import (
+    retrying,
+)
 
 UseFile = Callable[[str], AbstractContextManager[ShardFile]]
 # Receives an open array, its block, and the positions, rows and steps of the requested samples
@@ -108,6 +111,7 @@ class SliceReader:
 
         self._visit_blocks(numbers, visit)
 
+    @retrying
     def measure(self, number: int) -> tuple[int, ...]:
         """Return the shape of one sample of a ragged field, without reading it."""
         shape = list(self.field.shape)
@@ -117,6 +121,7 @@ class SliceReader:
                 shape[axis] = array.shape[self.stored.stored_axis(axis)]
         return tuple(shape)
 
+    @retrying
     def saves_reading(
         self, number: int, lengths: Mapping[int, int], *, is_repeated: bool = False
     ) -> bool:

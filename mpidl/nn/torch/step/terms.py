@@ -13,6 +13,8 @@ import inspect
 import math
 import numbers
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -191,6 +193,7 @@ RESERVED = frozenset(
     | {"epsilon", "checkpoint", "checkpoint_step"}
 )
 SHOWN_SAMPLES = 16
+_ALLOWS_NONFINITE = ContextVar("allows_nonfinite", default=False)
 _FORMS = (
     'return a scalar tensor (the mean over the samples), a pair (sum, count), or a dict {"loss": '
     '..., "name": ...} of these; "loss" may also be a list of them, which are added'
@@ -237,7 +240,8 @@ class ReturnedTerm:
 
     def check(self) -> None:
         """Raise NumericsError unless the numbers are finite, and the count is not negative."""
-        if not (math.isfinite(self.number) and 0 <= self.count < math.inf):
+        is_allowed = math.isfinite(self.number) or _ALLOWS_NONFINITE.get()
+        if not (is_allowed and 0 <= self.count < math.inf):
             rule = "finite, with a count >= 0" if self.is_pair else "finite"
             shown = f"({self.number}, {self.count})" if self.is_pair else self.number
             raise NumericsError(
@@ -245,8 +249,8 @@ class ReturnedTerm:
                 f"{describe_samples(self.samples)}",
                 where=self.where,
                 remedy="check these samples; return (sum, count) for a mean over a selection that "
-                "can be empty; if training has diverged, lower optim.lr. The last checkpoint is "
-                "intact",
+                "can be empty; if training has diverged, lower optim.lr; or skip such training "
+                "steps with --set train.skip_nonfinite=100; the last checkpoint is intact",
             )
 
     def read(self, values: Iterator[float]) -> Term:
@@ -278,6 +282,16 @@ class Terms:
     def detached(self) -> Terms:
         """Return a copy that holds no references to the autograd graph."""
         return Terms([term._replace(value=None) for term in self.loss], self.named, self.deferred)
+
+
+@contextmanager
+def allowing_nonfinite(is_allowed: bool) -> Iterator[None]:
+    """Accept terms that are NaN or infinite in a `with` block, whose caller skips such a step."""
+    token = _ALLOWS_NONFINITE.set(is_allowed)
+    try:
+        yield
+    finally:
+        _ALLOWS_NONFINITE.reset(token)
 
 
 def describe_samples(samples: Sequence[int]) -> str:

@@ -34,7 +34,7 @@ from mpidl.modeling.custom.forward import (
 from mpidl.nn.torch.device import device_of
 from mpidl.nn.torch.step.gather import GatheredTensor
 from mpidl.nn.torch.step.layer import TRAINING, StepModule
-from mpidl.nn.torch.step.terms import divide_or_zero, parse_result, step_error
+from mpidl.nn.torch.step.terms import allowing_nonfinite, divide_or_zero, parse_result, step_error
 from mpidl.optim import RunState
 from mpidl.step import StepContext
 from mpidl.sync import StepScalars
@@ -186,7 +186,10 @@ class CustomPasses(BatchPasses):
         exchange = self._exchange
         exchange.is_expected = True
         try:
-            with self.step.model.parameters.storage.serving("training"):
+            with (
+                self.step.model.parameters.storage.serving("training"),
+                allowing_nonfinite(self.failures.skips_nonfinite),
+            ):
                 return super().compute(batches, step)
         except PeerFailure:
             self.accumulator.reset()
@@ -329,7 +332,7 @@ class CustomPasses(BatchPasses):
             raise GatherPending([])
 
         batch, samples = micro_batch
-        with suppress(GatherPending):
+        with suppress(GatherPending), allowing_nonfinite(self.failures.skips_nonfinite):
             context = replace(self.position, samples=samples)
             step_pass = self.layer.run(TRAINING, unmarked(batch), context, abandon)
             terms = parse_result(step_pass.result, samples, step_pass.where).loss

@@ -8,14 +8,19 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
-from mpidl.comm import phases
 from mpidl.errors import NumericsError
 from mpidl.nn import LossResult
 from mpidl.nn.logits import padded_logits
 from mpidl.nn.model import constant_weights
 from mpidl.sync import StepScalars, SynchronousStrategy
 from mpidl.train.step.accumulation import GradientAccumulator
-from mpidl.train.step.components import MicroBatch, StepBatch, StepComponents, StepOptions
+from mpidl.train.step.components import (
+    MicroBatch,
+    StepBatch,
+    StepComponents,
+    StepOptions,
+    enter_read,
+)
 from mpidl.train.step.graphs import GraphCache, log_eager
 from mpidl.train.step.parts.failures import StepFailures
 from mpidl.train.step.passes import TrainingPasses
@@ -46,7 +51,7 @@ class BatchPasses(ABC):
 
     def __init__(self, step: StepComponents, options: StepOptions) -> None:
         self.step = step
-        self.failures = StepFailures(step)
+        self.failures = StepFailures(step, options)
         # Some strategies (ZeRO-2 and ZeRO-3) reduce every micro-batch, so nothing accumulates here.
         leaves = 1 if step.strategy.reduces_micro_batches else options.micro_batches
         send = step.strategy.on_gradients_ready
@@ -77,7 +82,7 @@ class BatchPasses(ABC):
 
     def compute(self, batches: Iterator[StepBatch], step: int) -> StepScalars:
         """Read a batch, accumulate its gradients in the flat buffer, and return its scalars."""
-        phases.enter("read", step + 1)
+        enter_read(step)
         batch = next(batches)
         for observer in self.step.observers:
             observer.pass_started()
@@ -213,7 +218,7 @@ class ModelPasses(BatchPasses):
         with padded_logits(self.step.through, self.step.loss, targets, overwrite=True):
             outputs, backward = self.step.through.forward(inputs, train=True)
             result = self.step.loss(outputs, targets, len(targets))
-        if not math.isfinite(result.total):
+        if not (math.isfinite(result.total) or self.failures.skips_nonfinite):
             remedy = f"make the loss finite for a micro-batch of {len(targets)} sample(s)"
             raise NumericsError("the loss is not finite", remedy=remedy)
         if with_backward:

@@ -6,7 +6,7 @@ import math
 
 from mpidl.errors import NumericsError
 from mpidl.sync import StepScalars
-from mpidl.train.step.components import StepComponents
+from mpidl.train.step.components import StepComponents, StepOptions
 from mpidl.train.step.full_memory import explain_memory
 
 
@@ -17,8 +17,10 @@ class StepFailures:
         error: The first error of this rank.
     """
 
-    def __init__(self, step: StepComponents) -> None:
+    def __init__(self, step: StepComponents, options: StepOptions) -> None:
         self.step = step
+        self.skips_nonfinite = options.skip_nonfinite
+        self._is_private = options.private is not None
         self.error: Exception | None = None
 
     def record(self, error: Exception) -> StepScalars:
@@ -39,6 +41,8 @@ class StepFailures:
         if sums.failed:
             error = explain_memory(self.error, self.step.model, len(self.step.optimizer.state))
             self.step.context.raise_on_all(error, f"training step {step + 1}")
+        if self.skips_nonfinite:
+            return
         if not math.isfinite(sums.loss) and not self.step.strategy.averages_locally:
             local_error = None if math.isfinite(local.loss) else self.not_finite(step)
             self.step.context.raise_on_all(local_error, "training")
@@ -51,9 +55,7 @@ class StepFailures:
         name = parameters.first_nonfinite(parameters.values)
         what = f"the loss is not finite at step {step + 1}"
         what += f"; parameter {name} is not finite: the training diverged" if name else ""
-        return NumericsError(
-            what,
-            remedy="lower optim.lr or add optim.warmup_epochs; check the inputs; the last "
-            "checkpoint is intact",
-            agreed=agreed,
-        )
+        remedy = "lower optim.lr or add optim.warmup_epochs; check the inputs"
+        if not (name or self._is_private or self.step.strategy.averages_locally):
+            remedy += "; or skip such steps with --set train.skip_nonfinite=100"
+        return NumericsError(what, remedy=f"{remedy}; the last checkpoint is intact", agreed=agreed)

@@ -109,7 +109,8 @@ class PhasedUpdate:
                 if self._passes.may_skip:
                     terms[f"phase{phase}_loss"] = sums.mean_loss, 1.0
                     terms[f"phase{phase}_lr"] = rates[phase], 1.0
-        self._optimizers.record(step, terms | {"loss": (loss, 1.0)})
+        if math.isfinite(loss):  # a skipped step must not spoil the monitored means
+            self._optimizers.record(step, terms | {"loss": (loss, 1.0)})
         if self._passes.may_skip:
             result = replace(result, loss=loss * result.count, present=0.0)
         return result, terms
@@ -159,6 +160,8 @@ class PhasedUpdate:
         """Reject a feature of the module's optimizers if it conflicts with the step."""
         strategy = self.step.strategy
         is_altered = not strategy.sums_gradients(strategy.options)
-        if is_altered or self.step.scaler.dynamic:
+        skips = self._passes.failures.skips_nonfinite
+        if is_altered or skips or self.step.scaler.dynamic:
             features = {name: True, "altered_sums": is_altered, "float16": self.step.scaler.dynamic}
+            features["skip_nonfinite"] = skips
             reject_conflicts(features, where="configure_optimizers", agreed=True)

@@ -92,7 +92,7 @@ REFUSED = [
 OF_EACH_JOB = (
     *("stage.", "parallel.", "checkpoint.", "backend.", "security.", "fault.", "sync.", "augment."),
     *("train.output", "train.log_every", "train.shares", "train.trace", "train.callbacks"),
-    *("train.validate_every", "train.baselines", "train.report_samples"),
+    *("train.validate_every", "train.baselines", "train.report_samples", "train.skip_nonfinite"),
     "defaults",  # a resumed run keeps the checkpoint's
     *("data.named_axes", "data.share_scales", "data.spatial_weights", "data.tile"),  # of fields
     "train.round_micro_batches",  # it needs several ranks

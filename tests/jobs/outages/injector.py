@@ -1,0 +1,49 @@
+"""Controls inject.c, which makes chosen file calls of a job fail."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import subprocess
+from pathlib import Path
+
+
+class Plan(ctypes.Structure):
+    """The call that fails.
+
+    It is the `countdown`-th `call` on a file below `root` that matches `pattern`, counted over all
+    processes. If `is_lasting`, all later calls below `root` fail too; for a full disk only those
+    that need space. With `code` 0, the calls are listed in `trace` instead.
+    """
+
+    _fields_ = [
+        *((name, ctypes.c_int) for name in ("code", "countdown", "is_lasting", "failures")),
+        *((name, ctypes.c_int) for name in ("has_stepped", "had_stepped", "traced")),
+        ("root", ctypes.c_char * 512),
+        ("call", ctypes.c_char * 16),
+        ("pattern", ctypes.c_char * 512),
+        ("trace", ctypes.c_char * (1 << 22)),
+    ]
+
+
+PLAN = Plan.from_buffer(mmap.mmap(-1, ctypes.sizeof(Plan)))  # forked processes share it
+
+
+def compile_injector(folder):
+    """Return the environment of a process that can call `arm`."""
+    library = Path(folder, "inject.so")
+    source = Path(__file__).with_name("inject.c")
+    subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    return os.environ | {"LD_PRELOAD": str(library)}
+
+
+def set_plan(root, **fields):
+    ctypes.memset(ctypes.byref(PLAN), 0, ctypes.sizeof(PLAN))
+    for name, value in (fields | {"root": f"{root}/"}).items():
+        setattr(PLAN, name, value.encode() if isinstance(value, str) else value)
+
+
+def arm():
+    """Apply the plan to this process."""
+    ctypes.CDLL(None).arm(ctypes.byref(PLAN))
