@@ -377,7 +377,9 @@ class UnsetInterval(float, Enum):
     MINUTES = 0.0
 
     __repr__ = __str__ = float.__repr__
-    __format__ = float.__format__
+
+    def __format__(self, format_spec: str) -> str:
+        return format(self.value, format_spec)
 
 
 class CheckpointConfig(Section, frozen=True):

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from mpidl.comm import launcher
 from mpidl.compat import differences
 from mpidl.environment import DECRYPTED
-from mpidl.errors import LOST, STOPPED, ConfigError, MpidlError, os_words, outage_code
+from mpidl.errors import LOST, OUTAGE, STOPPED, ConfigError, MpidlError, os_words, outage_code
 from mpidl.files.outages import (
     describe_outage,
 )
@@ -330,6 +330,8 @@ def _fail(
     observer.close("error", f"RankLostError: {recorded}" if is_echo else recorded, frames[-1])
     if isinstance(cause, OSError) and cause.filename == "/dev/tty":
         differences.TERMINAL.warn(cause.filename)
+    if is_outage and status == OUTAGE and observer.rank:
+        time.sleep(ECHO_DELAY)  # no file can elect the rank that reports, so rank 0 comes first
     if is_echo:
         time.sleep(ECHO_DELAY)
         status = LOST

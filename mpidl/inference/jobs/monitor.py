@@ -14,6 +14,7 @@ from mpidl.errors import ConfigError, DataError, SecurityError, outage_code
 from mpidl.fault.flight import FOLDER, batch_folder, prune_jobs
 from mpidl.fault.limits import start_watchdog
 from mpidl.fault.recorder import Recorder, open_recorder
+from mpidl.files.outages import ignoring_outages, retrying
 
 
 class JobMonitor:
@@ -36,7 +37,9 @@ class JobMonitor:
         phases.enter("setup", 0)
         if not differences.BATCH_WATCHDOG.is_restored:
             start_watchdog("auto", None, context)
-        has_place = folder and context.on_root(folder.parent.is_dir, "checking --out", bool)
+        has_place = folder and context.on_root(
+            retrying(folder.parent.is_dir), "checking --out", bool
+        )
         recorder = open_recorder(folder, context) if folder and has_place else None
         if folder is None or recorder is None:
             if folder and context.is_root:
@@ -47,11 +50,10 @@ class JobMonitor:
             yield
         except BaseException as error:
             recorder.close(error)
-            if (
-                isinstance(error, ConfigError | DataError | SecurityError)
-                and error.agreed
-                and not outage_code(error)
-            ):
+            is_bad_input = (
+                isinstance(error, ConfigError | DataError | SecurityError) and error.agreed
+            )
+            if is_bad_input and not outage_code(error):
                 self._remove(recorder.path.parent, folder)  # the message tells more
             raise
         self._finish(recorder, folder)
@@ -67,7 +69,8 @@ class JobMonitor:
     def _remove(self, records: Path, folder: Path) -> None:
         self._context.barrier()
         if self._context.is_root:
-            shutil.rmtree(records, ignore_errors=True)
+            with ignoring_outages():  # `ignore_errors` misses a failed fstat
+                shutil.rmtree(records, ignore_errors=True)
             _remove_if_empty(folder)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
 from mpidl.errors import DataError
 from mpidl.files import partial_path, sharedfs
+from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.inference.results.output import ABOUT
 from mpidl.inference.results.store import BOUNDS
 
@@ -33,7 +33,8 @@ def read_begun_job(final: Path, samples: int, context: Context) -> BegunJob | No
     def read() -> tuple[int, list[int], bool]:
         damaged = DataError, OSError, KeyError, TypeError, ValueError, RecursionError
         if sharedfs.exists(path):
-            with suppress(*damaged), hdf5.open_file(path) as file:  # `PredictionFile` reports it
+            # `PredictionFile` reports a damaged file.
+            with ignoring_all_but_outages(*damaged), hdf5.open_file(path) as file:
                 if BOUNDS not in file:
                     about = json.loads(file.attrs[ABOUT])
                     return max(int(about["chunk"]), 0), [], "variables" in about

@@ -20,11 +20,12 @@ def find_defect(path: Path) -> str:
         return "is missing"
     with suppress(OSError), path.open("rb") as file:
         start = file.read(4)
-        if not start or (start == b"PK\3\4" and not zipfile.is_zipfile(file)):  # of torch.save
-            # `is_zipfile` also returns False after an I/O error, which this read would raise.
-            if not zipfile.is_zipfile(path):
-                os.pread(file.fileno(), 1, max(path.stat().st_size - 1, 0))
-                return "is truncated"
+        if not start:
+            return "is truncated"
+        # `is_zipfile` hides I/O errors. The second call outlasts one, and the read shows more.
+        if start == b"PK\3\4" and not (zipfile.is_zipfile(file) or zipfile.is_zipfile(path)):
+            os.pread(file.fileno(), 1, path.stat().st_size - 1)
+            return "is truncated"
     return ""
 
 

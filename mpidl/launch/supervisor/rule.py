@@ -109,7 +109,7 @@ def decide_restart(
         return _outlast(history, result, max_restarts)
 
     bug = ""
-    if result.outcome == "exception":
+    if result.outcome == "exception" and not result.is_outage:
         error = _NUMBER.sub("N", result.cause)
         if error in history.errors:
             bug = "the same error has recurred without progress"

@@ -79,8 +79,9 @@ class MetricsObserver(Observer):
         if record is not None:
             values = {"epoch": record.epoch, "loss": record.loss, **record.metrics}
             values["lr"] = record.lr
+            values.update(record.updates)
             spent = self._spent(record.step, often=True)
-            self._add("step", record.step, values | record.updates | spent | asdict(record.totals))
+            self._add("step", record.step, values | spent | asdict(record.totals))
 
     def recovered(self, record: Recovery) -> None:
         values = {"lost": record.lost, "ranks": record.ranks, "seconds": record.seconds}

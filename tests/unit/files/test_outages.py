@@ -1,0 +1,86 @@
+"""Which errors are outages, and how long they are retried."""
+
+from __future__ import annotations
+
+import errno
+import os
+import pickle
+from types import SimpleNamespace
+
+import pytest
+
+from mpidl.comm import phases
+from mpidl.comm.objects import ErrorRecord
+from mpidl.errors import OUTAGE_CODES, ConfigError, DataError, outage_code, wrap
+from mpidl.files import outages, read_error
+from mpidl.files.outages import failing_quickly, retry_io, running_job
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + max(seconds, 1e-6))
+    monkeypatch.setattr(outages, "time", clock)
+    monkeypatch.setattr(outages, "_state", outages._ProcessState())
+    monkeypatch.setattr(outages, "_jobs", {})
+    monkeypatch.delenv("MPIDL_RETRY_SECONDS")
+    return clock
+
+
+def fail(code=errno.ESTALE):
+    raise OSError(code, os.strerror(code), "/data")
+
+
+@pytest.mark.parametrize("code", [*OUTAGE_CODES, errno.ENOENT, errno.EACCES])
+def test_wrappers_and_other_ranks_keep_the_cause(code):
+    plain = OSError(code, os.strerror(code))
+    errors = [
+        plain,
+        RuntimeError(f"Can't read data (file read failed: errno = {code}, error message = '')"),
+        DataError(f"Caught UnreadableError in DataLoader worker process 0.\nOSError: {plain}"),
+        read_error(plain, "file"),
+    ]
+    for error in errors:
+        copy = pickle.loads(pickle.dumps(wrap(error, "reading").replace(agreed=True)))
+        for each in (error, copy, ErrorRecord.of(copy).error()):
+            assert outage_code(each) == (code if code in OUTAGE_CODES else 0)
+    assert not outage_code(DataError(f"the label 'errno = {code}, {plain}' is unknown"))
+
+
+def test_a_job_outlasts_a_minute_with_one_note_and_growing_pauses(clock, capsys):
+    times = []
+    progress = set()
+
+    def read():
+        times.append(clock.now)
+        progress.add(phases.progress())  # which the watchdog waits for
+        return "data" if clock.now > 60 else fail()
+
+    with running_job(lambda: False):
+        assert retry_io(read) == "data"
+    assert times[1] < 0.1 and len(progress) == len(times) < 25
+    assert capsys.readouterr().err.count("120 s (MPIDL_RETRY_SECONDS)") == 1
+
+
+def test_the_wait_is_limited(clock, monkeypatch):
+    def measure(attempt=fail):
+        clock.now = 0.0
+        outages._state = outages._ProcessState()
+        with pytest.raises(OSError, match="/data"):
+            retry_io(attempt)
+        return round(clock.now)
+
+    assert measure() == 1
+    with running_job(lambda: clock.now > 30):
+        assert measure() == 30
+    with running_job(lambda: False):
+        assert measure() == 120
+        assert measure(lambda: retry_io(fail)) < 125
+        assert measure(lambda: fail(errno.ENOENT)) == 0
+        monkeypatch.setenv("MPIDL_RETRY_SECONDS", "7")
+        with failing_quickly():
+            assert outages.Backoff().limit == 1
+        assert measure() == 7
+    monkeypatch.setenv("MPIDL_RETRY_SECONDS", "2 min")
+    with pytest.raises(ConfigError), running_job(lambda: False):
+        pass
