@@ -2,7 +2,7 @@
 
 Such an error says nothing about the program, its data or its checkpoints, and often passes within a
 minute. The operation is therefore repeated from the start, with newly opened files, after pauses
-of 0.05, 0.1, 0.2, ... and at most 5 seconds. A process that runs a job (`begin_job`) continues for
+of 0.05, 0.1, 0.2, ... and at most 5 seconds. A process that runs a job (`declare_job`) continues for
 MPIDL_RETRY_SECONDS. Any other process has a person waiting for it, and gives up after a second.
 
 `mpidl.errors.outage_code` recognizes these errors, also if they are wrapped or from another rank.
@@ -49,7 +49,7 @@ _state = _ProcessState()
 _jobs: WeakKeyDictionary[object, Callable[[], bool]] = WeakKeyDictionary()
 
 
-def begin_job(owner: object, should_stop: Callable[[], bool] = bool) -> None:
+def declare_job(owner: object, should_stop: Callable[[], bool] = bool) -> None:
     """Make this process wait for its file systems, for as long as `owner` exists.
 
     Args:
@@ -61,8 +61,8 @@ def begin_job(owner: object, should_stop: Callable[[], bool] = bool) -> None:
 
 @contextmanager
 def running_job(should_stop: Callable[[], bool]) -> Iterator[None]:
-    """Make this process wait for its file systems within a `with` block; see `begin_job`."""
-    begin_job(should_stop, should_stop)
+    """Make this process wait for its file systems within a `with` block; see `declare_job`."""
+    declare_job(should_stop, should_stop)
     try:
         yield
     finally:
@@ -71,7 +71,7 @@ def running_job(should_stop: Callable[[], bool]) -> Iterator[None]:
 
 @contextmanager
 def failing_quickly() -> Iterator[None]:
-    """Ignore `begin_job` in a `with` block, which runs trials for a waiting person."""
+    """Ignore `declare_job` in a `with` block, which runs trials for a waiting person."""
     _state.is_interactive = True
     try:
         yield

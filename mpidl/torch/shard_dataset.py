@@ -22,7 +22,7 @@ from mpidl.data.schema.ranges import Indices, merge_ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, nearest
 from mpidl.files.outages import (
-    begin_job,
+    declare_job,
 )
 from mpidl.log import logger
 
@@ -88,7 +88,7 @@ class ShardDataset(torch.utils.data.Dataset):  # type: ignore[misc]
         return self._read(indices)
 
     def _read(self, indices: Sequence[int]) -> list[tuple[Any, ...]]:
-        begin_job(self._reader)  # here, since this may be a spawned worker
+        declare_job(self._reader)  # here, since this may be a spawned worker
         numbers = np.array([operator.index(index) for index in indices], np.int64)
         for index in numbers[(numbers < -len(self)) | (numbers >= len(self))]:
             raise IndexError(f"index {index} is out of range for {len(self)} samples")

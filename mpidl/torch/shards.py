@@ -27,7 +27,7 @@ from mpidl.data.schema.ragged import Ragged
 from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import ConfigError
 from mpidl.files.outages import (
-    begin_job,
+    declare_job,
 )
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
@@ -80,7 +80,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
             context = job.init()
         self._context = context
         self._mpi_ranks = (context.rank, context.size) if context else (0, 1)
-        begin_job(self, lambda: stops.requested)
+        declare_job(self, lambda: stops.requested)
         policy = ChecksumPolicy(WINDOW_BYTES, on_first_read=True, min_shards=global_batch)
         path = Path(folder).absolute()
         self._reader = open_signed(path, context, driver="posix", verification=policy)

@@ -24,7 +24,7 @@ from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.files.outages import (
-    begin_job,
+    declare_job,
 )
 from mpidl.fleet.stopping import stops
 from mpidl.launch import note_checkpoint, note_resume, note_stop
@@ -122,7 +122,7 @@ class State:
     def __init__(self, folder: str | Path, *, keep: int = 3, **parts: Any) -> None:
         self._folder, self._keep = Path(folder), keep
         self._writer = CommitWriter()
-        begin_job(self._writer, lambda: stops.requested)
+        declare_job(self._writer, lambda: stops.requested)
         self._warn = partial(_warn_once, set())
         self._contents = LoopContents(parts, self._warn)
         self._epochs, self._unsaved = Epochs(self._warn), sources.Unsaved()

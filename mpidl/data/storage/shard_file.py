@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import time
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
@@ -48,7 +50,7 @@ from mpidl.data.storage.shard_checks import (
     verify_shard,
 )
 from mpidl.data.storage.staged_copy import ArrivingFile
-from mpidl.errors import DataError
+from mpidl.errors import DataError, MissedCollectiveError
 from mpidl.files import read_error, reading
 
 if TYPE_CHECKING:
@@ -58,6 +60,32 @@ MAX_LOCATION_BYTES = 256 << 20  # per dataset; enough for 8 million chunks
 MAX_OBJECTS = 4096
 ENTRY_BYTES = 150
 MAX_OPEN_DATASETS = 64  # per file, of those whose values HDF5 reads
+STRANDED_SECONDS = 15.0  # in which the other ranks must leave a collective read that has failed
+
+
+@contextmanager
+def _reading_collectively(context: Context, path: Path) -> Iterator[None]:
+    """Raise the error of a collective read on all ranks, or else end the job.
+
+    If a rank that reads for others fails, Open MPI leaves those waiting for their data forever.
+    """
+    with context.fail_together(f"reading {path}"):
+        try:
+            yield
+        except Exception as error:
+            arrived = context.comm.Ibarrier()
+            deadline = time.monotonic() + STRANDED_SECONDS
+            while not arrived.Test():
+                if time.monotonic() > deadline:
+                    what = (
+                        "a collective read has failed, and MPI-IO does not release the other ranks"
+                    )
+                    remedy = 'resume the run; data.driver = "posix" can retry such a read'
+                    cause = OSError(errno.EIO, str(error))
+                    raise MissedCollectiveError(what, file=path, remedy=remedy) from cause
+                time.sleep(0.01)
+            raise
+        context.comm.Ibarrier().Wait()
 
 
 class ShardMemory:
@@ -206,7 +234,7 @@ class ShardFile:
     def open_mpio(self, context: Context) -> None:
         """Make all later reads go through MPI-IO. Collective."""
         self._mpio = open_file(self.path, comm=context.comm)
-        self._together = partial(context.fail_together, f"reading {self.path}")
+        self._together = partial(_reading_collectively, context, self.path)
 
     @property
     def is_light(self) -> bool:

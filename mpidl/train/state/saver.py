@@ -154,9 +154,7 @@ class Saver:
             parts.model, parts.step.optimizer, parts.strategy, context, parts.step.division
         )
         self._observers = observers
-        self.skips = SkippedUpdates(
-            parts.step, config.train.skip_nonfinite, is_root=context.is_root
-        )
+        self.skips = SkippedUpdates(parts.step, config.train.skip_nonfinite, context)
         self.stateful: dict[str, Stateful] = {
             "strategy": parts.strategy,
             "scaler": parts.step.scaler,

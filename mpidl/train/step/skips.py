@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from mpidl.backend import Array
+from mpidl.comm.context import Context
 from mpidl.errors import NumericsError
 from mpidl.log import logger
 from mpidl.optim import RunState
@@ -23,13 +24,12 @@ class SkippedUpdates:
 
     Args:
         limit: The value of `train.skip_nonfinite`.
-        is_root: Whether this rank logs the warnings.
     """
 
-    def __init__(self, step: TrainingStep, limit: int, *, is_root: bool) -> None:
+    def __init__(self, step: TrainingStep, limit: int, context: Context) -> None:
         self._step = step
         self._limit = limit
-        self._is_root = is_root
+        self._is_root = context.is_root
         self._total = 0
         self._nonfinite = 0
         self._in_a_row = 0
