@@ -327,7 +327,7 @@ _OUTAGE_TEXTS = {  # of MPI-IO and `torch.save`, which report no error number
 _WORKER_ERRNO = re.compile(r"\ACaught \w+ in DataLoader worker.*\[Errno (\d+)\]", re.DOTALL)
 
 
-def list_causes(error: BaseException | None) -> Iterator[BaseException]:
+def walk_causes(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an error, and then the errors that have caused it."""
     seen = set()
     while error is not None and id(error) not in seen:
@@ -344,7 +344,7 @@ def outage_code(error: BaseException | None) -> int:
 
     If the error was raised on all ranks, they all get the same result.
     """
-    for cause in list_causes(error):
+    for cause in walk_causes(error):
         text = str(cause)
         codes = [int(number) for number in _WORKER_ERRNO.findall(text)]
         if not isinstance(cause, MpidlError):

@@ -2,8 +2,8 @@
 
 Such an error says nothing about the program, its data or its checkpoints, and often passes within a
 minute. The operation is therefore repeated from the start, with newly opened files, after pauses
-of 0.05, 0.1, 0.2, ... and at most 5 seconds. A process that runs a job (`declare_job`) continues for
-MPIDL_RETRY_SECONDS. Any other process has a person waiting for it, and gives up after a second.
+of 0.05, 0.1, 0.2, ... and at most 5 seconds. A process that runs a job (`declare_job`) continues
+for MPIDL_RETRY_SECONDS. Any other process has a person waiting for it, and gives up after a second.
 
 `mpidl.errors.outage_code` recognizes these errors, also if they are wrapped or from another rank.
 """
@@ -20,7 +20,7 @@ from typing import ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 from mpidl.environment import RETRY_SECONDS
-from mpidl.errors import ConfigError, list_causes, outage_code, strerror
+from mpidl.errors import ConfigError, outage_code, strerror, walk_causes
 from mpidl.files.sharedfs.kinds import find_mount, mounts
 from mpidl.log import logger
 
@@ -212,7 +212,7 @@ def try_twice(attempt: Callable[[], T]) -> T:
 def describe_outage(error: BaseException) -> str:
     """Return a text such as "file system error on /scratch (lustre): Stale file handle"."""
     reason = strerror(outage_code(error))
-    for cause in list_causes(error):
+    for cause in walk_causes(error):
         if path := getattr(cause, "file", "") or getattr(cause, "filename", ""):
             point, kind = find_mount(str(path), mounts())
             return f"{HEADLINE} on {point} ({kind}): {reason}"
