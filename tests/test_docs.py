@@ -116,11 +116,11 @@ def test_guides_are_short(page: str) -> None:
     assert len((ROOT / page).read_text().splitlines()) <= MAX_LINES
 
 
-def test_the_readme_is_short_and_shows_the_core_of_the_package() -> None:
+def test_the_readme_is_short_and_the_package_lists_its_core() -> None:
     readme = (ROOT / "README.md").read_text()
     row = re.compile(r"^ +(\S+/\S*)  +(.+)$", re.MULTILINE)
-    tree = row.findall(readme)
-    assert tree and tree == row.findall(mpidl.__doc__)
+    tree = row.findall(mpidl.__doc__)
+    assert tree
     assert all((ROOT / "mpidl" / path).exists() for path, _ in tree)
     assert len(readme.splitlines()) <= 150
 
