@@ -19,7 +19,7 @@ def table():
 def test_the_table_is_consistent(table):
     assert len({(row.test, row.section) for row in table}) == len(table)
     assert {row.section for row in table} == plan.SECTIONS.keys()
-    assert {row.tier for row in table} == {"core", "ci", "full", "all"}
+    assert {row.tier for row in table} == {"core", "ci", "fixed", "full", "all"}
     assert all((row.shard != "-") == row.is_slow for row in table)
 
 

@@ -17,7 +17,7 @@ EDITS = (
     "sync.strategy=local_sgd",
     "sync.strategy=hogwild",
     "sync.compression=int8",
-    "task.loss=mae",
+    "loss.name=mae",
     "task.distill.run=earlier",
     "data.balance=classes",
 )

@@ -27,7 +27,7 @@ def call_collective(rng, local):
         lambda: dist.synchronize(dist.all_reduce(array, op, async_op=True)),
         lambda: dist.grouped_all_reduce([array, array + 1], op),
         lambda: dist.broadcast(array, root),
-        lambda: dist.all_gather(array[dist.rank() :]),
+        lambda: dist.all_gather(array),
         lambda: dist.reduce_scatter(array, op),
         lambda: dist.broadcast_object(array.tolist(), root),
     ]
