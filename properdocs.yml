@@ -50,7 +50,8 @@ nav:
       - HDF5 layouts: how-to/hdf5.md
       - Weather and ocean fields: how-to/weather.md
       - Large datasets: how-to/large-datasets.md
-      - Predict, generate, export: how-to/prediction.md
+      - Predict and generate: how-to/prediction.md
+      - Export: how-to/export.md
       - Fine-tuning: how-to/fine-tuning.md
       - Serve: how-to/serving.md
   - I have an mpi4py program:

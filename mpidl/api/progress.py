@@ -43,7 +43,6 @@ PHRASES = {
     "shard_again": "give the data again",
     "header_row": 'reading={"header_row": N}',
     "regression_note": "",  # the caller has passed the float labels
-    "tensorboard_note": "",  # Run.plot draws the curves
 }
 
 

@@ -22,6 +22,7 @@ from mpidl.comm.context import Context, current, single_rank
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files.lock import check_unlocked
 from mpidl.files.paths import expand_path
+from mpidl.log import logger
 from mpidl.observe.metrics import find_final_test, name_split
 from mpidl.observe.plot import check_plot
 from mpidl.report.charts import plot_run
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from typing import Unpack
 
     from mpi4py import MPI as MPITypes
+    from torch.nn import Module
 
     from mpidl.api.settings import FitSettings
     from mpidl.api.trained import Trained
@@ -81,6 +83,7 @@ class Run:
         self._records = read_records(path) if records is None else records
         self._comparison = COMPARISON.read(path)
         self._trained: Trained | None = None
+        self._has_warned = False  # that `module` is not the whole model
 
     # --- results and inference ---
     @property
@@ -144,22 +147,55 @@ class Run:
     def module(self) -> Any:
         """Return the trained PyTorch module in evaluation mode, with the EMA weights if any.
 
-        The module is on the GPU if there is one. It expects normalized inputs, unless it defines
-        its own `training_step`.
+        The module is on the GPU if there is one. It is only the network, and a warning says if
+        that lacks a part of the model, such as the normalization. `to_torch` has all parts.
 
         Raises:
             ConfigError: The model is not a PyTorch module.
         """
-        from mpidl.models.weights.module import find_module_source, refresh_module
+        from mpidl.inference.export.preprocessing import list_outer_parts
+        from mpidl.models.weights.module import refresh_module
 
-        model = self.predictor.model
-        if find_module_source(model) is None:
+        self._require_module(self.predictor, "Run.module")
+        parts = list_outer_parts(self.predictor)
+        if parts and not self._has_warned and not launcher.rank():
+            self._has_warned = True
+            logger.warning(
+                f"Run.module lacks {', '.join(parts)}; Run.to_torch() is the whole model"
+            )
+        return refresh_module(self.predictor.model).eval()
+
+    def to_torch(self) -> Module:
+        """Return the whole model as a new PyTorch module, in evaluation mode.
+
+        It takes one tensor of raw values for each input field, and returns values in the data's
+        units, or class probabilities (docs/how-to/export.md). A module with its own
+        `training_step` is already whole, and is returned as it is.
+
+        Raises:
+            ConfigError: The model is not a PyTorch module, or the run has `data.tile`.
+        """
+        from mpidl.inference.predict import Predictor
+        from mpidl.models.weights.module import refresh_module
+
+        with python_errors(single_rank=True):
+            predictor = Predictor(self.path, single_rank())  # the caller may change its module
+            self._require_module(predictor, "Run.to_torch")
+            if predictor.is_custom:
+                return refresh_module(predictor.model).eval()
+            from mpidl.inference.export.whole_module import build_whole_module
+
+            return build_whole_module(predictor.model, predictor.task)
+
+    def _require_module(self, predictor: Predictor, where: str) -> None:
+        from mpidl.models.weights.module import find_module_source
+
+        if find_module_source(predictor.model) is None:
             raise ConfigError(
                 f"the model {self.settings['model']['name']!r} is not a PyTorch module",
-                where="Run.module",
-                remedy="use Run.predictor.model",
+                where=where,
+                remedy="use Run.predictor.model, or export the run to an .onnx file",
             )
-        return refresh_module(model).eval()
 
     @property
     def classes(self) -> NDArray[Any] | None:
@@ -425,6 +461,8 @@ def fit(
     finished = learn(call)
     run = Run(finished.folder, records=finished.records, stopped=finished.stopped)
     run._objects = finished.objects
+    if verbose and call.instance is not None and not launcher.rank():
+        logger.notice("the given module is unchanged: run.module has the trained weights")
     run._context = finished.context
     return run
 

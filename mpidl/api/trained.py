@@ -32,6 +32,8 @@ from mpidl.inference.inputs.samples import (
 from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.history.ranges import NO_RANGES, RangeWatch
+from mpidl.report.stored import RANGES
 from mpidl.task import FieldSpec, InputSpec
 
 
@@ -61,6 +63,7 @@ class Trained:
         self._context = context
         self.predictor = Predictor(path, context)
         self.spec = self.predictor.spec
+        self._ranges = RANGES.read_beside(self.predictor.path)  # None after the one warning
 
     @property
     def classes(self) -> NDArray[Any] | None:
@@ -73,7 +76,13 @@ class Trained:
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
         """Return all predictions of the task by name, as arrays (n, ...)."""
         with closing(self._open(Pair(x, None), scored=False)) as samples:
-            pieces = [passed.predictions for passed in self._pass(samples)]
+            watch = RangeWatch(self.predictor.task, self._ranges or NO_RANGES)
+            pieces = []
+            for passed in self._pass(samples):
+                watch.add(passed.arrays)
+                pieces.append(passed.predictions)
+        if watch.warn(self._context):
+            self._ranges = None
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
     def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:

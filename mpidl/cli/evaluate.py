@@ -41,13 +41,15 @@ class EvaluateCommand(Command, frozen=True):
 
     Attributes:
         data: A stored dataset, a raw file or folder, or a custom dataset data.py:NAME (default:
-            the run's test set, else its validation set).
+            the run's test set, else its validation set). It may also follow the model, without
+            --data.
         plot: Plot predictions beside the truth, or the confusion matrix, to this file (needs
             matplotlib).
         out: Also write the metrics to this .json file, which makes the job resumable.
     """
 
     ACCESS = Duty(("checkpoint",), model="checkpoint", ranks=True)
+    ALSO_POSITIONAL = "data"
 
     checkpoint: ModelName
     data: str | None = None
@@ -79,6 +81,7 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     from mpidl.inference.jobs.assessment import Assessment
     from mpidl.inference.jobs.choice import PredictionSettings
     from mpidl.inference.jobs.job import PredictionJob
+    from mpidl.modeling.history.splits import warn_of_new_split
 
     with context.fail_together("choosing the data"):
         choice = DataChoice.typed(args.data or "", read_dataset_arguments(args.arguments))
@@ -104,6 +107,9 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
     if (result := outcome.evaluation) is None:
         return summary
     args.audit.add("evaluate.result", **result.record())
+    if predictor.has_run:
+        check = partial(warn_of_new_split, predictor.meta, predictor.path, [name])
+        context.on_root(check, "comparing the splits")
     comparison = assessment.compare(result)
     if args.plot:
         pictures = assessment.draw(result, comparison)

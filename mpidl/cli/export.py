@@ -27,6 +27,7 @@ class ExportCommand(Command, frozen=True):
     Attributes:
         output: The file to write, with the suffix of its format; without a suffix, a folder for
             `from_pretrained`, with the model's PEFT adapter or else its transformers model.
+            It may also be given with --out.
         input_dtype: Input dtype of an ONNX model (default: the dtype of the stored training data,
             or float32 if that data is unavailable).
         overwrite: Replace an existing file.
@@ -43,6 +44,7 @@ class ExportCommand(Command, frozen=True):
     """
 
     ACCESS = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
+    ALSO_FLAG = "--out"
 
     checkpoint: Checkpoint
     output: Annotated[Path, Positional(known=EXPORTERS)]

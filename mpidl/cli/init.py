@@ -340,14 +340,19 @@ def check(text: str, facts: Facts, where: str, notes: list[str]) -> int:
     """
     from mpidl.backend.numpy_ops import NumpyOps
     from mpidl.config import build_config
+    from mpidl.config.transforms import settle_transforms
     from mpidl.data.schema.manifest import load_manifest
     from mpidl.modeling.build import build_for_data
     from mpidl.modeling.inputs import Inputs, choose_task
+    from mpidl.modeling.transforms.automatic import choose_transforms
     from mpidl.modeling.transforms.fit import fit_transforms
     from mpidl.train.feed.augmentation import augment
 
     config = build_config(tomllib.loads(text), where, note=notes.append)
     with route_notes(notes.append):
+        config = settle_transforms(
+            config, choose_transforms(config, facts.manifest, has_step=False)
+        )
         task = choose_task(facts.manifest, config)
     if config.transform_settings:
         with _open_training(facts) as training:

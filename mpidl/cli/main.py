@@ -170,6 +170,16 @@ def _list_commands(*, short: bool) -> str:
     return "\n\n".join(sections)
 
 
+def _move_to_end(flag: str, arguments: Sequence[str]) -> list[str]:
+    """Return the arguments with the value of `flag` as the last positional one."""
+    for index, word in enumerate(arguments):
+        if word == flag:
+            return [*arguments[:index], *arguments[index + 2 :], *arguments[index + 1 : index + 2]]
+        if word.startswith(f"{flag}="):
+            return [*arguments[:index], *arguments[index + 1 :], word.partition("=")[2]]
+    return list(arguments)
+
+
 class _Parser(argparse.ArgumentParser):
     """An argument parser that prints errors on rank 0 only, even before MPI is initialized."""
 
@@ -198,7 +208,12 @@ class _Parser(argparse.ArgumentParser):
         if kind.STARTS_PROGRAMS:
             args, passed = kind.split_arguments(args, self._takes_value)
             self.set_defaults(passed=tuple(passed))
+        if kind.ALSO_FLAG:
+            args = _move_to_end(kind.ALSO_FLAG, args)
         parsed, rest = super().parse_known_args(args, namespace)
+        is_open = kind.ALSO_POSITIONAL and getattr(parsed, kind.ALSO_POSITIONAL) is None
+        if is_open and rest and not rest[0].startswith("-"):
+            setattr(parsed, kind.ALSO_POSITIONAL, rest.pop(0))
         # argparse leaves an optional list of files empty if an option precedes it.
         for action in self._actions:
             if action.nargs == "*" and not getattr(parsed, action.dest):

@@ -11,8 +11,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
+
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
+from mpidl.errors import DataError
+from mpidl.log import logger
 
 if TYPE_CHECKING:
     from mpidl.report.comparison import BaselineComparison
@@ -25,14 +29,14 @@ class RunsCommand(Command, frozen=True):
     """Options of `mpidl runs`.
 
     Attributes:
-        folders: Folder of a run (train.output).
+        folders: Folder of a run (train.output), or a folder of runs (default: runs).
         plot: Plot the learning curves to this file (.png, .pdf, .svg), or write a full report
             (.html).
     """
 
     ACCESS = NOTHING
 
-    folders: Annotated[tuple[Path, ...], Positional(metavar="RUN")]
+    folders: Annotated[tuple[Path, ...], Positional(metavar="RUN")] = ()
     plot: Annotated[Path | None, Flag(metavar="FILE")] = None
 
     def run(self) -> JsonObject:
@@ -40,35 +44,65 @@ class RunsCommand(Command, frozen=True):
         from mpidl.files import check_folder
         from mpidl.observe.plot import check_plot
         from mpidl.report.comparison import BaselineComparison
-        from mpidl.report.facts import differences, read_run
+        from mpidl.report.facts import describe_history, differences, label_validation_sets
         from mpidl.report.stored import COMPARISON
 
         as_page = self.plot is not None and self.plot.suffix == ".html"
         if self.plot:
             (check_folder if as_page else check_plot)(self.plot)
-        runs = [read_run(folder) for folder in self.folders]
+        runs = [run for folder in self.folders or [Path("runs")] for run in _read_runs(folder)]
+        folders = [run.folder for run in runs]
         differing = differences(runs)
         if self.plot and as_page:
             from mpidl.report.facts import read_facts
             from mpidl.report.page import write_report
 
-            write_report([read_facts(folder) for folder in self.folders], self.plot)
+            write_report([read_facts(folder) for folder in folders], self.plot)
         elif self.plot:
             _plot(runs, differing, self.plot)
         # Only now: decrypting a comparison would make the plot an encrypted file.
-        comparisons = [COMPARISON.read(folder) or BaselineComparison() for folder in self.folders]
+        comparisons = [COMPARISON.read(folder) or BaselineComparison() for folder in folders]
         described = list(zip(runs, differing, comparisons, strict=True))
+        rows = [_row(*run) for run in described]
+        records = [_record(*run) for run in described]
+        labels = label_validation_sets(folders)
+        for row, record, label in zip(rows, records, labels, strict=True):
+            if label:
+                row["validation set"] = record["validation_set"] = label
         if not self.json:
-            print_table([_row(*run) for run in described])
-        return {"runs": [_record(*run) for run in described]}
+            print_table(rows)
+            for run in runs:
+                for line in describe_history(run):
+                    print(printable(f"{run.folder} changed {line}", 4 * TEXT))
+        if any(labels):
+            logger.notice("the validation sets differ: compare only runs that have the same one")
+        return {"runs": records}
+
+
+def _read_runs(folder: Path) -> list[TrainingRun]:
+    """Read a run, or all runs within a folder that have a result, also the tasks of sweeps."""
+    from mpidl.report.facts import read_run
+
+    if (folder / "config.json").exists():
+        return [read_run(folder)]
+    runs = []
+    for path in sorted([*folder.glob("*/config.json"), *folder.glob("*/task-*/config.json")]):
+        try:
+            runs.append(read_run(path.parent))
+        except DataError as error:
+            logger.notice(f"{path.parent} is omitted: it {error.what}")
+    return runs or [read_run(folder)]  # which raises the error
 
 
 def _record(
     run: TrainingRun, settings: dict[str, Any], comparison: BaselineComparison
 ) -> JsonObject:
+    from mpidl.config.changes import list_changes
     from mpidl.observe.metrics import find_final_test
 
     record = {"run": str(run.folder), "best": run.best, "settings": settings}
+    if changes := list_changes(run.settings):
+        record["changes"] = msgspec.to_builtins(changes)
     if test := find_final_test(run.records):
         record["test"] = test
     if comparison.baselines:

@@ -65,7 +65,8 @@ class DataConfig(Section, frozen=True):
             Default: see data.normalize.
         std: Standard deviation for input normalization, in the forms of data.mean.
         robust: Robust scaling of a table's numeric columns: subtract the median, divide by the
-            interquartile range, and limit the result smoothly to 3.
+            interquartile range, and limit the result smoothly to 3. All fitted transforms also
+            accept ["auto"](../reference/models.md#fitted-transforms).
         ramps: Numeric embeddings: add up to this many inputs for each numeric column of a table,
             each of which rises between two quantiles.
         flag_missing: Add a missing-value indicator for each column of a table that has gaps.
@@ -175,10 +176,10 @@ class DataConfig(Section, frozen=True):
     spatial_weights: str | None = None
     tile: Annotated[tuple[Positive, ...], Meta(min_length=1, max_length=3)] | None = None
     tile_margin: Annotated[int, Meta(ge=0)] | None = None
-    robust: bool | None = None
-    ramps: Annotated[int, Meta(ge=0, le=256)] | None = None
-    flag_missing: bool | None = None
-    forward_fill: bool | None = None
+    robust: bool | Literal["auto"] | None = None
+    ramps: Annotated[int, Meta(ge=0, le=256)] | Literal["auto"] | None = None
+    flag_missing: bool | Literal["auto"] | None = None
+    forward_fill: bool | Literal["auto"] | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

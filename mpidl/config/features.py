@@ -20,7 +20,13 @@ from mpidl.nn import Model
 from mpidl.options import Place
 from mpidl.storage import is_sealed
 from mpidl.sync import AsynchronousStrategy, RunInfo
-from mpidl.sync.conflicts import STRATEGY_NAME, ActiveFeatures, find_conflicts, reject_conflicts
+from mpidl.sync.conflicts import (
+    FEATURES,
+    STRATEGY_NAME,
+    ActiveFeatures,
+    find_conflicts,
+    reject_conflicts,
+)
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import AUTO
 from mpidl.task.spec import CUSTOM
@@ -60,6 +66,11 @@ class RunFeatures:
                 features[name] = features.get(name) or value
         reject_conflicts(features, agreed=agreed)
 
+    def name_conflict(self) -> str:
+        """Return the title of a feature that excludes one of the settings, or ""."""
+        conflicts = find_conflicts(self._describe_settings())
+        return FEATURES[conflicts[0].second].title if conflicts else ""
+
     def _describe_settings(self, run: RunInfo | None = None) -> ActiveFeatures:
         """Return the features that follow from the settings alone."""
         train = self.config.train
@@ -70,8 +81,15 @@ class RunFeatures:
         )
         features |= self._describe_optimizer() | self._describe_data()
         transforms = self.config.transform_settings
+        fitted = [name for name in transforms if name != "data.forward_fill"]
+        fitting = fitted  # those that do not come from another model
+        if (self.config.model.weights or "").endswith(".h5"):
+            fitting = []
+        elif self.config.task.distill.run:
+            fitting = [name for name in fitted if name.startswith("task.")]
         return features | {
-            "fitted": ", ".join(name for name in transforms if name != "data.forward_fill"),
+            "fitted": ", ".join(fitted),
+            "fitting": ", ".join(fitting),
             "forward_fill": "data.forward_fill" in transforms,
             STRATEGY_NAME: self.config.sync.strategy,
             "fault": self.config.fault.mode != "off",

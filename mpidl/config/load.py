@@ -180,12 +180,12 @@ class Config(Section, frozen=True):
 
     @property
     def transform_settings(self) -> dict[str, int]:
-        """Return the active settings that request fitted transforms, by dotted name."""
+        """Return the active settings that request fitted transforms, except for "auto"."""
         values = {
             f"{section}.{key}": getattr(getattr(self, section), key)
             for section, key in TRANSFORM_KEYS
         }
-        return {name: int(value) for name, value in values.items() if value}
+        return {name: int(value) for name, value in values.items() if value and value != AUTO}
 
     def run_info(self, **known: Any) -> RunInfo:
         """Return the properties of the run that a synchronization strategy needs to know.

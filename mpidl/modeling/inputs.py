@@ -114,7 +114,7 @@ def choose_task(
         spec = Rollout.with_axes(options, spec, stored[0], moves_channels=takes_maps(config))
     spec = scale_targets(spec, data, are_normalized=name == "regression" and options.normalize)
     spec = _as_learned(spec, config)
-    if data.flag_missing or data.forward_fill:
+    if data.flag_missing is True or data.forward_fill is True:
         marked = (replace(field, missing=make_distinct(field.missing)) for field in spec.features)
         spec = replace(spec, features=tuple(marked))
     _check_exact(data, spec, where)
@@ -228,6 +228,11 @@ def read_learned_spec(config: Config) -> InputSpec | None:
     path = Path(config.model.weights or "")
     if path.suffix != ".h5":
         return None
+    return read_checkpoint_spec(path)
+
+
+def read_checkpoint_spec(path: Path) -> InputSpec | None:
+    """Return the spec of a checkpoint; None if it is that of a loop."""
     from mpidl.checkpoint import read_input_spec
     from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 

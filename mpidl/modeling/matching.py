@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.config.transforms import list_automatic, settle_transforms
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.axes import MAP_AXES, channel_shape
 from mpidl.data.schema.field import Field, Statistics
+from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
@@ -45,6 +48,20 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
     if not config.data.named_axes:
         return {}
     return context.on_root(measure, "measuring the levels", dict[str, Statistics])
+
+
+def settle_run_transforms(
+    config: Config, manifest: Manifest, context: Context, *, has_step: bool
+) -> Config:
+    """Return `config` with a value for each transform that is "auto". Collective."""
+    if not list_automatic(config):
+        return config
+    from mpidl.modeling.transforms.automatic import choose_transforms
+
+    choose = partial(choose_transforms, config, manifest, has_step=has_step)
+    return settle_transforms(
+        config, context.on_root(choose, "setting up the model", dict[str, int])
+    )
 
 
 def fit_run_transforms(

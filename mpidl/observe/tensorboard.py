@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
@@ -17,8 +16,6 @@ from typing import Any
 from mpidl.errors import PlatformError
 from mpidl.extras import hidden, load_extra
 from mpidl.files.outages import retry_io
-from mpidl.log import logger
-from mpidl.messages import MessageText, Phrase
 
 MAX_WAITING = 1000  # limit of queued step records; the run waits for the queue when it ends
 MAX_UNFLUSHED = 100_000  # scalars that are kept during an outage
@@ -48,7 +45,6 @@ class TensorBoardThread(threading.Thread):
         self.ready = threading.Event()
         self._folder = folder
         self._latest = latest
-        self._context = copy_context()  # log to the same destination as the creating thread
         self._unflushed: Scalars = {}
         self._writer: Any = None  # an `EventsWriter` of tensorboardX
         self.start()
@@ -63,9 +59,7 @@ class TensorBoardThread(threading.Thread):
         try:
             with hidden("torch"):
                 load_extra("tensorboardX", "writing TensorBoard events")
-        except PlatformError as error:
-            text = f"{error.what}; metrics.jsonl has all metrics ({error.remedy})"
-            self._context.run(logger.info, MessageText(Phrase("tensorboard_note", text)))
+        except PlatformError:  # metrics.jsonl has all metrics
             return
         finally:
             self.ready.set()

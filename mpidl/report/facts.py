@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from mpidl.checkpoint.file.format import Meta
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import list_checkpoints
+from mpidl.config.changes import list_changes, settings_at
 from mpidl.config.inputs import locate_inputs
 from mpidl.config.load import WRITER
 from mpidl.data.schema.manifest import Manifest, load_manifest
@@ -162,16 +163,45 @@ def _selection_metric(settings: Mapping[str, Any], record: Record) -> tuple[str,
 
 
 def differences(runs: Sequence[TrainingRun | RunFacts]) -> list[dict[str, Any]]:
-    """Return each run's values of the settings that differ between the runs."""
-    names = dict.fromkeys(name for run in runs for name in run.settings if name != OUTPUT)
+    """Return each run's values of the settings that differ between the runs' best results."""
+    trained = [settings_of_result(run) for run in runs]
+    names = dict.fromkeys(name for settings in trained for name in settings if name != OUTPUT)
     differing = [
-        name
-        for name in names
-        if any(run.settings.get(name) != runs[0].settings.get(name) for run in runs)
+        name for name in names if any(each.get(name) != trained[0].get(name) for each in trained)
     ]
-    return [
-        {name: run.settings[name] for name in differing if name in run.settings} for run in runs
-    ]
+    return [{name: each[name] for name in differing if name in each} for each in trained]
+
+
+def _find_result_step(run: TrainingRun | RunFacts) -> int:
+    records = [run.best] if run.best else run.records
+    return int(max((_numbers(record).get("step", 0) for record in records), default=0))
+
+
+def settings_of_result(run: TrainingRun | RunFacts) -> dict[str, Any]:
+    """Return the settings of the run's best step, or of its last one without evaluations."""
+    return settings_at(run.settings, _find_result_step(run))
+
+
+def describe_history(run: TrainingRun | RunFacts) -> list[str]:
+    """Describe each setting that a resume has changed."""
+    lines = []
+    for change in list_changes(run.settings):
+        line = f"{change.describe()} at step {change.step:,}"
+        if change.step >= _find_result_step(run):
+            line += ", after this result"
+        lines.append(line)
+    return lines
+
+
+def label_validation_sets(folders: Sequence[Path]) -> list[str]:
+    """Return "1", "2", ... for the validation set of each run; "" if unknown or all are equal."""
+    from mpidl.modeling.history.splits import find_validation_digest
+
+    metas = map(_read_meta, folders)
+    digests = [find_validation_digest(meta) if meta else "" for meta in metas]
+    known = dict.fromkeys(filter(None, digests))
+    labels = {digest: str(number) for number, digest in enumerate(known, 1) if len(known) > 1}
+    return [labels.get(digest, "") for digest in digests]
 
 
 NEWEST = 50  # the current throughput is the median over this many record intervals

@@ -36,8 +36,10 @@ from mpidl.report.facts import (
     STEP,
     Rank,
     RunFacts,
+    describe_history,
     differences,
     newest_speed,
+    settings_of_result,
     total_seconds,
 )
 from mpidl.report.result import describe_result, draw_pictures
@@ -259,7 +261,8 @@ def _body(facts: RunFacts, advice: Sequence[Advice], pictures: str = "") -> Iter
     yield _card("Data", _data(facts))
     yield _card(
         "Command" if facts.is_script else "Non-default settings",
-        table(changed_settings(facts.settings)),
+        table(changed_settings(settings_of_result(facts)))
+        + "".join(f"<p>Changed {escape(line)}</p>" for line in describe_history(facts)),
     )
     yield _card("Environment", _environment(facts))
 

@@ -1,4 +1,4 @@
-"""The optional files of a run directory that hold its baselines and pictures.
+"""The optional files of a run directory that hold its baselines, pictures and input ranges.
 
 They are encrypted like all results. A reader treats a file that it cannot use as absent.
 """
@@ -15,6 +15,7 @@ from mpidl.files.outages import (
     try_twice,
 )
 from mpidl.modeling.baselines.fitting import FittedBaselines
+from mpidl.modeling.history.ranges import ColumnRanges
 from mpidl.observe.chart import Pictures
 from mpidl.report.comparison import BaselineComparison
 from mpidl.storage import read_bytes, write_output
@@ -46,8 +47,14 @@ class RunFile(Generic[T]):
             return None
         return content if version == VERSION else None
 
+    def read_beside(self, checkpoint: Path) -> T | None:
+        """Return the content for the run that a checkpoint is stored in, if there is one."""
+        folder = checkpoint.absolute().parent
+        return self.read(folder.parent) if folder.name == "checkpoints" else None
+
 
 COMPARISON = RunFile("comparison.bin", BaselineComparison)
 FITTED = RunFile("baselines.bin", FittedBaselines)
 PICTURES = RunFile("pictures.bin", Pictures)
-RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name)
+RANGES = RunFile("ranges.bin", ColumnRanges)
+RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name, RANGES.name)

@@ -83,6 +83,7 @@ FEATURES = {
     "fitted": RunFeature(
         "task.linear_path, task.predict_change, data.robust, ramps or flag_missing", "task"
     ),
+    "fitting": RunFeature("transforms that the run fits itself", "task"),
     "forward_fill": _setting("data.forward_fill"),
     "collation": RunFeature("data.collate or data.ragged", "data"),
     "augment": RunFeature("[augment]", "augment"),
@@ -140,9 +141,8 @@ _BUILT_IN_TASK = "set task.name to a built-in task, which trains with forward()"
 CONFLICTS = (
     *_each("drawn_samples mixing", "privacy",
            "they repeat or blend samples, so a sample's influence on a step has no bound", _EITHER),
-    *_each("fitted", "privacy",
+    *_each("fitting", "privacy",
            "the model would store statistics of the private data without noise", _EITHER),
-    *_each("fitted", "distill", "teacher and student must share inputs and outputs", _EITHER),
     *_each("drop_last", "privacy", "its accounting does not cover shortened epochs", _EITHER),
     *_each("float16", "privacy",
            "float16 skips steps whose gradients overflow", 'use "bfloat16" or "float32"'),

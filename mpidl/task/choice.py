@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 
@@ -64,8 +64,8 @@ class TaskConfig(Choice, frozen=True):
     distill: DistillConfig = DistillConfig()
     best: str = AUTO
     maximize: tuple[str, ...] | None = None
-    predict_change: bool | None = None
-    linear_path: bool | None = None
+    predict_change: bool | Literal["auto"] | None = None
+    linear_path: bool | Literal["auto"] | None = None
 
     def decide(
         self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]

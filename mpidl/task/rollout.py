@@ -424,6 +424,11 @@ class Rollout(Task):
         return FrameLoss(self._weigh_loss(loss, self.frame))
 
     # --- batches ---
+    @property
+    def field_groups(self) -> tuple[list[GridField], ...]:
+        """The variables, the static fields and the forcings, in the order of the input channels."""
+        return self._variables, self._static, self._forcings
+
     def order_of(self, name: str) -> tuple[int, ...]:
         """Return the stored axes of a field in the order (time, *space, channels)."""
         return next(field.order for field in self._fields if field.spec.name == name)
@@ -476,14 +481,13 @@ class Rollout(Task):
         Forcings are inputs that are known in advance for every step. They are appended as channels.
         """
         history, parts = self.options.history, []
-        groups = (self._variables, self._static, self._forcings)
         for fields, times in zip(
-            groups, (slice(history), slice(1), slice(history, None)), strict=True
+            self.field_groups, (slice(history), slice(1), slice(history, None)), strict=True
         ):
             if fields:
                 frames = self._frames(fields, arrays, times)
                 if len(self._fields) > 1:  # here, because the number of channels varies
-                    mean, std = self.scales if fields is self._variables else _join_scales(fields)
+                    mean, std = self.scales if fields is self._variables else join_scales(fields)
                     frames = ((frames - mean) / std).astype(self.dtype)
                 shape = (len(frames), *self.grid, frames.shape[1] * frames.shape[-1])
                 parts.append(np.moveaxis(frames, 1, -2).reshape(shape))
@@ -505,7 +509,7 @@ class Rollout(Task):
     @cached_property  # read for every batch
     def scales(self) -> Scales:
         """Return the mean and the standard deviation of each predicted channel."""
-        mean, std = _join_scales(self._variables)
+        mean, std = join_scales(self._variables)
         return mean, std * self.spec.fitted.target_spread
 
     @cached_property
@@ -568,6 +572,7 @@ def _count_channels(fields: Sequence[GridField]) -> int:
     return sum(field.channels for field in fields)
 
 
-def _join_scales(fields: Sequence[GridField]) -> Scales:
+def join_scales(fields: Sequence[GridField]) -> Scales:
+    """Return the mean and the standard deviation of each channel of the fields."""
     means, stds = zip(*(field.scales for field in fields), strict=True)
     return np.concatenate(means), np.concatenate(stds)

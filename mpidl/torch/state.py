@@ -34,6 +34,7 @@ from mpidl.nn.torch.snapshot import codec
 from mpidl.torch.gradients.exchange import exchanges_of
 from mpidl.torch.resume import exchanges, files, sources
 from mpidl.torch.resume.contents import LoopContents
+from mpidl.torch.resume.edits import OptimizerEdits
 from mpidl.torch.resume.group import gloo_context, is_first_rank, loop_context
 from mpidl.torch.resume.loaders import LoaderStates
 from mpidl.torch.resume.loop import LoopAction, ResumableLoop
@@ -49,6 +50,7 @@ T = TypeVar("T")
 GENERATORS, EXCHANGES, POSITION = "random generators", "gradient exchanges", "epoch position"
 LOADERS, LOOP, SHARDS = "data loaders", "loop progress", "sharded tensors"
 FINGERPRINT = "state fingerprint"
+OPTIMIZER_VALUES = "optimizer values"
 _PER_RANK = GENERATORS, EXCHANGES, POSITION, LOADERS, LOOP, SHARDS, FINGERPRINT
 
 
@@ -136,8 +138,10 @@ class State:
         self._verification = LoopVerification(self._contents.parameters)
         self._nan_watch = NanWatch(self._contents.named_parameters())
         self._lock = lock = LoopLock()
-        for name in self._contents.optimizers:
-            parts[name].register_step_pre_hook(lambda *_: lock.before_step())
+        optimizers = {name: parts[name] for name in self._contents.optimizers}
+        self._edits = OptimizerEdits(optimizers, self._warn)
+        for optimizer in optimizers.values():
+            optimizer.register_step_pre_hook(lambda *_: lock.before_step())
         for name, part in parts.items():
             setattr(self, name, part)
 
@@ -347,6 +351,7 @@ class State:
                 POSITION: self._epochs.capture(),
                 LOADERS: self._loaders.capture(self._contents.loaders.values()),
                 LOOP: self._saved_loop if loop is None else loop.capture(),
+                OPTIMIZER_VALUES: self._edits.original,
                 FINGERPRINT: self._verification.capture(context.rank, checksums),
             }
             entries |= {name: codec.encode_parts(tree, name) for name, tree in trees.items()}
@@ -451,6 +456,7 @@ class State:
             shards.fetch(table, snapshot, context)
         with context.fail_together(activity):
             self._contents.restore(entries, vars(self), shards, same_ranks=same_ranks)
+            self._edits.restore(_decode(entries, OPTIMIZER_VALUES))
             self._saved_loop = _decode(stored.local or entries, LOOP)
             if same_ranks or context.is_root:
                 steps = self._saved_loop["steps"] if self._saved_loop else 0

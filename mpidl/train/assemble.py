@@ -54,6 +54,7 @@ from mpidl.modeling.matching import (
     build_task_and_model,
     fit_run_transforms,
     measure_run_levels,
+    settle_run_transforms,
 )
 from mpidl.modeling.normalization import keep_pretrained_normalization
 from mpidl.models.summary import say_remarks
@@ -239,6 +240,7 @@ def assemble_on(
     context = data_ranks = replicas = data.context
     if division is not None:
         data_ranks, replicas = division.data_ranks, division.replicas
+    config = settle_run_transforms(config, data.train.manifest, context, has_step=has_step)
     # Each part needs the one before: the model decides the micro-batches, the feed the number of
     # steps, and the strategy which parameters the optimizer of this rank holds.
     if has_step:

@@ -22,6 +22,7 @@ from mpidl.compat.differences import PLATEAU_EVALUATIONS, ROUNDED_MICRO_BATCHES
 from mpidl.config import Config
 from mpidl.config.defaults import apply_defaults, warn_of_difference
 from mpidl.config.plan import rounds_micro_batches
+from mpidl.config.transforms import settle_transforms
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
@@ -40,6 +41,7 @@ from mpidl.train.state.former_release import (
     has_former_axes,
     read_kept_settings,
     read_other_transforms,
+    read_resumed_transforms,
 )
 from mpidl.train.trial_batches import fits_memory
 from mpidl.usercode.construction import constructing
@@ -66,6 +68,7 @@ class Assembler:
         self._construction: dict[str, Any] = {}  # changes of the `ConstructionOptions`
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
         self._saved_transforms: InputTransforms | None = None
+        self._active_transforms: dict[str, int] | None = None  # of the run to resume, for "auto"
         self._has_built = False
         if may_resume:
             self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
@@ -81,6 +84,8 @@ class Assembler:
             config = apply_defaults(config, self._original)
         if self._has_former_axes:
             config = replace(config, data=replace(config.data, named_axes=False))
+        if self._active_transforms is not None:
+            config = settle_transforms(config, self._active_transforms, self._original)
         saved = SavedChoices(self._saved_micro_batches, self._saved_transforms)
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
@@ -111,7 +116,10 @@ class Assembler:
             self._has_former_axes = saved.defaults is None
         transforms = read_other_transforms(self._original, parts.task.spec, self._context, file)
         self._saved_transforms = transforms or self._saved_transforms
-        return self._revise(parts, count, saved) or self._has_former_axes or bool(transforms)
+        self._active_transforms = read_resumed_transforms(self._original, self._context, file)
+        has_others = self._active_transforms not in (None, parts.task.spec.fitted.settings)
+        is_outdated = self._revise(parts, count, saved)
+        return is_outdated or self._has_former_axes or bool(transforms) or has_others
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""

@@ -38,6 +38,7 @@ from mpidl.sync import SynchronousStrategy
 from mpidl.train.assemble import Parts
 from mpidl.train.assembler import Assembler
 from mpidl.train.final_test import run_final_test, summarize_run
+from mpidl.train.history import check_split_of_weights, store_ranges
 from mpidl.train.loop import TrainingLoop
 from mpidl.train.observers.audit import security_observers
 from mpidl.train.observers.defaults import NoCallbacks
@@ -240,6 +241,9 @@ class Trainer:
             self._reassemble()
             self._initialize()
         else:
+            if self.config.model.weights:
+                check = partial(check_split_of_weights, self.config)
+                self.context.on_root(check, "comparing the splits")
             try_last_batches(self.parts, self.planned_steps)
 
     def start(self, state: RunState | None) -> None:
@@ -339,6 +343,7 @@ class Trainer:
                 self.saver.check_best(self.position)
                 test = run_final_test(self.parts.evaluator, self.saver, self.position.step)
                 result = dataclasses.replace(result, test=test)
+                self.context.on_root(partial(store_ranges, self.parts), "measuring the columns")
                 for judge in judges:  # after the last checkpoint, so that it can lose no work
                     comparison = judge.judge(result, lambda: loop.stop_requested)
                     result = dataclasses.replace(result, comparison=comparison)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -109,6 +110,7 @@ def _with_checksum(section: Any) -> Any:
 
 def offer_copies(folder: Path) -> None:
     """Also look in a run's `code` folder for source files that the user has allowed."""
+    _copy_folders.pop(folder.absolute(), None)  # the last one is that of the current run
     _copy_folders[folder.absolute()] = None
 
 
@@ -146,6 +148,11 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
         if trained := _find_trained(name, sha256, guard):
             return trained
         remedy = f"put it there again, or name it: {CODE.name}=FILE; {COPY}"
+        if copies := [folder for folder in _copy_folders if folder.is_dir()]:
+            remedy = (
+                f"review the run's copy of the code in {copies[-1]}, and if you trust it, allow "
+                f"it: {CODE.name}={shlex.quote(str(copies[-1]))}"
+            )
         raise error.replace(remedy=remedy) from None
     if sha256 != NO_CHECKSUM:
         return _find_checked(code, sha256, guard)

@@ -128,7 +128,7 @@ def test_a_run_needs_no_optional_package(
     assert main(["shard", str(tmp_path / "a.npz"), "--out", str(tmp_path / "data")]) == 0
     assert main(["train", str(tmp_path / "run.toml")]) == 0
     err = capsys.readouterr().err
-    assert pip_install("tensorboard") in err and pip_install("plot") in err
+    assert pip_install("tensorboard") not in err and pip_install("plot") in err
     assert "curves:" not in err and "done after 1 epoch(s)" in err
     assert (tmp_path / "run" / "metrics.jsonl").read_text()
     out = str(tmp_path / "p.csv")

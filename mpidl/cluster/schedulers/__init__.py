@@ -54,7 +54,8 @@ def find_scheduler(name: str = "") -> Scheduler:
     raise PlatformError(
         f"there is no batch system here: none of {commands} is on the PATH",
         remedy="run this on a login node of the cluster (module load slurm?); on a machine without "
-        "a batch system: mpirun -n N mpidl train RUN.toml",
+        "a batch system, start a script with mpidl launch --nproc-per-node N SCRIPT, and a run "
+        "with mpirun -n N mpidl train RUN.toml",
     )
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from mpidl.config.suggest.facts import Block, Facts, Setting
 from mpidl.config.suggest.training import SHORTEST
 from mpidl.data.schema.field import is_cut
+from mpidl.task import AUTO
 
 MAX_ROBUST_COST = 1.1  # ratio of errors up to which robust scaling is worth its safety
 MIN_RAMP_GAIN = 0.95  # ratio of errors below which ramps count as helpful
@@ -22,12 +23,10 @@ class TransformAdvice:
         usable: The dotted names of the settings that apply to it.
         errors: For a table, the leave-one-out error of a linear model on the encodings "standard",
             "robust" and "ramps", as far as they were measured.
-        ramps: The number of ramps per column that was measured.
     """
 
     usable: Collection[str]
     errors: Mapping[str, float] = field(default_factory=dict)
-    ramps: int = 0
 
 
 def _is_forecast(facts: Facts) -> bool:
@@ -74,15 +73,15 @@ def add_transforms(
 ) -> tuple[Block, ...]:
     """Return the sections with the settings that request transforms."""
     why = "a gap in a window takes the last known value, not the mean"
-    added = {"data": [Setting("forward_fill", True, why)], "task": []}
+    added = {"data": [Setting("forward_fill", AUTO, why)], "task": []}
     if not facts.is_bytes:
         added["data"] += _encode_table(advice)
     why = "predict the change since the last step, so that the level may drift"
-    added["task"].append(Setting("predict_change", True, why))
+    added["task"].append(Setting("predict_change", AUTO, why))
     is_window = facts.kind == "series" and any(map(is_cut, facts.features.values()))
     if facts.kind == "vector" or is_window or "task.predict_change" in advice.usable:
         why = "start from a regularized linear model; the network learns the rest"
-        added["task"].append(Setting("linear_path", True, why))
+        added["task"].append(Setting("linear_path", AUTO, why))
     extended = []
     for block in blocks:
         usable = (s for s in added.get(block.name, ()) if f"{block.name}.{s.key}" in advice.usable)
@@ -109,11 +108,11 @@ def _encode_table(advice: TransformAdvice) -> list[Setting]:
     if not (is_robust or has_ramps):
         why += "; off: it harms a linear model here"
     settings = [
-        Setting("robust", True, why, is_robust or has_ramps),
-        Setting("flag_missing", True, "each column with gaps gets an input that marks them"),
+        Setting("robust", AUTO, why, is_robust or has_ramps),
+        Setting("flag_missing", AUTO, "each column with gaps gets an input that marks them"),
     ]
     if "ramps" in errors:
         effect = "they help" if has_ramps else "off: they do not help"
         why = f"quantile ramps for each numeric column; {effect} a linear model here"
-        settings.append(Setting("ramps", advice.ramps, why, has_ramps))
+        settings.append(Setting("ramps", AUTO, why, has_ramps))
     return settings

@@ -17,6 +17,7 @@ from mpidl.errors import ConfigError, SecurityError
 from mpidl.extras import load_extra
 from mpidl.files import partial_path, publish, writing
 from mpidl.inference.export.formats import AUTO, EXPORTERS, SHARD_MIB, Exporter, FolderLayout
+from mpidl.inference.export.preprocessing import list_outer_parts
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.models.custom import is_in_pytorch
@@ -98,6 +99,8 @@ class HuggingFaceFolder(Exporter):
                 f"the folder lacks the trained parameters {list_names(omitted)}; export the whole "
                 "module to a .safetensors file, or list an adapter's layers in modules_to_save"
             )
+        if parts := list_outer_parts(predictor):
+            logger.warning(f"the folder lacks {', '.join(parts)} (docs/how-to/export.md)")
         return written
 
     def _write_model(self, folder: Path, model: Any, predictor: Any, *, merge: bool) -> str:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.extras import load_extra
 from mpidl.nn import Layer
@@ -32,7 +33,45 @@ class Value(NamedTuple):
     fields: tuple[str, ...] = ()
 
 
-class OnnxGraph:
+class OperatorGraph(ABC):
+    """The operations that preprocessing and postprocessing need, on tensors that have names."""
+
+    scope = ""
+
+    @abstractmethod
+    def input(self, name: str, shape: Shape, dtype: DTypeLike) -> Value:
+        """Declare a graph input of shape (batch, *shape)."""
+
+    @abstractmethod
+    def constant(self, array: NDArray[Any]) -> str:
+        """Add a constant and return its name."""
+
+    @abstractmethod
+    def node(self, operator: str, inputs: Sequence[str], **attributes: Any) -> str:
+        """Add an ONNX operator with one output and return the output's name."""
+
+    @abstractmethod
+    def reshape(self, name: str, *shape: int) -> str:
+        """Reshape a tensor and return the result's name. A size of -1 is inferred."""
+
+    @abstractmethod
+    def cast(self, name: str, dtype: DTypeLike) -> str:
+        """Cast a tensor to `dtype` and return the result's name."""
+
+    def apply(self, operator: str, x: Value, *others: str, **attributes: Any) -> Value:
+        """Add an operator whose output has the shape of `x`."""
+        return Value(self.node(operator, [x.name, *others], **attributes), x.shape)
+
+    def transpose(self, name: str, *order: int) -> str:
+        """Permute the axes of a tensor and return the result's name."""
+        return self.node("Transpose", [name], perm=order)
+
+    def as_samples(self, x: Value, shape: Shape) -> Value:
+        """Reshape each sample to `shape`, keeping the batch axis."""
+        return x if x.shape == shape else Value(self.reshape(x.name, -1, *shape), shape)
+
+
+class OnnxGraph(OperatorGraph):
     """Nodes and constants of an ONNX graph.
 
     Attributes:
@@ -93,21 +132,9 @@ class OnnxGraph:
         self._nodes.append(node)
         return outputs
 
-    def apply(self, operator: str, x: Value, *others: str, **attributes: Any) -> Value:
-        """Add an operator whose output has the shape of `x`."""
-        return Value(self.node(operator, [x.name, *others], **attributes), x.shape)
-
-    def transpose(self, name: str, *order: int) -> str:
-        """Permute the axes of a tensor and return the result's name."""
-        return self.node("Transpose", [name], perm=order)
-
     def reshape(self, name: str, *shape: int) -> str:
         """Reshape a tensor and return the result's name. A size of -1 is inferred."""
         return self.node("Reshape", [name, self.integers(*shape)])
-
-    def as_samples(self, x: Value, shape: Shape) -> Value:
-        """Reshape each sample to `shape`, keeping the batch axis."""
-        return x if x.shape == shape else Value(self.reshape(x.name, -1, *shape), shape)
 
     def cast(self, name: str, dtype: Any) -> str:
         """Cast a tensor to `dtype` and return the result's name."""

@@ -23,6 +23,7 @@ from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph, Value
 from mpidl.inference.export.layers import convert
 from mpidl.inference.export.tasks import (
     RAW,
+    check_onnx_task,
     convert_inputs,
     convert_predictions,
     input_name,
@@ -138,6 +139,7 @@ def build_program(
     _check_dtypes(dtypes, ids=model.takes_ids)
     if model.parameters.count * 4 > MAX_BYTES:
         raise _too_large(model.parameters.count * 4)
+    check_onnx_task(task)
     graph = OnnxGraph()
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
     if x.fields and not model.layers[0].field_shapes:

@@ -11,11 +11,13 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.inference.export.formats import AUTO, Exporter
+from mpidl.inference.export.preprocessing import describe_preprocessing, list_outer_parts
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
 from mpidl.models.defaults import shorten
-from mpidl.models.weights import check_weights, save_tensors, save_weights
+from mpidl.models.weights import check_weights, save_tensors
 from mpidl.models.weights.module import find_converted, find_module_source, refresh_module
+from mpidl.models.weights.safetensors import collect_weights
 from mpidl.nn import Model
 
 
@@ -69,6 +71,23 @@ def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any
     ]
 
 
+def _note_outer_parts(predictor: Predictor, *, has_module: bool) -> None:
+    parts = list_outer_parts(predictor)
+    if not parts:
+        return
+    numbers = 'The metadata "preprocessing" has the numbers (docs/how-to/export.md)'
+    if predictor.config.privacy.is_on:
+        numbers = "The metadata omits the statistics of private data"
+    whole = "an .onnx file"
+    if has_module:
+        whole += " or mpidl.load(RUN).to_torch()"
+    text = f"these tensors lack {', '.join(parts)}. {numbers}; {whole} is the whole model"
+    if predictor.spec.fitted.settings:
+        logger.warning(text)
+    else:
+        logger.notice(text)
+
+
 class Safetensors(Exporter):
     """Exports parameters and layer state to a safetensors file, with PyTorch or mpidl names."""
 
@@ -91,18 +110,14 @@ class Safetensors(Exporter):
                 option="--names",
                 remedy="omit the option",
             )
-        if fitted := predictor.spec.fitted.settings:
-            logger.warning(
-                f"these weights lack the transforms of {', '.join(fitted)}; an .onnx file has the "
-                "whole model"
-            )
+        _note_outer_parts(predictor, has_module=has_module)
+        about = {"model": json.dumps(shorten(settings)), **describe_preprocessing(predictor)}
         if self.names == "module":
             tensors = collect_state_dict(predictor.model)
-            about = {"format": "pt", "model": json.dumps(shorten(settings))}
-            save_tensors(tensors, self.path, about)
+            save_tensors(tensors, self.path, {"format": "pt", **about})
             return f"{len(tensors)} tensors of the module's state_dict"
         if has_module and self.names == AUTO:
             logger.notice("the tensors have mpidl's names; for load_state_dict, add --names module")
-        save_weights(predictor.model, self.path, shorten(settings))
+        save_tensors(collect_weights(predictor.model), self.path, {"format": "mpidl", **about})
         parameters = predictor.model.parameters
         return f"{len(parameters.slots) + len(parameters.state_slots)} tensors"

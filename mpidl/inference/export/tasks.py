@@ -1,4 +1,4 @@
-"""ONNX converters for the preprocessing and postprocessing of each task.
+"""The preprocessing and postprocessing of each task as operators, for ONNX and for PyTorch.
 
 Inputs have the names, shapes and units of the dataset's fields. Outputs match `mpidl predict`.
 """
@@ -14,13 +14,13 @@ import numpy as np
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import is_cut
 from mpidl.errors import ConfigError
-from mpidl.inference.export.graph import OnnxGraph, Value
+from mpidl.inference.export.graph import OperatorGraph, Value
 from mpidl.inference.export.transforms import convert_forward_fill, convert_table
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Classification, ClassTask, Multilabel, Segmentation
 from mpidl.task.language_model import LanguageModel
 from mpidl.task.regression import Regression
-from mpidl.task.rollout import Rollout
+from mpidl.task.rollout import GridField, Rollout, join_scales
 
 RAW = "raw"  # the output of the model itself
 Predictions = dict[str, tuple[Value, Any]]  # values and dtypes by name
@@ -31,7 +31,9 @@ def input_name(name: str, task: Task) -> str:
     return f"input_{name}" if name in (RAW, *_converter(PREDICTORS, task)[1]) else name
 
 
-def convert_inputs(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], *, ids: bool) -> Value:
+def convert_inputs(
+    graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], *, ids: bool
+) -> Value:
     """Declare the graph inputs, preprocess them, and return the model's input.
 
     Args:
@@ -40,19 +42,21 @@ def convert_inputs(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], *, i
     """
     if task.spec.tiles:
         remedy = "export the weights, or resume the run without data.tile"
-        raise ConfigError("an ONNX graph cannot work in tiles", setting="data.tile", remedy=remedy)
+        raise ConfigError(
+            "an exported graph cannot work in tiles", setting="data.tile", remedy=remedy
+        )
     graph.scope = "inputs"
     convert: Callable[..., Value] = _converter(INPUTS, task)
     return convert(graph, task, dtypes, ids)
 
 
-def join_rows(graph: OnnxGraph, x: Value) -> Value:
+def join_rows(graph: OperatorGraph, x: Value) -> Value:
     """Flatten each input field of `x`, and concatenate them into one float32 row per sample."""
     rows = [graph.node("Flatten", [graph.cast(name, np.float32)], axis=1) for name in x.fields]
     return Value(graph.node("Concat", rows, axis=1), x.shape)
 
 
-def convert_predictions(graph: OnnxGraph, task: Task, outputs: Value) -> Predictions:
+def convert_predictions(graph: OperatorGraph, task: Task, outputs: Value) -> Predictions:
     """Add the task's postprocessing and return its predictions by name."""
     graph.scope = "predictions"
     convert, names = _converter(PREDICTORS, task)
@@ -65,14 +69,14 @@ def _converter(converters: Mapping[type[Task], Any], task: Task) -> Any:
         return converters[type(task)]
     except KeyError:
         raise ConfigError(
-            f"models of the task {task.spec.task!r} cannot be exported to ONNX",
+            f"models of the task {task.spec.task!r} cannot be exported as a graph",
             setting="task.name",
             remedy="add converters for it in mpidl/inference/export/tasks.py; or export the "
             "parameters to a .safetensors file",
         ) from None
 
 
-def _impute(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value:
+def _impute(graph: OperatorGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value:
     """Replace NaN with the field's imputation value."""
     if not field.missing or np.dtype(dtype).kind != "f":
         return raw
@@ -81,7 +85,7 @@ def _impute(graph: OnnxGraph, raw: Value, field: FieldSpec, dtype: Any) -> Value
     return Value(graph.node("Where", [graph.node("IsNaN", [x]), missing, x]), raw.shape)
 
 
-def _normalized(graph: OnnxGraph, raw: Value, field: FieldSpec) -> Value:
+def _normalized(graph: OperatorGraph, raw: Value, field: FieldSpec) -> Value:
     """Compute (raw - mean) / std in float32."""
     mean, std = np.array(field.mean), np.array(field.std)
     mean = mean if len(std) > 1 else mean[:1]  # as `Scale` does, with which the model was trained
@@ -92,7 +96,7 @@ def _normalized(graph: OnnxGraph, raw: Value, field: FieldSpec) -> Value:
     return x
 
 
-def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) -> Value:
+def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) -> Value:
     """Normalize the input fields and concatenate them along the channel axis."""
     if task.spec.fitted.table:
         return _columns(graph, task, dtypes)
@@ -122,7 +126,7 @@ def _fields(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) 
     return Value(joined, task.input_shape)
 
 
-def _columns(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any]) -> Value:
+def _columns(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any]) -> Value:
     """Declare the input fields of a table, and encode their columns."""
     assert task.spec.fitted.table is not None
     names, fills = [], []
@@ -134,7 +138,9 @@ def _columns(graph: OnnxGraph, task: Task, dtypes: Mapping[str, Any]) -> Value:
     return convert_table(graph, rows, np.concatenate(fills), task.spec.fitted.table)
 
 
-def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], ids: bool) -> Value:
+def _tokens(
+    graph: OperatorGraph, task: LanguageModel, dtypes: Mapping[str, Any], ids: bool
+) -> Value:
     """Declare the token input, which is one token shorter than a stored training sample."""
     (field,) = task.spec.features
     raw = graph.input(input_name(field.name, task), task.input_shape, dtypes[field.name])
@@ -143,8 +149,52 @@ def _tokens(graph: OnnxGraph, task: LanguageModel, dtypes: Mapping[str, Any], id
     return _normalized(graph, raw, field)
 
 
-def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bool) -> Value:
+def _history(graph: OperatorGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bool) -> Value:
     """Declare the input frames of a rollout and concatenate them along the channel axis."""
+    history = task.options.history
+    by_name = {field.spec.name: field for group in task.field_groups for field in group}
+    frames = {
+        stored.name: _declare_frames(graph, task, stored, by_name[stored.name], dtypes[stored.name])
+        for stored in task.spec.features
+    }
+    parts = []
+    for group in filter(None, task.field_groups):
+        joined = graph.node("Concat", [frames[field.spec.name] for field in group], axis=-1)
+        is_predicted = group[0].kind == "variable"
+        mean, std = task.scales if is_predicted else join_scales(group)
+        joined = graph.node("Sub", [joined, graph.constant(mean)])
+        joined = graph.node("Mul", [joined, graph.constant(1.0 / std)])
+        last = len(task.frame)
+        joined = graph.transpose(joined, 0, *range(2, last + 1), 1, last + 1)
+        steps = history if is_predicted else 1
+        parts.append(graph.reshape(joined, -1, *task.grid, steps * len(mean)))
+    return Value(graph.node("Concat", parts, axis=-1), task.input_shape)
+
+
+def _declare_frames(
+    graph: OperatorGraph, task: Rollout, stored: FieldSpec, field: GridField, dtype: str
+) -> str:
+    """Declare one input of a rollout, and return it as (n, steps, *grid, channels).
+
+    A variable has the steps of the history. A forcing has one step, the predicted one.
+    """
+    steps = task.options.history if field.kind == "variable" else 1
+    shape = list(stored.shape)
+    if field.timed:
+        shape[field.order[0]] = steps
+    raw = graph.input(input_name(stored.name, task), tuple(shape), dtype)
+    x = graph.cast(_impute(graph, raw, stored, dtype).name, np.float32)
+    x = graph.transpose(x, 0, *(axis + 1 for axis in field.order))
+    if field.space:
+        return graph.reshape(x, -1, steps, *task.grid, field.channels)
+    x = graph.reshape(x, -1, steps, *[1] * len(task.grid), field.channels)
+    return graph.node("Add", [x, graph.constant(np.zeros((*task.grid, 1)))])  # broadcasts it
+
+
+def check_onnx_task(task: Task) -> None:
+    """Reject a rollout whose ONNX model could not be verified."""
+    if not isinstance(task, Rollout):
+        return
     if len(task.spec.features) > 1:
         raise ConfigError(
             f"a rollout of several fields ({task.spec.feature_names}) cannot be exported to ONNX",
@@ -156,19 +206,9 @@ def _history(graph: OnnxGraph, task: Rollout, dtypes: Mapping[str, Any], ids: bo
             f"for ONNX, a rollout needs time first and channels last in {field.name!r}",
             remedy="index or shard the data with --frames and --axes, which moves them",
         )
-    (stacked_field,) = task.input_fields
-    count = task.options.history
-    shape = (count, *field.shape[1:])
-    raw = graph.input(input_name(field.name, task), shape, dtypes[field.name])
-    raw = _impute(graph, raw, field, dtypes[field.name])
-    frames = graph.as_samples(raw, (count, *task.frame)).name
-    last = len(task.frame)
-    joined = graph.transpose(frames, 0, *range(2, last + 1), 1, last + 1)
-    x = graph.as_samples(Value(joined, ()), task.input_shape)
-    return _normalized(graph, x, stacked_field)
 
 
-def _classes(graph: OnnxGraph, task: ClassTask, outputs: Value) -> Predictions:
+def _classes(graph: OperatorGraph, task: ClassTask, outputs: Value) -> Predictions:
     probability = graph.apply("Softmax", outputs, axis=-1)
     if isinstance(task, Segmentation) and (order := task.stored_order):
         moved = graph.transpose(probability.name, 0, *(axis + 1 for axis in order))
@@ -177,7 +217,7 @@ def _classes(graph: OnnxGraph, task: ClassTask, outputs: Value) -> Predictions:
     return {"label": (label, np.int64), "probability": (probability, np.float32)}
 
 
-def _labels(graph: OnnxGraph, task: Multilabel, outputs: Value) -> Predictions:
+def _labels(graph: OperatorGraph, task: Multilabel, outputs: Value) -> Predictions:
     probability = graph.apply("Sigmoid", outputs)
     threshold = graph.constant(np.array(task.options.threshold))
     above = graph.apply("Greater", probability, threshold)
@@ -185,18 +225,18 @@ def _labels(graph: OnnxGraph, task: Multilabel, outputs: Value) -> Predictions:
     return {"label": (label, np.uint8), "probability": (probability, np.float32)}
 
 
-def _token(graph: OnnxGraph, task: LanguageModel, outputs: Value) -> Predictions:
+def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predictions:
     name = graph.node("ArgMax", [outputs.name], axis=-1, keepdims=0)
     return {"token": (Value(name, outputs.shape[:-1]), np.int64)}
 
 
-def _denormalize(graph: OnnxGraph, y: Value, scales: Sequence[Any]) -> Value:
+def _denormalize(graph: OperatorGraph, y: Value, scales: Sequence[Any]) -> Value:
     mean, std = scales
     y = graph.apply("Mul", y, graph.constant(np.asarray(std, np.float64)))
     return graph.apply("Add", y, graph.constant(np.asarray(mean, np.float64)))
 
 
-def _values(graph: OnnxGraph, task: Regression, outputs: Value) -> Predictions:
+def _values(graph: OperatorGraph, task: Regression, outputs: Value) -> Predictions:
     scales = task.scales if task.shape else [part[0] for part in task.scales]
     value = _denormalize(graph, graph.as_samples(outputs, task.shape), scales)
     field, *others = task.spec.target.fields
@@ -207,9 +247,15 @@ def _values(graph: OnnxGraph, task: Regression, outputs: Value) -> Predictions:
     return {"value": (value, np.float32)}
 
 
-def _frame(graph: OnnxGraph, task: Rollout, outputs: Value) -> Predictions:
+def _frame(graph: OperatorGraph, task: Rollout, outputs: Value) -> Predictions:
     value = _denormalize(graph, outputs, task.scales)
-    return {"value": (graph.as_samples(value, task.spec.features[0].shape[1:]), np.float32)}
+    variable, *others = task.field_groups[0]
+    if not others:  # several variables stay joined along the channel axis
+        value = graph.as_samples(value, variable.spec.shape[1:])
+        order = np.argsort(variable.order[1:]).tolist()
+        moved = graph.transpose(value.name, 0, *(axis + 1 for axis in order))
+        value = Value(moved, tuple(value.shape[axis] for axis in order))
+    return {"value": (value, np.float32)}
 
 
 INPUTS: dict[type[Task], Any] = {

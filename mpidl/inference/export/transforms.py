@@ -8,20 +8,20 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.inference.export.graph import OnnxGraph, Value
+from mpidl.inference.export.graph import OperatorGraph, Value
 from mpidl.task import FieldSpec
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, SkipSpec, TableEncoding
 
 
-def _apply(graph: OnnxGraph, operator: str, name: str, constant: NDArray[Any] | float) -> str:
+def _apply(graph: OperatorGraph, operator: str, name: str, constant: NDArray[Any] | float) -> str:
     return graph.node(operator, [name, graph.constant(np.array(constant))])
 
 
-def _take(graph: OnnxGraph, name: str, indices: NDArray[Any]) -> str:
+def _take(graph: OperatorGraph, name: str, indices: NDArray[Any]) -> str:
     return graph.node("Gather", [name, graph.constant(indices)], axis=1)
 
 
-def convert_forward_fill(graph: OnnxGraph, windows: Value, field: FieldSpec) -> Value:
+def convert_forward_fill(graph: OperatorGraph, windows: Value, field: FieldSpec) -> Value:
     """Fill the imputed values of windows as `fill_forward` does."""
     x = graph.cast(windows.name, np.float32)
     steps = np.arange(field.shape[0])
@@ -33,7 +33,9 @@ def convert_forward_fill(graph: OnnxGraph, windows: Value, field: FieldSpec) -> 
     return Value(x, windows.shape)
 
 
-def convert_table(graph: OnnxGraph, rows: str, fill: NDArray[Any], table: TableEncoding) -> Value:
+def convert_table(
+    graph: OperatorGraph, rows: str, fill: NDArray[Any], table: TableEncoding
+) -> Value:
     """Encode imputed rows as `TableEncoding.encode` does; `fill` has each column's replacement."""
     is_missing = _apply(graph, "Equal", rows, fill)
     center, scale, flagged = table.column_arrays
@@ -58,7 +60,7 @@ def convert_table(graph: OnnxGraph, rows: str, fill: NDArray[Any], table: TableE
 
 
 def convert_skip(
-    graph: OnnxGraph, x: Value, skip: SkipSpec, network: Callable[[Value], Value]
+    graph: OperatorGraph, x: Value, skip: SkipSpec, network: Callable[[Value], Value]
 ) -> Value:
     """Return the outputs of a `SkipPath` around the layers that `network` converts."""
     arrays = skip.unpack()

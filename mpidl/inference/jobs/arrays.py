@@ -33,6 +33,7 @@ from mpidl.inference.predict import Predictor
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.variables import Variables, has_variables
 from mpidl.modeling.evaluate import OnBatch, pass_size
+from mpidl.modeling.history.ranges import RangeWatch
 from mpidl.nn import Loss
 
 CHUNK_BYTES = 16 << 20  # limit on the inputs and outputs of a chunk with several batches
@@ -70,9 +71,11 @@ class ArrayWork(ChunkWork):
 
     Attributes:
         on_batch: Called with the outputs and targets of each batch, if metrics are requested.
+        watch: Gets the inputs of each batch.
     """
 
     on_batch: OnBatch | None = None
+    watch: RangeWatch | None = None
 
     def __init__(
         self,
@@ -173,6 +176,8 @@ class ArrayWork(ChunkWork):
         columns = compute(self._outputs, passed)
         ids = self._samples.ids(rows.start, arrays) if columns else {}
         sums = None if self._loss is None else self._score(passed, self._loss, rows)
+        if self.watch is not None:
+            self.watch.add(arrays)
         return Computed(rows, ids | columns, sums)
 
     def _score(self, passed: Passed, loss: Loss, rows: range) -> NDArray[np.float64]:

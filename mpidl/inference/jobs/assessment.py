@@ -52,8 +52,7 @@ class Assessment:
         work.on_batch = self._add
 
     def _read_fit(self) -> FittedBaselines | None:
-        folder = self._predictor.path.absolute().parent
-        return FITTED.read(folder.parent) if folder.name == "checkpoints" else None
+        return FITTED.read_beside(self._predictor.path)
 
     def _add(self, start: int, scored: Scored) -> None:
         if self._scorer is not None:

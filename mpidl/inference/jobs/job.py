@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from mpidl.files.outages import (
 )
 from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.samples import as_trained, is_dataset
+from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.choice import PredictionSettings, WorkChooser
 from mpidl.inference.jobs.sharded import ChunkLoop, Progress, Store, check_inputs_unchanged
 from mpidl.inference.jobs.work import ChunkWork
@@ -56,7 +58,9 @@ from mpidl.inference.results.sealed_store import SealedStore
 from mpidl.inference.results.sources import SourceColumns
 from mpidl.inference.results.store import PredictionFile, remove_partial
 from mpidl.log import logger
+from mpidl.modeling.history.ranges import ColumnRanges, RangeWatch
 from mpidl.pretrained.preview import TokenCounts
+from mpidl.report.stored import RANGES
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
 from mpidl.task.rollout import Rollout
@@ -223,13 +227,25 @@ class PredictionJob:
             if self.on_open is not None:
                 self.on_open(work)
             progress = begin(layout, store.done)
+            watch = self._watch_ranges(work)
             new = self._loop.run(work, store, stop, progress)
+            if watch is not None:
+                watch.warn(context)
             result = PredictionResult(layout.samples, resumed + new, layout.chunks, new)
             if not result.complete:
                 return result
             progress(layout.samples)
             store.verify()
             return self._conclude(paths, out, work, store, result)
+
+    def _watch_ranges(self, work: ChunkWork) -> RangeWatch | None:
+        """Let the work count inputs that are far outside their training range. Collective."""
+        if not isinstance(work, ArrayWork):
+            return None
+        read = partial(RANGES.read_beside, self.predictor.path)
+        if ranges := self.context.on_root(read, "reading the ranges", ColumnRanges | None):
+            work.watch = RangeWatch(self.predictor.task, ranges)
+        return work.watch
 
     def _open_file(
         self, work: ChunkWork, out: Path, resources: ExitStack, *, restart: bool

@@ -23,6 +23,7 @@ from mpidl.modeling.transforms.fit import (
     read_fitting_rows,
 )
 from mpidl.modeling.transforms.skip import CHANGE, LINEAR_PATH, MAX_PATH_INPUTS, count_row_values
+from mpidl.task import Task
 from mpidl.task.regression import Regression
 
 MAX_RAMPS = 16
@@ -38,11 +39,7 @@ def advise_transforms(config: Config, training: Mixture) -> TransformAdvice:
     usable = {name for name in names if not find_transform_obstacle(name, task, manifest.fields)}
     if LINEAR_PATH not in usable:
         return TransformAdvice(usable)
-    inputs, outputs = count_row_values(task)
-    if FLAG_MISSING in usable:
-        inputs *= 2  # at most
-    has_gaps = any(field.present < 1 for field in task.spec.target.fields)
-    fits = outputs if has_gaps else 1
+    fits, inputs = _size_linear_fit(task, has_flags=FLAG_MISSING in usable)
     if fits * inputs > MAX_PATH_INPUTS:
         return TransformAdvice(usable - {LINEAR_PATH})
     if ROBUST not in usable:
@@ -52,13 +49,28 @@ def advise_transforms(config: Config, training: Mixture) -> TransformAdvice:
         "standard": _measure_error(config, training, robust=False, ramps=0),
         "robust": _measure_error(config, training, robust=True, ramps=0),
     }
+    if ramps := count_ramps(task, manifest.samples, has_flags=FLAG_MISSING in usable):
+        errors["ramps"] = _measure_error(config, training, robust=True, ramps=ramps)
+    return TransformAdvice(usable, errors)
+
+
+def _size_linear_fit(task: Task, *, has_flags: bool) -> tuple[int, int]:
+    """Return how many linear models are fitted, and the most inputs that each may have."""
+    inputs, outputs = count_row_values(task)
+    if has_flags:
+        inputs *= 2
+    has_gaps = any(field.present < 1 for field in task.spec.target.fields)
+    return outputs if has_gaps else 1, inputs
+
+
+def count_ramps(task: Task, samples: int, *, has_flags: bool) -> int:
+    """Return the ramps per column that a linear model can afford; 0 if these are too few."""
+    fits, inputs = _size_linear_fit(task, has_flags=has_flags)
     one_hot = sum("=" in column for field in task.spec.features for column in field.columns)
     numeric = max(1, math.prod(task.input_shape) - one_hot)
     ramps = min(MAX_RAMPS, (MAX_LINEAR_INPUTS // fits - inputs) // numeric)
-    ramps = min(ramps, manifest.samples // ROWS_PER_RAMP)
-    if ramps >= MIN_RAMPS:
-        errors["ramps"] = _measure_error(config, training, robust=True, ramps=ramps)
-    return TransformAdvice(usable, errors, ramps)
+    ramps = min(ramps, samples // ROWS_PER_RAMP)
+    return ramps if ramps >= MIN_RAMPS else 0
 
 
 def _measure_error(config: Config, training: Mixture, *, robust: bool, ramps: int) -> float:

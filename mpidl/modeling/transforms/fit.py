@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import numpy as np
 from msgspec.structs import replace
 
+from mpidl import checkpoint as ckpt
 from mpidl.config import Config
+from mpidl.config.features import RunFeatures
 from mpidl.data.schema.field import Arrays, Field, is_cut
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.modeling.baselines.fitting import read_training_sample
 from mpidl.modeling.baselines.ridge import Matrix
-from mpidl.modeling.inputs import read_learned_spec
+from mpidl.modeling.inputs import read_checkpoint_spec, read_learned_spec
 from mpidl.modeling.transforms.skip import (
     CHANGE,
     LINEAR_PATH,
@@ -58,15 +62,23 @@ def find_transform_obstacle(setting: str, task: Task, fields: Mapping[str, Field
     return ""
 
 
-def _check_settings(config: Config, task: Task, fields: Mapping[str, Field]) -> None:
+def find_run_obstacle(setting: str, config: Config, task: Task, fields: Mapping[str, Field]) -> str:
+    """Return what a setting requires and the run lacks, or ""."""
     data = config.data
+    if "train" in data.custom_splits:
+        return "a stored training set (mpidl shard)"
+    if setting == ROBUST and _has_given_scales(config) and not read_learned_spec(config):
+        return "that data.mean and data.std are not set, because it replaces them"
+    return find_transform_obstacle(setting, task, fields)
+
+
+def _has_given_scales(config: Config) -> bool:
+    return config.data.mean is not None or config.data.std is not None
+
+
+def _check_settings(config: Config, task: Task, fields: Mapping[str, Field]) -> None:
     for setting in config.transform_settings:
-        obstacle = find_transform_obstacle(setting, task, fields)
-        if "train" in data.custom_splits:
-            obstacle = "a stored training set (mpidl shard)"
-        elif setting == ROBUST and (data.mean, data.std) != (None, None):
-            obstacle = "that data.mean and data.std are not set, because it replaces them"
-        if obstacle:
+        if obstacle := find_run_obstacle(setting, config, task, fields):
             what = f"{setting} requires {obstacle}"
             raise ConfigError(what, setting=setting, remedy=f"remove {setting}")
 
@@ -82,13 +94,21 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     _check_settings(config, task, training.manifest.fields)
     settings = config.transform_settings
     if learned := read_learned_spec(config):
+        if ROBUST in settings and _has_given_scales(config):
+            logger.info(f"data.mean and data.std have no effect: model.weights has {ROBUST}")
         return _inherit(learned, task.spec, settings)
     transforms = InputTransforms(settings)
-    if not settings.keys().isdisjoint(TABLE_SETTINGS):
+    has_table = not settings.keys().isdisjoint(TABLE_SETTINGS)
+    if has_table and (teacher := read_teacher_spec(config)):  # it gets the student's inputs
+        transforms = replace(transforms, table=select_transferable(teacher, task.spec).table)
+    fits_table = has_table and transforms.table is None
+    fits_skip = CHANGE in settings or LINEAR_PATH in settings
+    RunFeatures(config).check({"fitting": fits_table or fits_skip})
+    if fits_table:
         batches = list(_read_batches(task, training))
         arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
         transforms = replace(transforms, table=fit_table(task.spec, arrays, config.data))
-    if CHANGE in settings or LINEAR_PATH in settings:
+    if fits_skip:
         task = task.with_transforms(transforms)
         _check_settings(config, task, training.manifest.fields)  # there may be more inputs now
         x, y = read_fitting_rows(task, training)
@@ -101,28 +121,46 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
 
 def _inherit(learned: InputSpec, spec: InputSpec, settings: dict[str, int]) -> InputTransforms:
     """Return the transforms of pretrained weights, which are meaningless with any others."""
-    transforms = learned.fitted
-    if transforms.settings != settings:
-        name = min(transforms.settings.items() ^ settings.items())[0]
-        what = f"{name} must have the value with which the model of model.weights was trained"
-        raise ConfigError(what, setting=name, remedy="copy it from the settings of that run")
-
-    def describe(each: InputSpec) -> list[object]:
-        shapes = [field.model_shape for field in each.features]
-        if transforms.skip and transforms.skip.is_pointwise:
-            return [each.task, len(shapes), each.shape[-1]]
-        if transforms.skip:
-            return [each.task, shapes, each.target.shape, each.target.classes]
-        return [shapes] if transforms.table else []
-
-    if describe(learned) != describe(spec):
+    transforms = select_transferable(learned, spec)
+    if transforms.settings == settings:
+        return transforms
+    if learned.fitted.settings == settings:
         raise ConfigError(
             f"the model was trained with {', '.join(settings)}, which are fitted to other inputs "
             "or targets than this dataset has",
             setting="model.weights",
-            remedy="train without model.weights, or pretrain without these settings",
+            remedy='set them to "auto", or train without model.weights',
         )
+    name = min(transforms.settings.items() ^ settings.items())[0]
+    what = f"{name} must have the value with which the model of model.weights was trained"
+    raise ConfigError(what, setting=name, remedy=f'set {name} = "auto"')
+
+
+def select_transferable(learned: InputSpec, spec: InputSpec) -> InputTransforms:
+    """Return the transforms of a trained model that fit the inputs and targets of a new run."""
+    transforms = learned.fitted
+
+    def list_shapes(each: InputSpec) -> list[tuple[int, ...]]:
+        return [field.model_shape for field in each.features]
+
+    def describe_skip(each: InputSpec) -> list[object]:
+        if not transforms.fixes_shape:
+            return [each.task, len(each.features), each.shape[-1]]
+        return [each.task, list_shapes(each), each.target.shape, each.target.classes]
+
+    if transforms.table and list_shapes(learned) != list_shapes(spec):
+        return InputTransforms()
+    if transforms.skip and describe_skip(learned) != describe_skip(spec):
+        kept = {k: v for k, v in transforms.settings.items() if k not in (CHANGE, LINEAR_PATH)}
+        return InputTransforms(kept, transforms.table)
     return transforms
+
+
+def read_teacher_spec(config: Config) -> InputSpec | None:
+    """Return the spec of the teacher of `task.distill`, if the run has one."""
+    if not config.task.distill.run:
+        return None
+    return read_checkpoint_spec(ckpt.find(Path(config.task.distill.run)))
 
 
 def _read_batches(task: Task, training: Reader | Mixture) -> Iterator[Arrays]:

@@ -27,7 +27,7 @@ def fit_table(spec: InputSpec, arrays: Arrays, data: DataConfig) -> TableEncodin
         if data.robust:
             low, center[column], high = np.quantile(known, (0.25, 0.5, 0.75))
             spread[column] = high - low or known.std()
-        if data.ramps:
+        if data.ramps and data.ramps != "auto":
             for low, high in pairwise(_find_edges(known - center[column], data.ramps).tolist()):
                 ramps.append((column, (low + high) / 2, RAMP_HEIGHT / (high - low)))
     flagged = np.flatnonzero(is_missing.any(axis=0) & bool(data.flag_missing))

@@ -5,17 +5,19 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
+from msgspec import Meta
 
 import mpidl
-from mpidl.errors import CheckpointError, ConfigError, errno_of, os_remedy, strerror
+from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, errno_of, os_remedy, strerror
 from mpidl.extras import load_extra
 from mpidl.files import check_folder, write_atomically
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.models.weights.formats import (
     Format,
     OwnFormat,
@@ -53,6 +55,12 @@ def save_weights(
         ConfigError: The path has another suffix.
         CheckpointError: The file cannot be written.
     """
+    tensors = collect_weights(model)
+    save_tensors(tensors, path, {"format": "mpidl", "model": json.dumps(dict(settings))})
+
+
+def collect_weights(model: Model) -> Tensors:
+    """Return the parameters and the state of a model on the host, by name."""
     flat = model.parameters
     names = [name for name in (*flat.slots, *flat.state_slots) if not flat.is_external(name)]
     tensors = {name: np.asarray(model.ops.to_host(flat.value(name)), order="C") for name in names}
@@ -60,7 +68,7 @@ def save_weights(
         from mpidl.nn.torch.tensors import tensor_to_numpy
 
         tensors |= {name: tensor_to_numpy(value) for name, value in flat.external.values.items()}
-    save_tensors(tensors, path, {"format": "mpidl", "model": json.dumps(dict(settings))})
+    return tensors
 
 
 def save_tensors(tensors: Tensors, path: Path | str, about: Mapping[str, str]) -> None:
@@ -167,6 +175,15 @@ def check_model(path: Path | str) -> str:
     except CheckpointError as error:
         raise error.replace(file=path) from error
     return assumed and f"{path} does not record its architecture; assuming {assumed}"
+
+
+def read_transform_settings(path: Path | str) -> dict[str, int]:
+    """Return the settings of the fitted transforms that exported weights were trained with."""
+    with suppress(*UNDECODABLE, KeyError):
+        described = decode_json(_describe(path)[1]["preprocessing"], dict[str, Any])
+        transforms = decode_tree(described["transforms"], dict[str, Any])
+        return decode_tree(transforms["settings"], dict[str, Annotated[int, Meta(ge=1, le=256)]])
+    return {}
 
 
 def _describe(path: Path | str) -> tuple[Shapes, dict[str, str]]:

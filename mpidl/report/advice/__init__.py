@@ -6,7 +6,6 @@ The rules cover crashes, data leakage, the learning curves and performance.
 
 from __future__ import annotations
 
-import hashlib
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +25,7 @@ from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import spread_ranges
 from mpidl.errors import MpidlError
 from mpidl.fault.flight import SAMPLE
+from mpidl.modeling.history.copies import LEAST, estimate_copies
 from mpidl.report.comparison import list_likely_causes
 from mpidl.report.facts import STEP, Rank, RunFacts
 
@@ -136,49 +136,13 @@ def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[flo
     return shares
 
 
-MAX_BYTES = 16 << 20  # read limit per dataset for the overlap check
-MAX_SAMPLES = 10_000
-LEAST = 5  # minimum number of duplicates to report an overlap
-
-
 def find_overlap(facts: RunFacts, split: str = "test") -> float:
-    """Estimate the fraction of the validation or test samples that are also training samples.
-
-    Compares a subsample of each dataset. Returns 0 if a dataset cannot be read. Also returns 0 if
-    duplicates are about as common within the training data, which happens if features have few
-    distinct values.
-    """
+    """Estimate the fraction of the validation or test samples that are also training samples."""
     train, place = facts.data.get("data.train"), facts.settings.get("data.train")
     test, other = facts.data.get(f"data.{split}"), facts.settings.get(f"data.{split}")
     if train is None or test is None or not (isinstance(place, str) and isinstance(other, str)):
         return 0.0
-    try:
-        trained, evaluated = _digests(train, Path(place)), _digests(test, Path(other))
-    except (MpidlError, OSError):
-        return 0.0
-    seen = set(trained)
-    duplicates = sum(digest in seen for digest in evaluated)
-    if duplicates < LEAST:
-        return 0.0
-    repeated = 1 - len(seen) / len(trained)
-    share = duplicates / len(evaluated)
-    whole = min(1.0, share * train.samples / len(trained))
-    return whole if repeated < 0.5 * share and whole > 0.01 else 0.0
-
-
-def _digests(manifest: Manifest, folder: Path) -> list[bytes]:
-    """Return a hash of each sample's features, for an evenly spaced subsample of a dataset."""
-    names = [name for name, spec in manifest.fields.items() if spec.role == "feature"]
-    size = sum(manifest.fields[name].sample_bytes for name in names)
-    most = min(MAX_SAMPLES, MAX_BYTES // max(size, 1))
-    if not names or most < LEAST or manifest.samples < LEAST:
-        return [b""]
-    pieces = spread_ranges(manifest.samples, most, PIECES)
-    arrays = Reader(folder, verify=False, fields=names).read(pieces)
-    return [
-        hashlib.blake2b(b"".join(value.tobytes() for value in sample)).digest()
-        for sample in zip(*arrays.values(), strict=True)
-    ]
+    return estimate_copies(Path(place), Path(other))
 
 
 def tests_known_samples(facts: RunFacts) -> Advice | None:

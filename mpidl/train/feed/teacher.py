@@ -26,9 +26,11 @@ from mpidl.modeling.inputs import Inputs, Scale
 from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
+from mpidl.nn.layers.skip_path import outer_dtype
 from mpidl.nn.model import ModelBackward
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.distill import DistillConfig, DistilledLoss
+from mpidl.task.transforms import InputTransforms
 
 SETTING = "task.distill"
 
@@ -53,9 +55,7 @@ class Teacher:
         where = str(saved.path)
         self.config = read_stored_config(saved.meta, saved.path)
         spec = ckpt.read_input_spec(saved.meta, where)
-        if spec.fitted.settings != task.spec.fitted.settings:
-            names = ", ".join(spec.fitted.settings | task.spec.fitted.settings)
-            raise _refused(f"only one of the models is trained with {names}", where)
+        _check_transforms(spec.fitted, task.spec.fitted, where)
         _check(spec, task.spec, where)
         teacher_task = self.config.task.create(spec)
         self.ops = model.ops
@@ -64,16 +64,20 @@ class Teacher:
         if self.model.takes_ids != model.takes_ids:
             raise _refused("one model takes integer inputs, the other floats", where)
         self._load(saved)
+        self._whole = teacher_task.with_skip(self.model)
         self._promised, self._origins = saved.meta.privacy, saved.meta.origins
         layout = spec.layout
         self._fields = task.spec.fields if task.spec.apart else {}
         ours, theirs = task.spec.features, spec.features
+        if spec.fitted.table:  # it replaces the normalization, and both models have the same
+            theirs = ours
         groups = [((a,), (b,)) for a, b in zip(ours, theirs, strict=True)]
         self._inputs = [
             _rescaled(given, wanted, layout, self.ops)
             for given, wanted in (groups if self._fields else [(ours, theirs)])
         ]
-        self._outputs = _rescaled(spec.target.fields, task.spec.target.fields, layout, self.ops)
+        self._outputs = _rescaled(_list_outputs(spec), _list_outputs(task.spec), layout, self.ops)
+        self._output_dtype = outer_dtype(task.with_skip(model))
         self._target_shape = spec.target.shape
         self._space = model.ops.workspace()
 
@@ -147,7 +151,11 @@ class Teacher:
             batch = x if isinstance(x, FieldBatch) else FieldBatch.of_rows(x, self._fields)
             fields = enumerate(batch.arrays.items())
             x = cast(Array, FieldBatch({n: self._rescale(index, a) for index, (n, a) in fields}))
-        y = self.model.forward(x)[0]
+        if self._whole is self.model and self._output_dtype == outer_dtype(self.model):
+            y = self.model.forward(x)[0]
+        else:  # with mixed precision, a skip path changes the dtype of inputs and outputs
+            y = self._whole.forward(x.astype(outer_dtype(self._whole), copy=False))[0]
+            y = y.astype(self._output_dtype, copy=False)
         if self._outputs is None:
             return y
         values = y.reshape(len(y), *self._target_shape)
@@ -158,7 +166,7 @@ class Teacher:
     def _rescale(self, index: int, x: Array) -> Array:
         if (scale := self._inputs[index]) is None:
             return x
-        scaled = self._space.get(f"x{index}", x.shape, self.model.parameters.compute_dtype)
+        scaled = self._space.get(f"x{index}", x.shape, outer_dtype(self._whole))
         scale.apply(cast(Any, self.ops.xp).ascontiguousarray(x), scaled)
         return scaled
 
@@ -220,6 +228,22 @@ def open_teacher(
         f"of {saved.path}"
     )
     return teacher
+
+
+def _check_transforms(teacher: InputTransforms, student: InputTransforms, where: str) -> None:
+    """Reject a teacher that cannot take the student's inputs."""
+    if (teacher.table, teacher.fills_forward) != (student.table, student.fills_forward):
+        names = [name for name in teacher.settings | student.settings if name.startswith("data.")]
+        error = _refused(f"the models differ in {', '.join(names)}", where)
+        raise error.replace(remedy='set these to "auto", which follows the teacher')
+
+
+def _list_outputs(spec: InputSpec) -> Sequence[FieldSpec]:
+    """Return the normalization of a model's outputs, which a skip path narrows."""
+    if spec.fitted.skip is None or spec.task != "regression":
+        return spec.target.fields
+    mean, std = _normalization(spec.target.fields, spec.layout)
+    return [FieldSpec("", mean.shape, tuple(mean), tuple(std * spec.fitted.target_spread))]
 
 
 def _check(teacher: InputSpec, student: InputSpec, where: str) -> None:

@@ -212,11 +212,14 @@ class RunResult:
     epsilon: float | None = None
     delta: float | None = None
     test: FinalTest | None = None
-    comparison: InitVar[BaselineComparison | None] = None
+    # It is no field, so that `dataclasses.asdict` gives values that `json` can encode.
+    if TYPE_CHECKING:
+        comparison: BaselineComparison | None = None
+    else:
+        comparison: InitVar[BaselineComparison | None] = None
 
-    def __post_init__(self, comparison: BaselineComparison | None) -> None:
-        # It is no field, so that `dataclasses.asdict` gives values that `json` can encode.
-        object.__setattr__(self, "comparison", comparison)
+        def __post_init__(self, comparison: BaselineComparison | None) -> None:
+            object.__setattr__(self, "comparison", comparison)
 
     def record(self) -> dict[str, Any]:
         """Return the result as plain values, for --json."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import filecmp
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,14 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+import mpidl
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.checkpoint import Meta
 from mpidl.config import Config
+from mpidl.config.changes import SettingChange, list_changes
 from mpidl.config.plan import rounds_micro_batches
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
+from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.build import rebuild_for_data
 from mpidl.modeling.python_state import changed_attributes, modules_of
@@ -48,12 +53,37 @@ def settings_to_store(config: Config) -> dict[str, Any]:
     return tree
 
 
+def _flatten(tree: Mapping[str, Any]) -> dict[str, Any]:
+    return dict(full_names(msgspec.json.decode(msgspec.json.encode(tree))))
+
+
+def describe_changes(meta: Meta, config: Config) -> list[SettingChange]:
+    """Return the changes that the user has made to the settings of a checkpoint."""
+    before, now = map(_flatten, (meta.config, settings_to_store(config)))
+    names = changed_settings(meta.config, config) - {ACCEPT, "train.output"}
+    if meta.release != mpidl.__version__:  # it may have had fewer or other settings
+        names &= before.keys() & now.keys()
+    return [
+        SettingChange(name, meta.step, before.get(name), now.get(name))
+        for name in sorted(names)
+        if "code" not in name.split(".")  # a checksum; changed code has its own messages
+    ]
+
+
+def record_changes(meta: Meta, config: Config) -> list[SettingChange]:
+    """Return the history for config.json of a run that resumes from a checkpoint."""
+    earlier: list[SettingChange] = []
+    with suppress(FileNotFoundError, *UNDECODABLE):
+        tree = decode_json(Path(config.train.output, "config.json").read_bytes(), dict[str, Any])
+        earlier = list_changes(dict(full_names(tree)))
+    # The resume discards all later steps, and with them the changes that applied only to these.
+    kept = [change for change in earlier if change.step < meta.step]
+    return kept + describe_changes(meta, config)
+
+
 def changed_settings(stored: Mapping[str, Any], config: Config) -> set[str]:
     """Return the dotted names of the settings that differ from those in a checkpoint."""
-    trees = (
-        msgspec.json.decode(msgspec.json.encode(t)) for t in (stored, settings_to_store(config))
-    )
-    before, now = (dict(full_names(tree)) for tree in trees)
+    before, now = map(_flatten, (stored, settings_to_store(config)))
     changed = {name for name in before | now if before.get(name) != now.get(name)}
     accepted = {ACCEPT} if config.checkpoint.accept_changes else set()
     return changed - {"model.weights"} | accepted

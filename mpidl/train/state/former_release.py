@@ -16,6 +16,7 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.defaults import read_release
+from mpidl.config.transforms import list_automatic, settle_transforms
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
@@ -58,6 +59,8 @@ def follow_checkpoint(
     if resumes or file is not None:
         config = follow_seeds(follow_micro_batches(config, context, file), context, file)
         config = follow_defaults(config, context, file)
+        if (active := read_resumed_transforms(config, context, file)) is not None:
+            config = settle_transforms(config, active)
     config = _follow_inputs(config, context, resumes=resumes, file=file)
     config = _follow_one_hot(config, context, resumes=resumes, file=file)
     config = _follow_normalization(config, context, resumes=resumes, file=file)
@@ -252,6 +255,22 @@ def kernels_of_run(config: Config, context: Context) -> AbstractContextManager[N
         return next(filter(None, map(read_parameter_names, paths)), [])
 
     return as_stored(context.on_root(read_names, "reading the checkpoints", list[str]), verify=True)
+
+
+def read_resumed_transforms(
+    config: Config, context: Context, file: Path | None
+) -> dict[str, int] | None:
+    """Return the transform settings of the run to resume, if "auto" needs them. Collective."""
+
+    def read() -> dict[str, int] | None:
+        meta, is_new_run = _read_start(config, resumes=True, file=file)
+        if meta is None or is_new_run or not meta.inputs:
+            return None
+        return ckpt.read_input_spec(meta, config.train.output).fitted.settings
+
+    if not list_automatic(config):
+        return None
+    return context.on_root(read, "looking for checkpoints", dict[str, int] | None)
 
 
 def read_other_transforms(

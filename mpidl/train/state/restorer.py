@@ -25,6 +25,7 @@ from mpidl.files.outages import (
 )
 from mpidl.log import logger
 from mpidl.messages import MessageText, SettingName
+from mpidl.modeling.history.splits import LIKE, find_validation_digest, warn_of_new_split
 from mpidl.optim import RunState
 from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
@@ -158,6 +159,8 @@ class Restorer:
         logger.status(f"resuming at step {meta.step} (epoch {meta.epoch + 1}) from {origin}")
         self._log_reordering(meta)
         compare_model_files(self.config, meta, self.context)
+        if file is not None and self.context.is_root:
+            warn_of_new_split(meta, file, self.config.data.held_out.values())
         if meta.sample_hashes:
             from mpidl.train.feed.comparison import compare_with_checkpoint
 
@@ -193,16 +196,7 @@ class Restorer:
             return False
 
         def differs() -> bool:
-            data = meta.config.get("data", {})
-            splits = (split for split in ("validation", "test") if data.get(split))
-            held_out = {repr((data[split], data.get(f"{split}_args"))) for split in splits}
-            # ordered as `DataSets.readers`: training, validation, test
-            digests = [*meta.origins[-1].data.values()] if meta.origins else []
-            is_same_name = data.get("validation") == self.config.data.validation
-            if is_same_name and validation.digest in digests:  # a dataset may serve two splits
-                return False
-            selecting = digests[-len(held_out) :][:1]
-            return bool(selecting) and selecting != [validation.digest]
+            return find_validation_digest(meta) not in ("", validation.digest)
 
         return self.context.on_root(differs, "comparing the validation set", bool)
 
@@ -271,9 +265,8 @@ class Restorer:
             elif is_same_model and refitted.normalized_as(spec) == spec:
                 what = "data.train now has other samples than when this run was started"
                 remedy = (
-                    "keep data.train; to continue with new data, start a run in another "
-                    "train.output "
-                    f'with model.weights = "{self.config.train.output}"'
+                    f"{LIKE}. Then start a run in another train.output with "
+                    f'model.weights = "{self.config.train.output}"'
                 )
             raise CheckpointError(what, file=where, remedy=remedy, agreed=True)
         if not self.config.checkpoint.accept_changes:

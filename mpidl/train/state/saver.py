@@ -64,7 +64,7 @@ from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.optimization.build import Rates
-from mpidl.train.state.changes import settings_to_store
+from mpidl.train.state.changes import describe_changes, record_changes, settings_to_store
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
@@ -277,7 +277,7 @@ class Saver:
         if (external := self.model.parameters.external) is not None:
             self.files.frozen.save_external(external)
 
-    def _begin_run(self, prepare: Callable[[], None]) -> None:
+    def _begin_run(self, prepare: Callable[[], None], resumed: ckpt.Meta | None = None) -> None:
         """Call `prepare` on rank 0, then write config.json and copy the user's code files."""
         config, output = self.config, self.output
         # The snapshots in node memory are keyed by the mtime of config.json, so locate them first.
@@ -290,6 +290,8 @@ class Saver:
             about: dict[str, Any] = {"version": mpidl.__version__, "best": self._parts.task.best}
             if "train" in config.data.custom_splits:  # `mpidl top` cannot open a custom dataset
                 about["samples"] = len(self._parts.data.train)
+            if resumed is not None and (changes := record_changes(resumed, config)):
+                about["changes"] = changes
             text = msgspec.json.encode(config.to_tree() | {WRITER: about})
             write_file(output / "config.json", msgspec.json.format(text, indent=2) + b"\n")
             for code in config.list_code():
@@ -311,9 +313,11 @@ class Saver:
         forget_initial_values(self.model)
         snapshots, origin = self.restorer.load(file)
         at, state = self.restore_snapshots(snapshots, origin)
+        for change in describe_changes(snapshots[0].meta, self.config):
+            logger.status(f"changed at step {at.step}: {change.describe()}")
         if origin is not None:
             self._current = (at.step, at.evaluated)
-            self._begin_run(partial(self._complete_best, at))
+            self._begin_run(partial(self._complete_best, at), snapshots[0].meta)
             self.check_best(at)
         return at, state
 

@@ -31,6 +31,11 @@ def test_fit_on_two_ranks(terminal, fit, launch):
     assert [path.name for path in terminal.folder.glob("runs/mlp-*")] == ["mlp-1"]
 
 
+@checks(PAGE, fit='model="mlp", epochs=5', folds="accuracies = []")
+def test_cross_validation(terminal, fit, folds):
+    terminal.python(fit, folds, "assert len(accuracies) == 3 and min(accuracies) > 0.8")
+
+
 RESULTS = """
 assert len(run.metrics["accuracy"]) == 5 and (run.path / "training.png").is_file()
 assert run.predict_proba(x[:3]).shape == (3, 3) and list(run.classes) == ["fir", "oak", "pine"]

@@ -54,6 +54,37 @@ def test_model(terminal, commands):
     assert accuracy(terminal, "net.csv") > 0.9
 
 
+HAS_LEARNED = """
+assert np.mean(model.forward(x)[0].argmax(axis=1) == x.argmax(axis=1)) > 0.8
+assert len(reader) == 4000 and len(set(job.comm.allgather(model.parameters.values.tobytes()))) == 1
+"""
+
+
+@checks("README.md", program="ShardWriter")
+def test_core(terminal, program):
+    terminal.python(program, HAS_LEARNED, ranks=2)
+
+
+EQUAL_TO_PREDICT = """
+import sys, numpy as np
+expected = np.load("net.npz")["probability"]
+for actual in (probability, torch.jit.load("whole.pt")(x)):
+    np.testing.assert_allclose(actual.detach(), expected, atol=1e-5)
+assert np.mean(pd.read_csv("plants.csv")["species"] == species) > 0.9 and "mpidl" not in sys.modules
+"""
+
+
+@needs_torch
+@checks("docs/how-to/export.md", whole="to_torch", export="mpidl export", plain="safe_open")
+def test_exports_equal_predict_without_mpidl(terminal, whole, export, plain):
+    copy_files(terminal)
+    terminal.run_pooled(find_block("README.md", "train net.toml"))
+    terminal.prepare("predict runs/net plants.csv --out net.npz")
+    terminal.python(whole)
+    assert "normalization" in terminal.run_pooled(export)
+    terminal.python(plain, EQUAL_TO_PREDICT)
+
+
 @checks("README.md", commands="mpidl init")
 def test_data(terminal, commands):
     copy_files(terminal)

@@ -34,7 +34,7 @@ def test_a_reference_without_an_argument_keeps_its_name() -> None:
 
 
 def test_a_note_for_commands_is_suppressed() -> None:
-    assert render_note("note: " + MessageText(Phrase("tensorboard_note", "anything"))) == ""
+    assert render_note("note: " + MessageText(Phrase("regression_note", "anything"))) == ""
 
 
 @pytest.mark.parametrize(("single_rank", "prefix"), [(True, ""), (False, "rank 0, ")])

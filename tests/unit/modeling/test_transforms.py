@@ -9,8 +9,6 @@ import pytest
 import mpidl
 from mpidl.checkpoint import read_checkpoint
 from mpidl.cli.main import main
-from mpidl.data import Reader
-from mpidl.data.schema.missing import replace_missing
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.inference.predict import Predictor
 from mpidl.modeling.baselines.ridge import cross_validate_ridge
@@ -25,62 +23,21 @@ from tests.support.training.outcome import (
     scores,
     shard_arrays,
     train,
-    write_weather,
+)
+from tests.support.training.transformed import (
+    BOTH,
+    KINDS,
+    SPLIT,
+    maps,
+    read,
+    rollout,
+    series,
+    table,
+    write_csv,
 )
 
-SPLIT = "--split 0.75,0.25 --split-names train,validation --out data"
-BOTH = {"predict_change": True, "linear_path": True}
-FNO = {"name": "fno", "width": 4, "modes": 2, "depth": 1}
 LEARNING = {"lr": 0.01, "warmup_steps": 4}
 STILL = {"lr": 1e-12}
-
-
-def write_csv(**columns):
-    pytest.importorskip("pandas").DataFrame(columns).to_csv("a.csv", index=False)
-
-
-def table(rng):
-    mass = np.sort(np.exp(rng.normal(0, 3, 120)))
-    seen = np.where(rng.random(120) < 0.3, np.nan, 1.0)  # its mean equals its known values
-    write_csv(mass=mass, seen=seen, kind=np.where((mass > 0.2) & (mass < 5), "in", "out"))
-    command(f"shard a.csv --label kind --missing mean --read seen=number {SPLIT}")
-    data = {"robust": True, "ramps": 4, "flag_missing": True}
-    return {"data": data, "task": {"linear_path": True}}
-
-
-def series(rng):
-    level, other = rng.normal(1, 1, (2, 120)).cumsum(axis=1)
-    level[[20, 21, 22, 100, 101, 102]] = np.nan
-    write_csv(other=other, level=level, sky=rng.choice(["sun", "rain"], 120))
-    command(f"shard a.csv --label level --frames 6 --ahead 2 --missing mean {SPLIT}")
-    return {"data": {"forward_fill": True}, "task": BOTH}
-
-
-def maps(rng):
-    write_weather("a.nc", rng, steps=40)
-    roles = "--feature t --feature p --label p --label t"
-    command(f"shard a.nc {roles} --frames 2 --ahead 1 --missing mean {SPLIT}")
-    data = {"feature": ["t_past", "p_past"], "label": ["p", "t"], "named_axes": True}
-    return {"data": data | {"forward_fill": True}, "task": BOTH, "model": FNO}
-
-
-def rollout(rng):
-    steps = rng.normal(size=(24, 6, 8, 2)) * [0.1, 3]
-    shard_arrays({"u": (steps.cumsum(axis=1) + rng.normal(9, 5, (24, 1, 8, 2))).astype("f4")}, 16)
-    task = {"name": "rollout", "history": 2, "steps": 3, "dimensions": 1, "predict_change": True}
-    return {"task": task, "model": FNO}
-
-
-KINDS = [table, series, maps, rollout]
-
-
-def read(split, spec=None):
-    """Return a whole split; with a spec, its missing values are imputed."""
-    with Reader(Path("data", split)) as reader:
-        arrays = reader.read([(0, len(reader))])
-    for name, values in (spec.missing if spec else {}).items():
-        replace_missing(arrays[name], values)
-    return arrays
 
 
 def load(result):
@@ -257,7 +214,7 @@ def test_init_writes_the_settings_that_apply(rng, kind):
     for section in ("data", "task"):
         for key, value in expected.get(section, {}).items():
             if key == "ramps" or (value is True and key != "named_axes"):
-                assert written[section][key]
+                assert written[section][key] == "auto"
 
 
 def test_init_does_not_bend_the_inputs_of_a_linear_law(rng):
@@ -279,3 +236,68 @@ def test_repeated_rows_are_not_taken_for_several_series(rng, capsys):
     write_csv(day=np.datetime64("2020-01-01") + rows, level=rng.random(40)[rows])
     assert main(f"shard a.csv --label level --frames 3 --ahead 1 {SPLIT}".split())
     assert "duplicate rows" in capsys.readouterr().err
+
+
+BEST = "run/checkpoints/best.h5"
+AUTO = {"data": {"robust": "auto", "ramps": "auto"}, "task": {"linear_path": "auto"}}
+
+
+def train_automatic(**sections):
+    """Return the transforms of a run with "auto", and its messages."""
+    merged = {name: AUTO.get(name, {}) | sections.get(name, {}) for name in AUTO | sections}
+    result, messages = train(**merged)
+    return load(result).spec.fitted, messages
+
+
+@pytest.mark.parametrize(
+    ("change", "active"),
+    [
+        ({}, {"data.robust", "data.ramps", "task.linear_path"}),
+        ({"data": {"mean": 0.0, "std": 1.0}}, {"data.ramps", "task.linear_path"}),
+        ({"privacy": {"clip": 1, "noise": 1}}, set()),
+    ],
+    ids=["plain", "mean", "privacy"],
+)
+def test_auto_gives_way_with_one_note(rng, change, active):
+    table(rng)
+    fitted, messages = train_automatic(**change)
+    assert fitted.settings.keys() == active
+    assert messages.count('"auto"') == bool(change)
+
+
+@pytest.mark.parametrize("has_transforms", [False, True])
+def test_auto_follows_weights_a_teacher_and_a_resume(rng, has_transforms):
+    sections = table(rng)
+    expected = load(train(**sections if has_transforms else {})[0]).spec.fitted
+    command("export run a.safetensors")
+    for change in (
+        {"model": {"name": "mlp", "hidden": [8], "weights": "a.safetensors"}},
+        {"model": {"name": "mlp", "hidden": [8], "weights": BEST}},
+        {
+            "model": {"name": "mlp", "hidden": [8], "weights": BEST},
+            "privacy": {"clip": 1, "noise": 1},
+        },
+        {"task": {"distill": {"run": "run"}}},
+    ):
+        assert train_automatic(**change, train={"output": "next"})[0] == expected
+    assert load(train(**AUTO, resume=True, train={"epochs": 2})[0]).spec.fitted == expected
+
+
+def test_auto_drops_the_linear_path_of_other_classes(rng):
+    x = rng.normal(size=(90, 3))
+    shard_arrays({"x": x, "y": x.argmax(axis=1)}, 70)
+    before, _ = train_automatic()
+    shard_arrays({"x": x + 1, "y": x[:, :2].argmax(axis=1)}, 70, "--overwrite")
+    model = {"name": "mlp", "hidden": [8], "weights": BEST}
+    after, messages = train_automatic(model=model, train={"output": "next"})
+    assert (after.table, after.skip) == (before.table, None) and "task.linear_path" in messages
+
+
+@pytest.mark.parametrize("linear_path", [False, True])
+def test_a_student_learns_the_whole_teacher(rng, linear_path):
+    x = rng.normal(3, 2, (200, 2))
+    shard_arrays({"x": x, "y": 40 * x[:, 0] + rng.normal(size=200)}, 160)
+    train(task={"linear_path": True})  # its network stays near 0
+    task = {"linear_path": linear_path, "distill": {"run": "run", "weight": 1.0}}
+    result, _ = train(task=task, optim={"lr": 0.02}, train={"output": "student", "epochs": 6})
+    assert result.quality.metrics["r2"] > 0.98

@@ -88,7 +88,7 @@ def test_tensorboard_events_need_no_pytorch(tmp_path: Path) -> None:
     assert list((tmp_path / "run" / "tensorboard").iterdir())
 
 
-def test_without_tensorboard_there_is_a_note(
+def test_without_tensorboard_there_is_no_note(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "tensorboardX", None)
@@ -97,8 +97,7 @@ def test_without_tensorboard_there_is_a_note(
         log = MetricsLog(tmp_path)
     log.add("step", 1, {"loss": 1.0})
     log.close()
-    (note,) = notes
-    assert "metrics.jsonl" in note and "pip install" in note
+    assert not notes
     assert len(read_metrics(tmp_path / "metrics.jsonl")) == 1
 
 

@@ -1,0 +1,177 @@
+"""Joins a run's PyTorch module, its preprocessing and its postprocessing into one module.
+
+The converters of the ONNX export describe these steps, and `TorchGraph` records them with
+`torch.fx`. The result therefore has no code of mpidl.
+"""
+
+from __future__ import annotations
+
+import keyword
+import math
+import re
+from collections.abc import Callable, Sequence
+from functools import partial, reduce
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import DTypeLike, NDArray
+from torch.fx import Graph, GraphModule, Proxy
+from torch.fx.proxy import GraphAppendingTracer
+
+from mpidl.inference.export.graph import OperatorGraph, Value
+from mpidl.inference.export.tasks import convert_inputs, convert_predictions
+from mpidl.inference.export.transforms import convert_skip
+from mpidl.models.weights.module import find_module_source, refresh_module
+from mpidl.nn import Model
+from mpidl.nn.layer import Shape
+from mpidl.nn.specs import has_channels_second
+from mpidl.nn.torch.tensors import Arguments
+from mpidl.task import Task
+
+NETWORK = "network"
+_OPERATORS: dict[str, Callable[..., Proxy]] = {
+    "Add": torch.add,
+    "ArgMax": lambda x, axis, keepdims: x.argmax(axis, bool(keepdims)),
+    "Atan": torch.atan,
+    "Concat": lambda *parts, axis: torch.cat(parts, axis),
+    "Div": torch.div,
+    "Equal": torch.eq,
+    "Flatten": lambda x, axis: x.unsqueeze(-1).flatten(axis),
+    "Gather": lambda x, indices, axis: x.index_select(axis, indices),
+    "Greater": torch.gt,
+    "IsNaN": torch.isnan,
+    "MatMul": lambda x, weights: (x.type_as(weights) @ weights).type_as(x),
+    "Max": torch.maximum,
+    "Min": torch.minimum,
+    "Mul": torch.mul,
+    "Sigmoid": torch.sigmoid,
+    "Sin": torch.sin,
+    "Softmax": lambda x, axis: x.softmax(axis),
+    "Sub": torch.sub,
+    "Sum": lambda *terms: reduce(torch.add, terms),
+    "Transpose": lambda x, perm: x.permute([int(axis) for axis in perm]),
+    "Where": torch.where,
+}
+
+
+class TorchGraph(OperatorGraph):
+    """Records operators around a module."""
+
+    def __init__(self, network: torch.nn.Module) -> None:
+        self._graph = Graph()
+        self._tracer = GraphAppendingTracer(self._graph)
+        self._root = torch.nn.ModuleDict({NETWORK: network})
+        self._tensors: dict[str, Proxy] = {}
+        self._constants: dict[str, NDArray[Any]] = {}
+        self._arguments = {"self", "torch"}
+        weights = [weight for weight in network.parameters() if weight.is_floating_point()]
+        self._device = weights[0].device if weights else torch.device("cpu")
+        self._dtype = weights[0].dtype if weights else torch.float32
+
+    def _record(self, tensor: Proxy) -> str:
+        name = f"tensor_{len(self._tensors)}"
+        self._tensors[name] = tensor
+        return name
+
+    def input(self, name: str, shape: Shape, dtype: DTypeLike) -> Value:
+        argument = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)
+        while keyword.iskeyword(argument) or argument in self._arguments:
+            argument += "_"
+        self._arguments.add(argument)
+        first_operator = next((n for n in self._graph.nodes if n.op != "placeholder"), None)
+        x = self._tracer.create_proxy("placeholder", argument, (), {})
+        if first_operator is not None:  # `torch.fx` expects all arguments at the start
+            first_operator.prepend(x.node)
+        if np.dtype(dtype).kind == "f":
+            # Raise an error for another shape, which a later reshape might silently accept.
+            x = x.expand(-1, *shape).reshape_as(x)
+        return Value(self._record(x), shape)
+
+    def constant(self, array: NDArray[Any]) -> str:
+        name = f"constant_{len(self._constants)}"
+        self._constants[name] = array
+        return name
+
+    def _look_up(self, name: str, operator: str) -> Proxy:
+        if name in self._tensors:
+            return self._tensors[name]
+        values = torch.tensor(self._constants[name], device=self._device)
+        # A linear path keeps float64: collinear inputs have large weights that cancel.
+        if values.is_floating_point() and operator != "MatMul":
+            values = values.float()
+        self._root.register_buffer(name, values)
+        return self._tracer.create_proxy("get_attr", name, (), {})
+
+    def node(self, operator: str, inputs: Sequence[str], **attributes: Any) -> str:
+        operands = [self._look_up(name, operator) for name in inputs]
+        return self._record(_OPERATORS[operator](*operands, **attributes))
+
+    def reshape(self, name: str, *shape: int) -> str:
+        return self._record(self._tensors[name].reshape(shape))
+
+    def cast(self, name: str, dtype: DTypeLike) -> str:
+        return self._record(self._tensors[name].to(getattr(torch, np.dtype(dtype).name)))
+
+    def call_network(self, model: Model, x: Value) -> Value:
+        """Call the module as mpidl does. Its inputs and the result have their channels last."""
+        arguments: Arguments = find_module_source(model).arguments
+
+        def call(*inputs: Proxy | dict[str, Proxy], **named: Proxy) -> Proxy:
+            return self._tracer.create_proxy("call_module", NETWORK, inputs, named)
+
+        if x.fields:
+            pairs = zip(arguments.fields.items(), x.fields, strict=True)
+            inputs = {
+                field: self._to_argument(Value(name, shape), arguments.dtypes.get(field, "float"))
+                for (field, shape), name in pairs
+            }
+        elif model.takes_ids:
+            inputs = self._tensors[x.name]
+        else:
+            inputs = self._to_argument(x, "float")
+        y = Arguments.call(arguments, call, inputs).float()
+        if has_channels_second(len(model.output_shape)):
+            y = y.movedim(1, -1)
+        elif math.prod(model.output_shape) == 1:  # the module may omit that axis
+            y = y.reshape(-1, *model.output_shape)
+        return Value(self._record(y), model.output_shape)
+
+    def _to_argument(self, x: Value, dtype: str) -> Proxy:
+        tensor = self._tensors[x.name].to(
+            self._dtype if dtype == "float" else getattr(torch, dtype)
+        )
+        if has_channels_second(len(x.shape)):
+            return tensor.movedim(-1, 1).contiguous()
+        return tensor
+
+    def finish(self, output: Value) -> torch.nn.Module:
+        """Return the module that computes `output`, in evaluation mode."""
+        self._graph.output(self._tensors[output.name].node)
+        module = GraphModule(self._root, self._graph, "WholeModel")
+        module.graph.eliminate_dead_code()
+        module.recompile()
+        return module.eval()
+
+
+def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
+    """Return a module from raw inputs to values or probabilities. It shares `model`'s module.
+
+    Raises:
+        ConfigError: The task has no converters, or works in tiles.
+    """
+    graph = TorchGraph(refresh_module(model))
+    dtypes = {
+        field.name: "int64" if model.takes_ids or field.is_integer else "float32"
+        for field in task.spec.features
+    }
+    x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
+    if skip := task.spec.fitted.skip:
+        outputs = convert_skip(graph, x, skip, partial(graph.call_network, model))
+    else:
+        outputs = graph.call_network(model, x)
+    predictions = convert_predictions(graph, task, outputs)
+    for name in ("value", "probability"):
+        if name in predictions:
+            return graph.finish(predictions[name][0])
+    return graph.finish(outputs)

@@ -1,0 +1,120 @@
+"""Finds input columns whose values lie far outside those of the training data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.comm.context import Context
+from mpidl.data.schema.field import Arrays
+from mpidl.data.storage.mixture import Mixture
+from mpidl.data.storage.reader import Reader
+from mpidl.log import logger
+from mpidl.modeling.baselines.fitting import read_training_sample
+from mpidl.task import FieldSpec, Task
+
+MAX_COLUMNS = 4096
+MAX_NAMED = 5  # columns in the warning
+TAIL_FACTOR = 3  # new data often exceed the long side of a skewed column several times
+MISSED_ROWS = 10  # a sample of the training rows may have missed values that are this rare
+
+
+class ColumnRanges(msgspec.Struct, frozen=True):
+    """The values of a table's training data.
+
+    Attributes:
+        fields: The minimum, median and maximum of each column, by field.
+        tolerated: The fraction of distant rows that the training data may have too.
+    """
+
+    fields: dict[str, list[tuple[float, float, float]]]
+    tolerated: float = 0.0
+
+
+NO_RANGES = ColumnRanges({})
+
+
+def _count_columns(field: FieldSpec) -> int:
+    """Return the columns of a table or of its windows; 0 for other fields."""
+    count = field.shape[-1] if field.shape else 1
+    is_table = len(field.shape) <= 1 or len(field.columns) == count
+    return count if is_table and count <= MAX_COLUMNS and not field.is_integer else 0
+
+
+def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | None:
+    """Return the ranges in a bounded sample; None if no input is a table. Not collective."""
+    stored = training.manifest.fields
+    fields = [f for f in task.spec.features if _count_columns(f) and not stored[f.name].classes]
+    if not fields:
+        return None
+    batches = list(read_training_sample(task, training, [field.name for field in fields]))
+    ranges = {}
+    for field in fields:
+        values = np.concatenate([batch[field.name] for batch in batches], dtype=np.float64)
+        quantiles = np.quantile(values.reshape(-1, _count_columns(field)), [0, 0.5, 1], axis=0)
+        ranges[field.name] = list(map(tuple, quantiles.T.tolist()))
+    if len(values) < len(training):
+        return ColumnRanges(ranges, MISSED_ROWS / len(values))
+    return ColumnRanges(ranges)
+
+
+def _find_limits(columns: list[tuple[float, float, float]]) -> NDArray[np.float64]:
+    """Return (2, columns) limits: a column from 0 to 10 with the median 5 has -10 and 20."""
+    low, median, high = np.array(columns).reshape(-1, 3).T
+    span = np.where(high > low, high - low, np.inf)  # a constant has no scale
+    skew = TAIL_FACTOR * (high + low - 2 * median)
+    return np.array([low - span + np.minimum(skew, 0), high + span + np.maximum(skew, 0)])
+
+
+class RangeWatch:
+    """Counts the rows of one rank in which a column is far outside its training range."""
+
+    def __init__(self, task: Task, ranges: ColumnRanges) -> None:
+        self._ranges = ranges
+        self._fields = [
+            field
+            for field in task.spec.features
+            if 0 < _count_columns(field) == len(ranges.fields.get(field.name, ()))
+        ]
+        self._limits = [_find_limits(ranges.fields[field.name]) for field in self._fields]
+        # The number of rows, and then of distant rows for each column
+        self._counts = np.zeros(1 + sum(map(_count_columns, self._fields)))
+
+    def add(self, arrays: Arrays) -> None:
+        """Count a batch."""
+        counts = []
+        for field, (lowest, highest) in zip(self._fields, self._limits, strict=True):
+            values = arrays[field.name].reshape(len(arrays[field.name]), -1, len(lowest))
+            counts.append(((values < lowest) | (values > highest)).any(axis=1).sum(axis=0))
+        if counts:
+            self._counts += np.concatenate([[len(values)], *counts])
+
+    def warn(self, context: Context) -> bool:
+        """Log one warning for the rows of all ranks, and return if there is one. Collective."""
+        totals = self._counts.copy()
+        if context.size > 1:
+            context.comm.Allreduce(self._counts, totals)
+        shares = totals[1:] / max(totals[0], 1)
+        pairs = sorted(zip(shares, self._describe_columns(), strict=True), reverse=True)
+        parts = [
+            f"{column} in {100 * share:.3g} % of the rows"
+            for share, column in pairs
+            if share > self._ranges.tolerated
+        ]
+        if len(parts) > MAX_NAMED:
+            parts[MAX_NAMED:] = [f"{len(parts) - MAX_NAMED:,} more columns"]
+        if parts and context.is_root:
+            logger.warning(
+                f"inputs are far outside their training range: {'; '.join(parts)}\n"
+                "  what to do: check their units; the predictions for these rows are unreliable"
+            )
+        return bool(parts)
+
+    def _describe_columns(self) -> Iterator[str]:
+        for field in self._fields:
+            for index, (low, _, high) in enumerate(self._ranges.fields[field.name]):
+                name = field.columns[index] if field.columns else f"{field.name}[{index}]"
+                yield f"{name!r} (trained on {low:.4g} to {high:.4g})"

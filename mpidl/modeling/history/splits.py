@@ -1,0 +1,103 @@
+"""Finds held-out data that were split anew after a model was trained."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from mpidl.checkpoint import Meta, read_input_spec
+from mpidl.checkpoint.settings import stored_settings
+from mpidl.data.admission import manifest_digest
+from mpidl.data.schema.manifest import NAME, load_manifest
+from mpidl.data.storage.described.origins_file import load_origins
+from mpidl.errors import MpidlError
+from mpidl.log import logger
+from mpidl.modeling.history.copies import estimate_copies
+from mpidl.storage import is_sealed
+
+LIKE = "keep the original split, and shard only the new rows: mpidl shard NEW --like TRAINING_SET"
+
+
+def find_validation_digest(meta: Meta) -> str:
+    """Return the digest of the dataset that has selected a run's best model, or ""."""
+    data = meta.config.get("data", {})
+    splits = (split for split in ("validation", "test") if data.get(split))
+    held_out = {repr((data[split], data.get(f"{split}_args"))) for split in splits}
+    if not (held_out and meta.origins):
+        return ""
+    digests = [*meta.origins[-1].data.values()]  # as `DataSets.readers`: training, then held out
+    return next(iter(digests[-len(held_out) :]), "")
+
+
+def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> None:
+    """Warn if a checkpoint may have been trained on samples of these datasets. On one rank."""
+    known = {digest for origin in meta.origins for digest in origin.data.values()}
+    for folder in map(Path, held_out):
+        with suppress(MpidlError, OSError):
+            if not (known and (folder / NAME).is_file()) or manifest_digest(folder) in known:
+                continue
+            if finding := _compare_with_training(meta, checkpoint, folder, known):
+                logger.warning(f"{finding}, so its scores may be too good\n  what to do: {LIKE}")
+                return
+
+
+def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: set[str]) -> str:
+    """Describe the evidence that a dataset which the run never had overlaps its training set."""
+    data = stored_settings(meta, checkpoint).get("data", {})
+    places = data.get("train", [])
+    former = [Path(data[split]).resolve() for split in ("validation", "test") if data.get(split)]
+    split_anew = (
+        f"{folder} was split anew after {checkpoint} was written, and may hold samples that the "
+        "model was trained on"
+    )
+    for training in map(Path, [places] if isinstance(places, str) else places):
+        # Decrypting a dataset that the user has not named would make the results encrypted.
+        if is_sealed(training / NAME) and not is_sealed(folder / NAME):
+            continue
+        if manifest_digest(training) not in known:  # the samples of then are gone
+            is_replaced = folder.resolve() in former or _is_split_of(folder, training)
+            if is_replaced and not _has_same_statistics(meta, checkpoint, training):
+                return split_anew
+        elif share := estimate_copies(training, folder):
+            return (
+                f"{checkpoint} was trained on about {100 * share:.0f} % of the samples of {folder}"
+            )
+        elif _is_split_of(folder, training) and _has_other_training_part(folder, training):
+            return split_anew
+    return ""
+
+
+def _is_split_of(folder: Path, training: Path) -> bool:
+    """Return whether `--split` has made a dataset from a file that `training` comes from too."""
+    sibling = folder.resolve().with_name(training.name)
+    if not (sibling / NAME).is_file():
+        return False
+    return bool(_list_sources(folder) & _list_sources(sibling) & _list_sources(training))
+
+
+def _list_sources(folder: Path) -> set[str]:
+    manifest = load_manifest(folder)
+    origins = load_origins(folder, manifest) if manifest.origins else None
+    return set(origins.blocks.paths) - {""} if origins else set()
+
+
+def _has_other_training_part(folder: Path, training: Path) -> bool:
+    sibling = folder.resolve().with_name(training.name)
+    return _list_means(sibling) != _list_means(training)
+
+
+def _list_means(folder: Path) -> set[tuple[float, ...]]:
+    """Return the means of the fields and of their channels, which identify a set of samples."""
+    means = set()
+    for field in load_manifest(folder).fields.values():
+        if field.statistics is not None:
+            means |= {(field.statistics.mean,), field.statistics.channel_means}
+    return means
+
+
+def _has_same_statistics(meta: Meta, checkpoint: Path, training: Path) -> bool:
+    """Return whether the training samples have only been sharded again."""
+    features = read_input_spec(meta, str(checkpoint)).features if meta.inputs else ()
+    means = _list_means(training) - {(0.0,)}
+    return any((field.center or field.mean) in means for field in features)

@@ -1,0 +1,36 @@
+"""Connects a run with its past and its later use; see `mpidl.modeling.history`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from mpidl.checkpoint import SUFFIX
+from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.config import Config
+from mpidl.errors import MpidlError
+from mpidl.modeling.history.ranges import measure_ranges
+from mpidl.report.stored import RANGES
+from mpidl.task.spec import CUSTOM
+from mpidl.train.assemble import Parts
+
+
+def check_split_of_weights(config: Config) -> None:
+    """Warn if `model.weights` may have been trained on the held-out samples. On one rank."""
+    path = Path(config.model.weights or "")
+    if path.suffix == SUFFIX:
+        from mpidl.modeling.history.splits import warn_of_new_split
+
+        with open_checkpoint(path) as file:
+            meta = read_meta(file, path)
+        warn_of_new_split(meta, path, config.data.held_out.values())
+
+
+def store_ranges(parts: Parts) -> None:
+    """Store the ranges of a table's columns for `predict`. On one rank; a failure is ignored."""
+    config = parts.plan.config
+    if config.privacy.is_on or config.data.custom_splits or parts.task.spec.task == CUSTOM:
+        return
+    if not parts.model.takes_ids:
+        with suppress(MpidlError, OSError):
+            RANGES.write(Path(config.train.output), measure_ranges(parts.task, parts.data.train))
