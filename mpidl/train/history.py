@@ -8,7 +8,7 @@ from pathlib import Path
 from mpidl.checkpoint import SUFFIX
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.config import Config
-from mpidl.errors import MpidlError
+from mpidl.data.admission import readers_of
 from mpidl.modeling.history.ranges import measure_ranges
 from mpidl.report.stored import RANGES
 from mpidl.task.spec import CUSTOM
@@ -31,6 +31,10 @@ def store_ranges(parts: Parts) -> None:
     config = parts.plan.config
     if config.privacy.is_on or config.data.custom_splits or parts.task.spec.task == CUSTOM:
         return
+    # Reading a few rows of a large dataset of 0.5.0 would hash each of their shards.
+    readers = readers_of(parts.data.train)
+    if any(reader.verifies_on_read and not reader.manifest.shards[0].index for reader in readers):
+        return
     if not parts.model.takes_ids:
-        with suppress(MpidlError, OSError):
+        with suppress(Exception):  # the run has finished, and `predict` works without ranges
             RANGES.write(Path(config.train.output), measure_ranges(parts.task, parts.data.train))

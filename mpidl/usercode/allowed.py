@@ -148,7 +148,8 @@ def find_code(name: str, sha256: str, setting: str) -> Code:
         if trained := _find_trained(name, sha256, guard):
             return trained
         remedy = f"put it there again, or name it: {CODE.name}=FILE; {COPY}"
-        if copies := [folder for folder in _copy_folders if folder.is_dir()]:
+        copies = list(_copy_folders)
+        if copies and copies[-1].is_dir():
             remedy = (
                 f"review the run's copy of the code in {copies[-1]}, and if you trust it, allow "
                 f"it: {CODE.name}={shlex.quote(str(copies[-1]))}"

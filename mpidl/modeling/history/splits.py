@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,11 +23,20 @@ def find_validation_digest(meta: Meta) -> str:
     """Return the digest of the dataset that has selected a run's best model, or ""."""
     data = meta.config.get("data", {})
     splits = (split for split in ("validation", "test") if data.get(split))
-    held_out = {repr((data[split], data.get(f"{split}_args"))) for split in splits}
+    held_out = [repr((data[split], data.get(f"{split}_args"))) for split in splits]
     if not (held_out and meta.origins):
         return ""
     digests = [*meta.origins[-1].data.values()]  # as `DataSets.readers`: training, then held out
-    return next(iter(digests[-len(held_out) :]), "")
+    training = [repr((place, data.get("train_args"))) for place in _list_training(data)]
+    distinct = [*dict.fromkeys(training + held_out)]  # a dataset may serve two splits
+    if len(distinct) == len(digests):
+        return digests[distinct.index(held_out[0])]
+    return next(iter(digests[-len(set(held_out)) :]), "")
+
+
+def _list_training(data: Mapping[str, str | list[str]]) -> list[str]:
+    places = data.get("train", [])
+    return list(places) if isinstance(places, list | tuple) else [str(places)]
 
 
 def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> None:
@@ -45,13 +54,14 @@ def warn_of_new_split(meta: Meta, checkpoint: Path, held_out: Iterable[str]) -> 
 def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: set[str]) -> str:
     """Describe the evidence that a dataset which the run never had overlaps its training set."""
     data = stored_settings(meta, checkpoint).get("data", {})
-    places = data.get("train", [])
-    former = [Path(data[split]).resolve() for split in ("validation", "test") if data.get(split)]
+    former = [
+        Path(str(data[split])).resolve() for split in ("validation", "test") if data.get(split)
+    ]
     split_anew = (
         f"{folder} was split anew after {checkpoint} was written, and may hold samples that the "
         "model was trained on"
     )
-    for training in map(Path, [places] if isinstance(places, str) else places):
+    for training in map(Path, _list_training(data)):
         # Decrypting a dataset that the user has not named would make the results encrypted.
         if is_sealed(training / NAME) and not is_sealed(folder / NAME):
             continue

@@ -193,7 +193,7 @@ ENTRY_POINTS = {
 }
 TORCH_ENTRY_POINTS = {
     "torch.State torch.Shards torch.save_model torch.elastic": Use(_torch_loop),
-    "Run.module": Use(_fit_module),
+    "Run.module Run.to_torch": Use(_fit_module),
     "step": Use(_custom_job),
 }
 # These work in memory, or with files of settings and metrics

@@ -51,9 +51,10 @@ def test_a_setting_is_found_in_few_files(folder: Path) -> None:
     run.write_text(f'[data]\n{data}[model]\nname = "mlp"\nhidden = [8]\n[train]\n{train}')
     rules = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
     layers = rules["contracts"][0]["layers"]
+    tiers = {name: tier for tier, names in enumerate(layers) for name in names.split(" : ")}
     followed = follow(["train", str(run), "--overwrite"])
     assert followed
     for setting, visited in followed.items():
-        heights = [layers.index(Path(path).parts[0].removesuffix(".py")) for path in visited]
+        heights = [tiers[Path(path).parts[0].removesuffix(".py")] for path in visited]
         climbs = sum(after < before for before, after in pairwise(heights))
         assert 0 < len(set(visited)) <= FILES and climbs <= CLIMBS, (setting, visited)

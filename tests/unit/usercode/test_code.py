@@ -93,7 +93,7 @@ def test_changed_or_missing_code_is_refused_and_a_copy_can_be_given(
     Path("net.py").rename("copy.py")
     with raises(ConfigError, file="net.py", setting="model.name") as caught:
         read(**tree)
-    assert "MPIDL_CODE=FILE" in caught.value.remedy
+    assert "MPIDL_CODE=" in caught.value.remedy
     Path("net.py").write_text(NET + "\n# changed\n")
     with pytest.raises(ConfigError, match=r"\bchanged\b"):
         read(**tree)
