@@ -38,6 +38,10 @@ _WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
 _ROUTE: ContextVar[Callable[[str, str], object] | None] = ContextVar("route", default=None)
 
 
+class WarningText(str):
+    """A warning in a list of notes; `logger.info` and `logger.notice` log it as a warning."""
+
+
 class _Handler(logging.NullHandler):
     """Prints log records, or passes them to the function set by `route_messages`.
 
@@ -85,10 +89,13 @@ class _Logger:
         self.log(logging.INFO, text, "")
 
     def info(self, text: str) -> None:
-        self.log(logging.INFO, text, "note")
+        self.log(logging.INFO, text, "warning" if isinstance(text, WarningText) else "note")
 
     def notice(self, text: str, label: str = "note") -> None:
-        self.log(NOTICE, text, label)
+        if isinstance(text, WarningText):
+            self.warning(text)
+        else:
+            self.log(NOTICE, text, label)
 
     def warning(self, text: str, *, framed: bool = False) -> None:
         self.log(logging.WARNING, text, "warning", framed=framed)

@@ -32,6 +32,7 @@ from mpidl.inference.inputs.samples import (
 from mpidl.inference.jobs.arrays import batch_size
 from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.grids import OutputGrids
 from mpidl.modeling.history.ranges import NO_RANGES, RangeWatch
 from mpidl.report.stored import RANGES
 from mpidl.task import FieldSpec, InputSpec
@@ -76,11 +77,12 @@ class Trained:
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
         """Return all predictions of the task by name, as arrays (n, ...)."""
         with closing(self._open(Pair(x, None), scored=False)) as samples:
+            grids = OutputGrids(self.predictor.task, samples.grids)
             watch = RangeWatch(self.predictor.task, self._ranges or NO_RANGES)
             pieces = []
             for passed in self._pass(samples):
                 watch.add(passed.arrays)
-                pieces.append(passed.predictions)
+                pieces.append(grids.restore(passed.predictions))
         if watch.warn(self._context):
             self._ranges = None
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}

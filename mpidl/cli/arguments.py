@@ -238,6 +238,8 @@ class ReadingOptions(OptionGroup, frozen=True):
         channels_first: Images are (channels, height, width): transpose them to (height, width,
             channels).
         channels_last: Images are (height, width, channels), even if their shape suggests otherwise.
+        by_position: Take arrays and paired files as they are stored and given. By default, they
+            are compared by their coordinates and names, and aligned if only their order differs.
         formats: The format-specific options that were given.
     """
 
@@ -256,6 +258,7 @@ class ReadingOptions(OptionGroup, frozen=True):
     missing_value: MissingValues = ()
     channels_first: bool = False
     channels_last: bool = False
+    by_position: bool = False
     formats: dict[str, Any] = {}  # noqa: RUF012 (msgspec copies it)
 
     @classmethod
@@ -283,6 +286,7 @@ class ReadingOptions(OptionGroup, frozen=True):
             "real_labels": self.real_labels,
             "format": self.format,
             "channels": channels,
+            "by_position": self.by_position,
             "plan": plan if plan != OPEN else None,
         }
         return {name: value for name, value in given.items() if value} | self.formats

@@ -18,6 +18,7 @@ from mpidl.cluster.schedulers.base import Partition, clock
 from mpidl.config import Config
 from mpidl.config.plan import RunPlan
 from mpidl.data import LaneSampler
+from mpidl.data.aligned import align_manifest
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.staging.store import describe_original, parse_small
@@ -150,6 +151,9 @@ def _check_from_manifests(
             f"the model is not checked: its sizes follow from reading all of {data.folders[0]}"
         )
     elif builds:
+        if not data.by_position:
+            grids = manifests[data.folders[0]].grids or None
+            manifests = {place: align_manifest(each, grids) for place, each in manifests.items()}
         task = choose_task(pool(data.folders, [manifests[place] for place in data.folders]), config)
         model = build_for_data(config.model, task, NumpyOps(), precision)
         check_standard(config, model)

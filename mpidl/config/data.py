@@ -72,6 +72,11 @@ class DataConfig(Section, frozen=True):
         flag_missing: Add a missing-value indicator for each column of a table that has gaps.
         forward_fill: A missing value in a window takes the last known value instead of the mean.
             A gap at the start of a window takes the window's first known value.
+        exact_levels: With `named_axes`, normalize each level by the dataset's statistics of all
+            its values, instead of an estimate from a few samples.
+        by_position: Take all datasets as they are stored. By default, their coordinates are
+            compared with `model.weights` and the first training dataset, and aligned if only
+            their order differs.
         share_scales: Normalize a forecast's target like its past values in the inputs.
         named_axes: Arrange all fields by the names of their axes: channels and levels become the
             model's channels, each with its own statistics, and a field without them gets one
@@ -180,6 +185,8 @@ class DataConfig(Section, frozen=True):
     ramps: Annotated[int, Meta(ge=0, le=256)] | Literal["auto"] | None = None
     flag_missing: bool | Literal["auto"] | None = None
     forward_fill: bool | Literal["auto"] | None = None
+    exact_levels: bool | None = None
+    by_position: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

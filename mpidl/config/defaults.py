@@ -147,6 +147,14 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             unset=UnsetInterval.MINUTES,
             has_note=False,
         ),
+        Default(
+            "data.exact_levels",
+            True,
+            "on fields with levels and named axes",
+            "normalizes each level by the statistics of all its training values",
+            lambda config: _has_stored_data(config) and config.data.named_axes is not False,
+            depends_on_data=True,
+        ),
     ),
 }
 NEWEST = [*DEFAULTS][-1]

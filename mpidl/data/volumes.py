@@ -170,6 +170,8 @@ class VolumeReader(Reader):
         for name, tally in tallies.items():
             if tally.moments is not None and len(stored[name].shape) - 1 in stored[name].axes:
                 tally.moments = Moments.empty(1)  # a last axis that varies has no channels
+            if not set(tally.level_axes).isdisjoint(stored[name].axes):
+                tally.levels = None
         rank, size = context.rank, context.size
         if not context.is_connected:  # on a login node, which stands for all ranks
             rank, size = 0, 1

@@ -26,6 +26,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 5): 6,
     ("checkpoint", 6): 7,
     ("checkpoint", 7): 8,
+    ("checkpoint", 8): 9,
 }
 
 

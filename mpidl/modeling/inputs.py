@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -15,13 +15,14 @@ from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
 from mpidl.data.schema.axes import FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, Statistics, is_cut
+from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
-from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import logger
-from mpidl.modeling.fields.arrangement import Arrangement, arrange_fields, takes_maps
+from mpidl.modeling.fields.arrangement import Arrangement, arrange_fields, as_stack, takes_maps
 from mpidl.modeling.fields.given_scales import KEYS, read_given, scale_targets
 from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.arguments import FieldArguments
@@ -71,6 +72,7 @@ def choose_task(
     *,
     levels: Mapping[str, Statistics] | None = None,
     volumes: bool = False,
+    stacks: Collection[str] = (),
 ) -> Task:
     """Determine the task of a run: its features, labels, layout and normalization.
 
@@ -81,6 +83,7 @@ def choose_task(
         reader: The training data, whose coordinates name the levels of the targets.
         levels: See `Arrangement`. Without them, such levels share their statistics.
         volumes: See `arrange_fields`.
+        stacks: The fields whose channels are the first spatial axis of a volume.
 
     Raises:
         DataError: The dataset lacks a field that the run needs.
@@ -90,7 +93,9 @@ def choose_task(
     where = ", ".join(data.folders)
     stored = choose_model_fields(manifest, config)
     refuse_gaps(manifest, [*stored[0], *stored[1]], where)
-    arrangement = Arrangement(arrange_fields(config, *stored, volumes=volumes), levels or {})
+    axes = arrange_fields(config, *stored, volumes=volumes)
+    axes |= {name: as_stack(manifest.fields[name], axes.get(name)) for name in stacks}
+    arrangement = Arrangement(axes, {n: s for n, s in (levels or {}).items() if n not in stacks})
     features, labels = map(arrangement.view, stored)
     if config.augment.entries:
         _note_misplaced(features)
@@ -104,7 +109,9 @@ def choose_task(
     described = stored[0] if name == "rollout" else features  # a rollout arranges its own frames
     target = TASKS[name].describe_targets(options, TaskData(described, labels, layout, where))
     is_apart = getattr(config.model.chosen, "arguments", None) is not None
-    spec = InputSpec(name, specs, target, layout, is_apart, manifest.plan)
+    spec = InputSpec(name, specs, target, layout, is_apart, manifest.plan).with_grids(
+        manifest.grids
+    )
     if data.tile:
         spec = replace(spec, tiles=Tiles(data.tile, data.tile_margin))
     spec = arrangement.apply(spec, manifest.fields)
@@ -164,9 +171,11 @@ def _name_targets(spec: InputSpec, manifest: Manifest, reader: Reader | None) ->
     if is_single or spec.task not in ("regression", "segmentation", "rollout"):
         return spec
     has_levels = any("channel" in (manifest.fields[f.name].axis_names or ()) for f in targets)
-    origins = find_origins(reader) if has_levels and reader is not None else None
+    grids = NO_GRIDS
+    if has_levels and reader is not None:
+        grids = find_grids(Path(reader.place), reader.manifest)
     named = tuple(
-        with_level_names(field, manifest.fields[field.name], manifest.plan, origins)
+        with_level_names(field, manifest.fields[field.name], manifest.plan, grids.fields)
         for field in targets
     )
     if spec.task == "rollout":
@@ -239,6 +248,14 @@ def read_checkpoint_spec(path: Path) -> InputSpec | None:
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
     return read_input_spec(meta, str(path)) if meta.inputs else None
+
+
+def read_learned_grids(config: Config) -> StoredGrids | None:
+    """Return the grids of the checkpoint `model.weights`, if it has any."""
+    if not Path(config.model.weights or "").is_file():  # a resumed run may not need it any more
+        return None
+    learned = read_learned_spec(config)
+    return learned.grids or None if learned else None
 
 
 def _as_learned(spec: InputSpec, config: Config) -> InputSpec:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -18,7 +18,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
-from mpidl.log import logger, route_messages
+from mpidl.log import WarningText, logger, route_messages
 from mpidl.modeling.fields.arrangement import arrange_fields, find_volumes, takes_maps
 from mpidl.modeling.inputs import choose_model_fields, choose_task
 from mpidl.nn import Model
@@ -31,21 +31,33 @@ from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms
 
 Levels = Mapping[str, Statistics]
 AS_STORED = "data.named_axes = false keeps the axes as they are stored"
+AS_SPACE = "z and level mean channels, so name a third spatial axis 'other' in --axes"
 
 
 def measure_run_levels(config: Config, reader: Reader | Mixture, context: Context) -> Levels:
     """Return the statistics by level that `data.named_axes` needs. Collective."""
 
     def measure() -> dict[str, Statistics]:
-        from mpidl.modeling.fields.levels import find_unmeasured, measure_levels
+        from mpidl.modeling.fields.levels import find_unmeasured, measure_levels, read_stored_levels
 
         arranged = arrange_fields(
             config, *choose_model_fields(reader.manifest, config), volumes=False
         )
         unmeasured = find_unmeasured(arranged, reader.manifest.fields)
-        return measure_levels(reader, unmeasured) if unmeasured else {}
+        if not unmeasured:
+            return {}
+        if config.data.exact_levels:
+            if stored := read_stored_levels(reader, unmeasured):
+                return stored
+            logger.info(
+                "data.exact_levels has no effect, because the dataset has no statistics by level: "
+                "they are estimated from some samples; index or shard the files again"
+            )
+        return measure_levels(reader, unmeasured)
 
     if not config.data.named_axes:
+        if config.data.exact_levels:
+            logger.info("data.exact_levels has no effect without data.named_axes = true")
         return {}
     return context.on_root(measure, "measuring the levels", dict[str, Statistics])
 
@@ -100,12 +112,14 @@ def build_task_and_model(
     if transforms.settings:
         task = task.with_transforms(transforms)
 
-    def build_for_volumes() -> tuple[Task, Model] | None:
+    def build_for_volumes(stacks: Collection[str] = ()) -> tuple[Task, Model] | None:
         if transforms.settings:  # they are fitted to the first arrangement
             return None
         with suppress(ConfigError):
             with route_messages(None):
-                other = choose_task(manifest, config, first, levels=levels, volumes=True)
+                other = choose_task(
+                    manifest, config, first, levels=levels, volumes=True, stacks=stacks
+                )
             return other, build(other)
         return None
 
@@ -120,6 +134,14 @@ def build_task_and_model(
         raise explained from error
     if volumes and _moves_last_axis(*built, is_certain=bool(config.data.named_axes)):
         built = build_for_volumes() or built
+    elif config.data.named_axes is not False and _returns_planes_first(*built, manifest.fields):
+        # A module that adds the channel axis itself keeps its inputs.
+        corrected = build_for_volumes([*features, *labels]) or build_for_volumes(labels)
+        if corrected:
+            logger.info(f"the module takes the channels of its input for space; {AS_SPACE}")
+        else:
+            _warn_of_planes(task)
+        built = corrected or built
     _note_arrangement(*built, config, features, labels)
     return built
 
@@ -141,6 +163,36 @@ def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool:
         "channels, but the label keeps its order; if all axes are space, set data.named_axes = true"
     )
     return False
+
+
+def _returns_planes_first(task: Task, model: Model, fields: Mapping[str, Field]) -> bool:
+    """Return whether a module turns cubes (channel, y, x) into volumes (1, channel, y, x).
+
+    The label is (y, x, channel), so it has the size of that output, but another order.
+    """
+    spec = task.spec
+    shape = task.input_shape
+    if model.layers[0].kind != TORCH or spec.apart or len(spec.field_names) != 2:
+        return False
+    is_cube = len(shape) == 3 and len(set(shape)) == 1 and spec.target.shape == shape
+    if not is_cube or model.ends.output_shape != (*shape, 1):
+        return False
+    if any(sorted(fields[n].axis_names or ()) != ["channel", "x", "y"] for n in spec.field_names):
+        return False
+    box = (2 * shape[0], 2 * shape[1], shape[2])  # the module may move the axis back itself
+    try:
+        return model.layers[0].output_shape(box)[:-1] == to_torch_order(box)
+    except ConfigError:
+        _warn_of_planes(task)
+        return False
+
+
+def _warn_of_planes(task: Task) -> None:
+    text = (
+        f"the module gets the channel axis of {task.spec.feature_names!r} first and returns a "
+        f"volume, but the label has that axis last; {AS_SPACE}"
+    )
+    logger.info(WarningText(text))
 
 
 def _would_change(
@@ -220,20 +272,32 @@ def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> st
         return ""
     is_module = model.layers[0].kind == TORCH
 
-    def describe(shape: tuple[int, ...], field: FieldSpec | None, last: str = "channel") -> str:
-        names = _name_axes(task, field, fields, len(shape), last) if field else ()
+    def describe(shape: tuple[int, ...], joined: Sequence[FieldSpec], last: str = "channel") -> str:
+        names = _name_axes(task, joined[0], fields, len(shape), last)
+        order = ""
+        if len(joined) > 1 and len(shape) > 1 and not isinstance(task, Rollout):
+            if names and names[-1] not in MAP_AXES:
+                names = (*names[:-1], last)
+            order = f" with {', then '.join(_describe_part(task, f, fields) for f in joined)},"
         sizes = [f"{n} {size}".strip() for n, size in zip(names or [""] * 32, shape, strict=False)]
-        return f"({', '.join(['n', *(to_torch_order(tuple(sizes)) if is_module else sizes)])})"
+        return (
+            f"({', '.join(['n', *(to_torch_order(tuple(sizes)) if is_module else sizes)])}){order}"
+        )
 
-    inputs = describe(task.input_shape, spec.features[0])
+    inputs = describe(task.input_shape, spec.features)
     if spec.apart:
         shapes = zip(spec.features, spec.fields.values(), strict=True)
-        inputs = ", ".join(f"{field.name} {describe(shape, field)}" for field, shape in shapes)
-    target = next(iter(spec.target.fields or spec.features))
+        inputs = ", ".join(f"{field.name} {describe(shape, [field])}" for field, shape in shapes)
     last = "class" if spec.target.classes else "channel"
-    return f"shapes: the model gets {inputs} and returns " + describe(
-        model.ends.output_shape, target, last
-    )
+    outputs = describe(model.ends.output_shape, spec.target.fields or spec.features, last)
+    return f"shapes: the model gets {inputs} and returns {outputs}".removesuffix(",")
+
+
+def _describe_part(task: Task, field: FieldSpec, fields: Mapping[str, Field]) -> str:
+    """Return a field's part of the joined channels, as in "t_past (time*channel 4)"."""
+    shape = channel_shape(field.model_shape, task.spec.layout)
+    names = _name_axes(task, field, fields, len(shape), "channel") or ("channel",)
+    return f"{field.name} ({names[-1]} {shape[-1]})"
 
 
 def _name_axes(

@@ -19,7 +19,8 @@ SPEC = InputSpec(CUSTOM, (), TargetSpec())
 def describe_inputs(manifest: Manifest) -> InputSpec:
     """Return the spec of a run on a dataset, which only says how to read new files."""
     plan = manifest.plan
-    return InputSpec(CUSTOM, (), TargetSpec(), plan=plan) if plan and plan.files else SPEC
+    spec = InputSpec(CUSTOM, (), TargetSpec(), plan=plan) if plan and plan.files else SPEC
+    return spec.with_grids(manifest.grids)
 
 
 class CustomTask(Task):

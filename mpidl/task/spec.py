@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, is_cut, refuse_other
+from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.manifest import Manifest, require_dense
 from mpidl.data.schema.plan import AxisNames, ReadingPlan
 from mpidl.data.schema.sequences import PackedArray
@@ -27,6 +28,7 @@ OTHER_DATA = (
     "shard the files like the training data (mpidl shard FILES --like TRAINING_DATASET), or train "
     "a new model"
 )
+MAX_STORED_COORDINATE = 1 << 21  # values; each checkpoint stores the coordinates
 CUSTOM = "custom"  # the task of a module with `training_step`
 
 
@@ -206,6 +208,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             unknown.
         tiles: If set, the model is built for tiles, and evaluation and prediction use them.
         transforms: The fitted transforms around the network, if settings have requested any.
+        grids: The dimensions, coordinates and time step of the training data, if it has any.
     """
 
     task: str
@@ -216,11 +219,21 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     plan: ReadingPlan | None = None
     tiles: Tiles | UnsetType = UNSET
     transforms: InputTransforms | UnsetType = UNSET
+    grids: StoredGrids | UnsetType = UNSET
 
     @property
     def fitted(self) -> InputTransforms:
         """The value of `transforms`, or an empty one."""
         return self.transforms or NO_TRANSFORMS
+
+    def with_grids(
+        self, grids: StoredGrids | UnsetType, max_values: int = MAX_STORED_COORDINATE
+    ) -> InputSpec:
+        """Return a copy with the grids of its fields; for a custom step, of all fields."""
+        if not grids:
+            return self
+        names = self.field_names or grids.fields
+        return msgspec.structs.replace(self, grids=grids.excerpt(names, max_values))
 
     def fill_gaps(self, field: FieldSpec, arrays: Arrays) -> NDArray[Any]:
         """Return a field of a batch after `data.forward_fill`, if that applies to it."""
@@ -291,10 +304,10 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         )
         features = _named_as(self.features, other.features)
         # The options that selected the arrays may differ, as long as the fields are the same.
-        plans = [plan for plan in (self.plan, other.plan) if plan and plan.files]
+        plans = [plan for plan in (self.plan, other.plan) if plan and (plan.files or plan.picks)]
         plan = other.plan if plans else self.plan
         named = msgspec.structs.replace(self, features=features, target=target, plan=plan)
-        return msgspec.structs.replace(named, tiles=other.tiles)
+        return msgspec.structs.replace(named, tiles=other.tiles, grids=other.grids)
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
         """Return a copy with the normalization of the matching fields of `other`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,6 +15,7 @@ from mpidl.comm.transport import array_module
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
+from mpidl.data.schema.grid import NO_GRID, FieldGrid
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.task.metrics import Metric, Scored, Sums, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape
@@ -112,7 +113,7 @@ def find_past(spec: InputSpec, label: FieldSpec) -> tuple[FieldSpec, slice | lis
 
 
 def with_level_names(
-    spec: FieldSpec, field: Field, plan: ReadingPlan | None, origins: SampleOrigins | None
+    spec: FieldSpec, field: Field, plan: ReadingPlan | None, grids: Mapping[str, FieldGrid]
 ) -> FieldSpec:
     """Return the spec of a target with the names of its axes, and of its levels or columns."""
     levels: Sequence[str] = ()
@@ -121,17 +122,17 @@ def with_level_names(
         if field.axis_names in (UNSET, ("channel",)):
             levels = columns
     elif "channel" in (field.axis_names or ()):
-        levels = _name_levels(spec.name, field, origins)
+        levels = _name_levels(spec.name, field, grids)
     if not 1 < len(levels) <= MAX_LEVELS:
         levels = ()
     return msgspec.structs.replace(spec, axis_names=field.axis_names, levels=tuple(levels))
 
 
-def _name_levels(name: str, field: Field, origins: SampleOrigins | None) -> list[str]:
+def _name_levels(name: str, field: Field, grids: Mapping[str, FieldGrid]) -> list[str]:
     """Return names such as "z,level=500", or "z,channel=2" if the axis has no coordinate."""
     axis = (field.axis_names or ()).index("channel")
     count = field.shape[axis]
-    dimension, values = read_coordinate(origins, name, axis, count)
+    dimension, values = _read_levels(grids, name, axis - len(field.shape))
     if values is not None and values.dtype.kind == "S":
         labels = [value.decode(errors="replace") for value in values.tolist()]
     elif values is not None:
@@ -139,6 +140,29 @@ def _name_levels(name: str, field: Field, origins: SampleOrigins | None) -> list
     if values is None or len(set(labels)) < count:
         labels = [str(index) for index in range(count)]
     return [f"{name},{dimension or 'channel'}={label}" for label in labels]
+
+
+def _read_levels(
+    grids: Mapping[str, FieldGrid], field: str, from_end: int
+) -> tuple[str, NDArray[Any] | None]:
+    """Return the name and the values that the keys of metrics have for an axis of a field.
+
+    Settings refer to these keys, so they stay as released: unless the axis was selected, strings
+    are numbered, and so are the levels that only another field has selected from.
+    """
+    grid = grids.get(field, NO_GRID)
+    if -from_end > len(grid.axes):
+        return "", None
+    axis = grid.axes[from_end]
+    coordinate = grid.along(len(grid.axes) + from_end)
+    if coordinate is None:
+        return axis.title, None
+    if not axis.picked_as:
+        if any(other.picked_as == axis.name for each in grids.values() for other in each.axes):
+            return "", None
+        if "S" in coordinate.values.dtype:
+            return axis.name, None
+    return axis.title, coordinate.values.values
 
 
 def read_coordinate(

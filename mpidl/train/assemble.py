@@ -48,7 +48,7 @@ from mpidl.modeling.build import (
 from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
-from mpidl.modeling.inputs import Inputs, choose_task
+from mpidl.modeling.inputs import Inputs, choose_task, read_learned_grids
 from mpidl.modeling.matching import (
     Levels,
     build_task_and_model,
@@ -361,7 +361,8 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 
         custom, settings = open_custom_readers(config, context, collates=has_step)
     verification = choose_verification(config)
-    data = DataSets(settings, config.stage, access, context, custom, verification)
+    read_learned = partial(read_learned_grids, config)
+    data = DataSets(settings, config.stage, access, context, custom, verification, read_learned)
     if "patch" in config.augment.entries and not has_step:
         data.prepare_patches()
     if is_code(config.model.name) or has_step:

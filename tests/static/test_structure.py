@@ -28,7 +28,6 @@ BACK_REFERENCES = [
     ("config.defaults", "config.load"),  # the type of the configuration that it completes
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
-    ("data.sources.source", "data.sources.series_windows"),  # a source refers to its series
     ("serving.access.rules", "serving.access.secured"),  # an implementation that needs cryptography
     ("train.callbacks.runner", "train.trainer"),  # callbacks see the whole run
 ]

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.data.schema.plan import has_selection
+from mpidl.data.schema.plan import has_grid_selection, has_selection
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files.decoding import decode_tree
 from mpidl.optim import EMA, RunState
@@ -30,7 +30,8 @@ from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 8  # earlier ones: see mpidl.migrations
+VERSION = 9  # earlier ones: see mpidl.migrations
+DEFAULTS_VERSION = 8
 NAMED_AXES_VERSION = 7
 SHARED_FILES_VERSION = 6  # also written for sample orders and custom loops
 CUSTOM_CODE_VERSION = 5
@@ -234,6 +235,15 @@ class UntrustedCheckpoint(SecurityError):
 
 
 _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
+_KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
+
+
+def _needs_version_9(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
+    if config.get("defaults") not in (None, "0.8"):
+        return True
+    if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_9):
+        return True
+    return spec is not None and (bool(spec.grids) or has_grid_selection(spec.plan))
 
 
 def _needs_version_8(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
@@ -254,11 +264,14 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     `ReadingPlan.lines`. Version 6 adds the sample orders of `data.order`, and `data.drop_last`.
     Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
     Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
+    Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
-    if _needs_version_8(config, spec):
+    if _needs_version_9(config, spec):
         return VERSION
+    if _needs_version_8(config, spec):
+        return DEFAULTS_VERSION
     has_axes = spec and any(field.axes for field in (*spec.features, *spec.target.fields))
     has_options = plan and (plan.files or (plan.series and plan.series.within is not None))
     if has_axes or has_options or config.get("data", {}).get("layout") == "axes":

@@ -25,12 +25,14 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
+from mpidl.data.sources.grids.aligning import align_and_pick, report_joined
 from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
 )
+from mpidl.data.sources.layout.dates import read_coordinate_times
+from mpidl.data.sources.layout.file_order import doubt_decimals
 from mpidl.data.sources.layout.origins import with_places
-from mpidl.data.sources.layout.picking import apply_picks
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
@@ -66,12 +68,12 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     },
 )
 
-_FLAGS = ("unlabeled", "in_place", "unpack", "pads", "rows")
+_FLAGS = ("unlabeled", "in_place", "unpack", "pads", "rows", "by_position", "only_labels")
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
 _OF_SAMPLES = (
     *("label", "features", "known", "plan", "real_labels", "missing", "channels", "context", "few"),
-    "training",
+    *("training", "by_position"),
 )
 
 
@@ -101,7 +103,7 @@ def open_source(
         plan: How to interpret the columns and arrays, as specified by the user or stored with a
             trained model.
         options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`,
-            `training`, `unlabeled`, `in_place`, `unpack`, `pads` and `rows` (see `Roles`), and
+            `training` and the names in `_FLAGS` (see `Roles`), and
             `context` (the ranks that read together).
 
     Raises:
@@ -187,7 +189,11 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
-        source = apply_picks(source, plan, where)
+        source = report_joined(source, where)
+        if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
+            source = source if read_coordinate_times(source) else source.with_notes(doubts)
+        is_new = not (known or plan.files)
+        source = align_and_pick(source, plan, where, by_position=roles.by_position, is_new=is_new)
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)
@@ -339,7 +345,7 @@ def _merge_files(
             chosen = structs.replace(options, variables=",".join(variables)) if variables else every
             named = replace(roles, features=features, labels=labels)
             parts.append((files, _open_files(importer, files, named, chosen)))
-    return merge_sources(parts) if parts else None
+    return merge_sources(parts, by_position=roles.by_position) if parts else None
 
 
 def _format_by_content(importer: type[Importer], path: Path, roles: Roles) -> str | None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,8 +16,8 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.hdf5_paths import Hdf5Files
+from mpidl.data.formats.hdf5_rows import join_hdf5_rows
 from mpidl.data.formats.hdf5_samples import (
     SUFFIXES,
     Hdf5Samples,
@@ -29,18 +29,22 @@ from mpidl.data.formats.hdf5_slices import open_slices
 from mpidl.data.formats.sample_list import is_sample_list
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan, TrainingData
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.array_files import PartOptions, choose_part, divide_names, source_of_arrays
 from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.grids.joining import (
+    describe_joined,
+)
+from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import is_placeholder
 from mpidl.data.sources.hdf5_discovery import (
     NO_NUMBERS,
     SCALAR,
     ExaminedFile,
     Hdf5Variable,
-    check_alike,
     doubt_rows,
     examine,
     list_variables,
@@ -48,7 +52,7 @@ from mpidl.data.sources.hdf5_discovery import (
     remarks,
 )
 from mpidl.data.sources.layout.hdf5_columns import FileColumns
-from mpidl.data.sources.layout.hdf5_unpacking import find_scaled, unpack_in_place
+from mpidl.data.sources.layout.hdf5_unpacking import unpack_in_place
 from mpidl.data.sources.layout.places import SourcePlaces, is_id_name
 from mpidl.data.sources.source import (
     LABEL_NAMES,
@@ -63,8 +67,6 @@ from mpidl.data.storage.arrays.unwritten import find_unwritten, note_unwritten
 from mpidl.data.storage.hdf5 import h5py, kind_of, open_file, trusted_dataset
 from mpidl.errors import DataError
 from mpidl.files import reading
-
-MAX_OPEN = 8  # files at a time
 
 
 class Hdf5Options(PartOptions, frozen=True):
@@ -124,13 +126,14 @@ class Hdf5Importer(Importer):
     def _open_uniform(
         cls, paths: Sequence[Path], roles: Roles, options: Hdf5Options
     ) -> Source | None:
-        """Open rows of one shape. Return None if they differ, and the caller may pad them."""
+        """Open rows of one shape. Return None if the files differ in a way that slices allow."""
         static = _static_features(paths[0], roles)
         features = tuple(name for name in roles.features if name not in static)
         try:
             source = cls._open_rows(paths, replace(roles, features=features), options)
-        except DataError:
-            if roles.pads and roles.features:
+        except DataError as error:
+            is_named = roles.features or roles.only_labels
+            if is_named and (roles.pads or _are_transposed(paths, roles, error)):
                 return None
             raise
         return _with_static(source, paths, replace(roles, features=static))
@@ -147,7 +150,6 @@ class Hdf5Importer(Importer):
         ignored = _note_ignored(files[0], roles.training)
         files = [_as_trained(file, roles.training).lacking(roles.plan) for file in files]
         variables = [file.variables for file in files]
-        check_alike(files, find_scaled(variables) if roles.in_place and roles.unpack else ())
         first = files[0]
         beside = set(words.values())
         if not roles.in_place or beside:
@@ -157,26 +159,15 @@ class Hdf5Importer(Importer):
         taken = beside | set(first.paths)
         datasets = {_field_name(path, taken): path for path in sorted(beside - set(first.paths))}
         datasets = first.paths | datasets if roles.in_place else datasets | first.paths
-        # Planning reads little, and must not leave the user's files open.
-        kept = 0 if roles.in_place and roles.plan.files is None else MAX_OPEN
-        opened = lru_cache(kept * len(datasets))(partial(_open, lru_cache(kept)(open_file)))
-        packed = {name for name, known in roles.known.items() if "scale_factor" in known}
-        packed |= set(first.variables) if roles.in_place else set()
-        packings = {
-            name: variable.packing.kept(name in packed)
-            for name, variable in first.variables.items()
-        }
+        rows = join_hdf5_rows(paths, files, datasets, roles)
         beside = {name for name, path in datasets.items() if path in chosen.beside}
         unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
         is_decided = options.sample_per or roles.known or roles.plan.series
         unused += [] if is_decided else doubt_rows(files, roles.plan)
         unused += _note_unwritten(files, roles.rows) + _note_absent(paths[0], roles)
         source = replace(
-            concatenated([_file_source(f, datasets | f.paths, opened, packings) for f in files]),
+            rows,
             notes=(*chosen.notes, *ignored, *unused),
-            metadata={
-                name: var.describe(packed=name in packed) for name, var in first.variables.items()
-            },
             plan=_plan(first, roles),
             parts=chosen.parts,
         )
@@ -186,6 +177,23 @@ class Hdf5Importer(Importer):
         )
         source = source.with_metadata({name: {"role": "other"} for name in beside})
         return unpack_in_place(source, variables, roles.unpack) if roles.in_place else source
+
+
+def _are_transposed(paths: Sequence[Path], roles: Roles, error: DataError) -> bool:
+    """Return whether `error` may be due to files with their dimensions in different orders."""
+    if roles.by_position or error.what.startswith("has no dataset"):
+        return False  # files with different variables are opened apart, and merged
+    orders: dict[tuple[str, frozenset[str]], tuple[str, ...]] = {}
+    for path in paths:
+        variables = list_variables(path)[0]
+        for given in (*roles.features, *roles.labels):
+            matches = match_paths(given.strip("/"), variables)
+            if not matches:
+                return False
+            names = variables[matches[0]].dimensions
+            if orders.setdefault((given, frozenset(names)), names) != names:
+                return True
+    return False
 
 
 def _note_unwritten(files: Sequence[ExaminedFile], rows: tuple[int, int | None]) -> list[str]:
@@ -244,7 +252,19 @@ def _roles_of_slices(path: Path, roles: Roles) -> Roles | None:
         dimensions = [(variables[name].dimensions, find_axis(name)) for name in named]
         shared = {names[axis] for names, axis in dimensions if names and axis is not None} - {""}
         is_needed |= any(axis is None and shared & {*names} for names, axis in dimensions)
+        has_inner_rows = any(variables[name].is_map and find_axis(name) for name in named)
+        is_needed |= has_inner_rows and not _has_inner_sample_axis(path, variables, roles)
         return roles if has_scalar or (is_turned and is_needed) else None
+    if roles.only_labels and any(map(find_axis, labels)):
+        return roles
+    trained = tuple(roles.known)
+    if (
+        roles.plan.arrays
+        and all(name in variables and variables[name].plan.axes for name in trained)
+        and any(map(find_axis, trained))
+    ):
+        targets = tuple(name for name in roles.training.labels if name in variables)
+        return replace(roles, features=trained, labels=roles.labels or targets)
     is_whole = roles.in_place and _select_datasets(path, replace(roles, known={}), None).whole
     if not is_whole and all(find_axis(name) is not None for name in labels):
         return None
@@ -265,7 +285,7 @@ def _with_places(
     roles: Roles,
     strings: Mapping[str, str],
 ) -> Source:
-    """Add where the files have each field, and their ids and times.
+    """Add where the files have their string labels, ids and times.
 
     Args:
         strings: The HDF5 path of each label that holds strings.
@@ -276,14 +296,7 @@ def _with_places(
         name: {"slice": FieldSlice(path, "text"), "blocks": blocks}
         for name, path in strings.items()
     }
-    for name, variable in files[0].variables.items():
-        inner = [file.paths[name] for file in files]
-        is_same = len(set(inner)) == 1
-        metadata[name] = {
-            "slice": FieldSlice(inner[0] if is_same else "", variable.dtype),
-            "blocks": blocks if is_same else SampleBlocks.of(paths, rows, groups=inner),
-            "dimensions": variable.dimensions[1:],
-        }
+    metadata |= {name: {} for name in files[0].variables}  # string labels come first
     columns = FileColumns(files)
     series = columns.plan_series() if roles.plan.series is not None else None
 
@@ -373,6 +386,8 @@ def _with_static(source: Source, paths: Sequence[Path], roles: Roles) -> Source:
 
     plan = (source.plan or OPEN).with_words(static.plan or OPEN)
     known: dict[str, FieldMetadata] = {n: {**m, "slice": None} for n, m in static.metadata.items()}
+    for entry in known.values():
+        entry["blocks"] = SampleBlocks.of(paths, np.bincount(numbers, minlength=len(paths)))
     return source.with_metadata(known, read=read, column=None, plan=plan)
 
 
@@ -474,9 +489,12 @@ def _has_inner_sample_axis(path: Path, usable: Mapping[str, Hdf5Variable], roles
 
 def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> Source:
     """Load whole arrays into memory; needed if their first axis is not the sample axis."""
-    parts, plans = [], {}
+    parts = []
+    plans: dict[str, ArrayPlan] = {}
+    axes = {}  # the file's names or the user's; those of a trained model may have another order
     unwritten = []
-    for path in paths:
+    joined: dict[str, JoinedGrid] = {}
+    for number, path in enumerate(paths):
         usable, arrays = list_variables(path)[0], {}
         with reading(path), open_file(path) as file:
             for name in names:
@@ -487,16 +505,23 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
                 stored = np.asarray(values, variable.packing.stored)
                 arrays[short] = variable.packing.decode(stored)
                 if variable.plan.axes:
-                    plans[short] = variable.plan
-        axes = ReadingPlan(arrays={n: structs.replace(entry, why="") for n, entry in plans.items()})
-        axes = axes.with_words(roles.plan)
-        parts.append(source_of_arrays(arrays, str(path), dataclasses.replace(roles, plan=axes)))
-    plan = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
+                    plan = plans.setdefault(short, variable.plan)
+                    if roles.plan.array(short).axes:
+                        plan = read_axes(short, stored.ndim, roles.plan, str(path)) or plan
+                    axes[short] = ArrayPlan(plan.axes, kind=roles.plan.array(short).kind)
+                    grid = read_hdf5_grid(dataset, path)
+                    first = JoinedGrid(grid, sample_axis(plan.axes), str(path), roles.by_position)
+                    result = joined.setdefault(short, first).add(grid, number, "", str(path))
+                    arrays[short] = result.alignment.apply(arrays[short])
+        specified = structs.replace(roles.plan, arrays={**roles.plan.arrays, **axes})
+        parts.append(source_of_arrays(arrays, str(path), replace(roles, plan=specified)))
+    whole = ReadingPlan(arrays=plans).with_words(parts[0].plan or OPEN) if plans else parts[0].plan
     places = SourcePlaces(SampleBlocks.of(paths, [part.samples for part in parts]))
     return replace(
         concatenated(parts),
         notes=(*parts[0].notes, *note_unwritten(unwritten)),
-        plan=plan,
+        metadata={n: describe_joined(each, None, places.blocks) for n, each in joined.items()},
+        plan=whole,
         places=places,
     )
 
@@ -559,39 +584,3 @@ def _single_values(examined: ExaminedFile, words: Collection[str]) -> set[str]:
             and kind_of(item.id) != "other"
             and not is_placeholder(item)
         }
-
-
-def _open(opened: Callable[[Path], Any], path: Path, name: str) -> Any:
-    """Return a sliceable array; an h5py dataset keeps its file open."""
-    return open_array_rows(trusted_dataset(opened(path), name, path), path)
-
-
-def _file_source(
-    file: ExaminedFile,
-    datasets: Mapping[str, str],
-    opened: Callable[[Path, str], Any],
-    packings: Mapping[str, Packing],
-) -> Source:
-    def stored(name: str, start: int, stop: int) -> NDArray[Any]:
-        with reading(file.path):
-            return np.asarray(opened(file.path, datasets[name])[start:stop])
-
-    readers = {}
-    for name, variable in file.variables.items():
-        size = file.samples * variable.layout.sample_bytes
-        chunks = variable.layout.chunks or (0,)
-        array = ChunkedArray(name, partial(stored, name), file.samples, size, chunks[0])
-        readers[name] = read_by_chunks(array)
-
-    def column(name: str, start: int, stop: int) -> NDArray[Any]:
-        values = readers[name](start, stop) if name in readers else stored(name, start, stop)
-        packing = packings.get(name)
-        if packing is None or (packing.unpacked is None and packing.meant == packing.stored):
-            return values
-        values = values.astype(packing.stored, copy=False)
-        return packing.signed(values) if packing.unpacked is None else packing.decode(values)
-
-    def read(start: int, stop: int) -> Arrays:
-        return {name: column(name, start, stop) for name in datasets}
-
-    return Source(file.samples, read, column=column)

@@ -15,11 +15,17 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.description import FieldSlice, SampleBlocks
+from mpidl.data.schema.description import FieldSlice, SampleBlocks, block_key
 from mpidl.data.schema.field import plain_name
+from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import read_axes, sample_axis
+from mpidl.data.sources.grids.joining import (
+    describe_joined,
+    gather_joined,
+)
+from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import packing_attributes, read_attributes
 from mpidl.data.sources.hdf5_discovery import (
     MEANING,
@@ -52,6 +58,7 @@ from mpidl.usercode.python_state import list_names
 
 SamplePer = Literal["row", "file", "group"]
 SUFFIXES = (".h5", ".hdf5", ".hdf")
+NETCDF_SUFFIXES = (".nc", ".nc4")  # of a folder that has none of the others
 
 
 class Hdf5Samples:
@@ -85,6 +92,7 @@ class Hdf5Samples:
         self._starts: Sequence[int]
         self.notes: list[str] = []
         self._unwritten: list[str] = []
+        self._joined: dict[str, JoinedGrid] = {}  # of the fields with dimension names
         activity = f"listing the samples of {name_files(paths)}"
         with together(context, activity):
             self.files = list_hdf5_files(paths)
@@ -132,6 +140,10 @@ class Hdf5Samples:
                 shape = dataset.shape[self._per == "row" :]
                 if is_text or is_variable_length(dataset):
                     shape = self._value(dataset, row).shape
+                if name in self._joined:
+                    grid = read_hdf5_grid(dataset, self.files[number])
+                    result = self._joined[name].add(grid, number, group, self.locate(index))
+                    shape = result.alignment.permute(shape)
                 empty = self._decode(name, dataset, np.empty(0, _element(dataset)))
                 keys = () if not len(dataset.attrs) else MEANING if self._raw else ("units",)
                 meaning = read_attributes(dataset, keys)
@@ -146,10 +158,14 @@ class Hdf5Samples:
     def load(self, index: int, names: Collection[str]) -> dict[str, NDArray[Any]]:
         number, row, group = self._position(index)
         with reading(self.files[number]):
-            return {
+            arrays = {
                 name: self._decode(name, dataset, self._value(dataset, row))
                 for name, dataset in self._datasets(number, group, names)
             }
+        for name in arrays.keys() & self._joined.keys():
+            if alignment := self._joined[name].alignments.get(block_key(number, group)):
+                arrays[name] = alignment.apply(arrays[name])
+        return arrays
 
     def _position(self, index: int) -> tuple[int, int, str]:
         """Return a sample's file index, its index within that file, and its HDF5 group."""
@@ -291,6 +307,13 @@ class Hdf5Samples:
         chosen = choose_datasets(usable, left_out, wanted, path)
         self.datasets = dict(zip(field_names(chosen), chosen, strict=True))
         self.variables = {n: variables[p] for n, p in self.datasets.items() if p in variables}
+        named = [name for name, variable in self.variables.items() if any(variable.dimensions)]
+        if self._per != "row":
+            origin = f"group {group!r} of {path}" if group else str(path)
+            with reading(path):
+                for name, dataset in self._datasets(0, group, named):
+                    grid = read_hdf5_grid(dataset, path)
+                    self._joined[name] = JoinedGrid(grid, None, origin, roles.by_position)
         self._first_members = self._list_members(0, group)
         if omitted := [f"{name} ({reason})" for name, reason in left_out.items() if reason]:
             self.notes.append(f"cannot be fields: {list_names(omitted)}")
@@ -364,6 +387,7 @@ class Hdf5Samples:
     def source(self, context: Context | None) -> Source:
         """Scan the shapes of all samples, and return the samples as a `Source`. Collective."""
         source = source_of_samples(self, name_files(self.files), context)
+        self._joined = {name: gather_joined(each, context) for name, each in self._joined.items()}
         self.notes += note_unwritten(chain(*gather_ranks(context, self._unwritten, list[str])))
         with together(context, f"opening {self.files[0]}"):
             plan = self.plan()
@@ -380,9 +404,10 @@ class Hdf5Samples:
         blocks = self._list_blocks()
         for name, field in source.fields.items() if self._per != "row" else ():
             known = metadata.setdefault(name, {})
-            known["dimensions"] = variables[name].dimensions if name in variables else ()
             known["slice"] = FieldSlice(self.datasets[name], field.dtype, None)
             known["blocks"] = blocks
+            if name in self._joined:
+                known.update(describe_joined(self._joined[name], known["slice"], blocks))
         described = source.with_metadata(
             metadata,
             places=SourcePlaces(blocks, self._per == "row"),
@@ -440,7 +465,9 @@ def list_hdf5_files(paths: Sequence[Path]) -> list[str]:
             files.append(str(path))
             continue
         with reading(path):
-            names = [str(file) for file in path.iterdir() if file.suffix.lower() in SUFFIXES]
+            entries = list(path.iterdir())
+        names = [str(file) for file in entries if file.suffix.lower() in SUFFIXES]
+        names = names or [str(file) for file in entries if file.suffix.lower() in NETCDF_SUFFIXES]
         if not names:
             remedy = f"name the files, or a folder with files {', '.join(SUFFIXES)}"
             raise DataError("holds no HDF5 files", file=path, remedy=remedy)

@@ -1,13 +1,23 @@
-"""Imports fields that are general slices of HDF5 datasets: in many groups, files or members."""
+"""Imports fields that are general slices of HDF5 datasets: in many groups, files or members.
+
+For example, take `--feature 'runs/*/u' --label 'runs/*/nu'` and a file with these arrays:
+
+    runs/a/u (3, 8)    runs/a/nu ()
+    runs/b/u (2, 8)    runs/b/nu ()
+
+Each pattern has two matches, whose keys are "a" and "b". The field with the most rows, here u, is
+the main field, and defines the five samples. The arrays of nu are paired with those of u by their
+keys. They are static (without a sample axis), so the first serves three samples and the second two.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import lru_cache
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +37,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.array_files import PARTS
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.hdf5_discovery import field_names
-from mpidl.data.sources.layout.hdf5_coordinates import read_step_times
+from mpidl.data.sources.layout.dates import Times, read_step_times
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces, is_id_name
 from mpidl.data.sources.source import Roles, Source, name_files
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
@@ -39,15 +49,18 @@ from mpidl.data.storage.shard_file import ShardFile
 from mpidl.errors import DataError
 from mpidl.files import reading
 
-TIME = "time"  # the column that `Source.values` takes from the time coordinate
+TIME = "time"  # means the time coordinate, whatever its name in the files
+_VARIABLE_PART = re.compile(r"^\{[^{}]+\}:|\[\{[^{}]+\}\]$|\{[^{}]+\}|\*")  # {file}: [{row}] {x} *
 
 
 def name_fields(names: Sequence[str]) -> dict[str, str]:
     """Return the field name of each path or pattern: its last fixed part, if that is unique."""
     paths = {}
     for name in names:
-        fixed = re.sub(r"^\{[^{}]+\}:|\[\{[^{}]+\}\]$|\{[^{}]+\}|\*", "", name)
-        steps = fixed.split("/") if fixed == name else [s.strip("_-. ") for s in fixed.split("/")]
+        fixed = _VARIABLE_PART.sub("", name)
+        steps = fixed.split("/")
+        if fixed != name:  # "run_*/u" has left "run_/u"
+            steps = [step.strip("_-. ") for step in steps]
         paths[name] = "/".join(filter(None, steps)) or "_".join(COLUMN.findall(name)) or "data"
     fields = dict(zip(paths, field_names(list(paths.values())), strict=True))
     if len(set(fields.values())) < len(fields):
@@ -70,7 +83,7 @@ def open_slices(
         table = SampleList(tables, roles) if tables else None
         names = name_fields([*roles.features, *roles.labels])
         arrays = [given for given in names if table is None or given not in table.names]
-        if not (roles.features and arrays):
+        if not (arrays and (roles.features or roles.only_labels)):
             raise DataError(
                 "the arrays of these samples must be named",
                 file=name_files(paths),
@@ -84,14 +97,14 @@ def open_slices(
         along = next(filter(None, (field.sample_dimension for field in fields.values())), "")
         for name, field in fields.items():
             # A name such as "depth" suggests a channel, unless the samples lie along it.
-            if along and field.stored.sample_axis is None and along in field.metadata["dimensions"]:
+            if along and field.stored.sample_axis is None and along in field.metadata["grid"].names:
                 fields[name] = survey.survey(name, field.given, along)
         with together(context, f"opening {name_files(paths)}"):
             return _SlicedFiles(replace(survey, context=None), fields).source(names)
 
 
 class _SlicedFiles:
-    """Aligns surveyed fields with the one that defines the samples, and reads them."""
+    """Pairs surveyed fields with the one that defines the samples, and reads them."""
 
     def __init__(self, survey: FieldSurvey, fields: Mapping[str, SurveyedField]) -> None:
         self._survey = survey
@@ -105,6 +118,7 @@ class _SlicedFiles:
         )
         self._blocks = self._list_blocks(self._main.matches, self._main.rows)
         self._samples = int(self._main.rows.sum())
+        self._has_rows = self._main.stored.sample_axis is not None
 
     def source(self, names: Mapping[str, str]) -> Source:
         """Return the samples; `names` maps the options' names to those of the fields."""
@@ -128,15 +142,45 @@ class _SlicedFiles:
         def column(name: str, start: int, stop: int) -> Any:
             return cells[name][start:stop] if name in cells else _read(readers[name], start, stop)
 
-        ids = [column for given in names for column in COLUMN.findall(given)] if table else []
-        ids += filter(is_id_name, table.names if table else ())
-        ids += [name for name, array in roles.plan.arrays.items() if array.kind == "id"]
-        ids = [name for name in ids if roles.plan.array(name).kind != "drop"]
-        has_rows = self._main.stored.sample_axis is not None
-        notes = note_unwritten(text for f in self._fields.values() for text in f.unwritten)
+        plans = {name: field.plan for name, field in self._fields.items() if field.plan.axes}
+        return Source(
+            self._samples,
+            lambda start, stop: {name: column(name, start, stop) for name in metadata},
+            metadata,
+            notes=self._list_notes(),
+            column=column,
+            plan=ReadingPlan(arrays=plans, series=self._plan_series()),
+            values=self._read_values,
+            sizes={name: lengths for name, lengths in sizes.items() if lengths.shape[1]},
+            places=SourcePlaces(
+                self._blocks,
+                self._has_rows,
+                lru_cache(4)(self._read_column),
+                self._list_ids(names),
+                has_table=table is not None,
+            ),
+            is_scattered=self._samples == len(self._main.matches),
+            aliases=names,
+        )
+
+    def _list_ids(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return the columns that identify a sample; `names` are those of the options."""
+        plan = self._survey.roles.plan
+        ids = []
+        if table := self._survey.table:
+            ids += [column for given in names for column in COLUMN.findall(given)]
+            ids += filter(is_id_name, table.names)
+        ids += [name for name, array in plan.arrays.items() if array.kind == "id"]
+        return tuple(name for name in ids if plan.array(name).kind != "drop")
+
+    def _list_notes(self) -> tuple[str, ...]:
+        notes: list[str] = []
+        if table := self._survey.table:
+            notes += table.notes
+        notes += note_unwritten(text for f in self._fields.values() for text in f.unwritten)
         for name, field in self._fields.items():
-            is_repeated = has_rows and field.stored.sample_axis is None and field.shapes.size
-            if is_repeated and field.given in roles.labels:
+            is_repeated = self._has_rows and field.stored.sample_axis is None and field.shapes.size
+            if is_repeated and field.given in self._survey.roles.labels:
                 notes.append(
                     f"the label {name!r} has no sample axis, so all samples of a file or group get "
                     f"the same array; --axes {name}=... names its axes"
@@ -145,33 +189,16 @@ class _SlicedFiles:
                 notes.append(f"the last axis of {name!r} holds {', '.join(members)}")
             elif field.stored.is_complex:
                 notes.append(f"the last axis of {name!r} holds the real and the imaginary part")
-        plans = {name: field.plan for name, field in self._fields.items() if field.plan.axes}
-        return Source(
-            self._samples,
-            lambda start, stop: {name: column(name, start, stop) for name in metadata},
-            metadata,
-            notes=(*(table.notes if table else ()), *notes),
-            column=column,
-            plan=ReadingPlan(arrays=plans, series=self._plan_series()),
-            values=self._read_values,
-            sizes={name: lengths for name, lengths in sizes.items() if lengths.shape[1]},
-            places=SourcePlaces(
-                self._blocks,
-                has_rows,
-                lru_cache(4)(self._read_column),
-                tuple(ids),
-                has_table=table is not None,
-            ),
-            is_scattered=self._samples == len(self._main.matches),
-            aliases=names,
-        )
+        return tuple(notes)
 
     def _check_files(self) -> None:
+        """Reject a file without any field, unless a table chooses among the files."""
         used = {match.file for field in self._fields.values() for match in field.matches}
-        for number in sorted(set(self._numbers.values()) - used) if not self._survey.table else ():
+        unused = [path for number, path in enumerate(self._paths) if number not in used]
+        if unused and not self._survey.table:
             given = self._main.given
             what = f"has no dataset {given!r}, nor any other field"
-            raise DataError(what, file=self._paths[number], column=given, remedy="omit the file")
+            raise DataError(what, file=unused[0], column=given, remedy="omit the file")
 
     def _list_blocks(self, matches: Sequence[ArrayMatch], rows: Indices) -> SampleBlocks:
         files, groups, _, first = zip(*matches, strict=True)
@@ -180,7 +207,7 @@ class _SlicedFiles:
 
     def _open_reader(self, name: str, field: SurveyedField) -> tuple[SliceReader, Indices]:
         """Return the reader of a field, and the lengths of its variable axes in each sample."""
-        chosen, rows = self._align(field)
+        chosen, rows = self._pair(field)
         blocks = self._list_blocks([field.matches[index] for index in chosen], rows)
         shapes = field.shapes[chosen]
         filled = shapes[rows > 0] if rows.any() else shapes
@@ -192,39 +219,68 @@ class _SlicedFiles:
         reader = SliceReader(name, described, field.stored, blocks, self._use_file)
         return reader, np.repeat(shapes[:, axes], rows, axis=0) if axes else shapes[:0, :0]
 
-    def _align(self, field: SurveyedField) -> tuple[Sequence[int], Indices]:
+    def _pair(self, field: SurveyedField) -> tuple[Sequence[int], Indices]:
         """Return which of a field's arrays serve the samples, and how many samples each serves."""
         main = self._main
-        every = range(len(field.matches))
-        is_static = field.stored.sample_axis is None
         is_parallel = len(field.matches) == len(main.matches)
+        is_listed = bool(COLUMN.search(field.given + main.given))
         if field.matches[0].key and main.matches[0].key:
-            keys = {(match.file, match.key): n for n, match in enumerate(field.matches)}
-            depth = field.matches[0].key.count("/") + 1
-            outer = [(m.file, "/".join(m.key.split("/")[:depth])) for m in main.matches]
-            if is_static and keys.keys() == set(outer):  # also one value for nested groups
-                return [keys[key] for key in outer], main.rows
-            for ours, theirs in zip_longest(field.matches, main.matches):
-                if ours is None or theirs is None or ours.key != theirs.key:
-                    raise self._unpaired(field, ours, theirs)
-        elif not COLUMN.search(field.given + main.given) or not (
-            is_parallel or field.matches[0].group
-        ):
-            by_file = {match.file: index for index, match in enumerate(field.matches)}
-            lacking = [match for match in main.matches if match.file not in by_file]
-            if lacking and len(lacking) < len(main.matches):
-                raise self._unpaired(field, None, lacking[0])
-            if is_static and not field.matches[0].group and (not lacking or len(by_file) == 1):
-                return [by_file.get(match.file, 0) for match in main.matches], main.rows
-        if is_static and is_parallel:
+            shared = self._pair_by_key(field)
+        elif is_listed and (is_parallel or field.matches[0].group):
+            shared = None  # the rows of the table pair the arrays
+        else:
+            shared = self._pair_by_file(field)
+        if shared is not None:
+            return shared, main.rows
+        every = range(len(field.matches))
+        if is_parallel and field.stored.sample_axis is None:
             return every, main.rows
-        for index in np.flatnonzero(field.rows != main.rows)[:1] if is_parallel else ():
-            ours, theirs = (self._name(f, f.matches[index]) for f in (field, main))
-            raise self._unequal(field, (ours, field.rows[index]), (theirs, main.rows[index]))
-        if field.rows.sum() != self._samples:
-            counts = [(repr(each.given), each.rows.sum()) for each in (field, main)]
-            raise self._unequal(field, *counts)
+        self._check_rows(field)
         return every, field.rows
+
+    def _pair_by_key(self, field: SurveyedField) -> list[int] | None:
+        """Return the static array for each main array, or None if they pair up one to one.
+
+        The static array with the key "a" also serves the nested groups "a/1" and "a/2".
+        """
+        main = self._main
+        indices = {(match.file, match.key): n for n, match in enumerate(field.matches)}
+        depth = field.matches[0].key.count("/") + 1
+        outer = [(match.file, "/".join(match.key.split("/")[:depth])) for match in main.matches]
+        if field.stored.sample_axis is None and indices.keys() == set(outer):
+            return [indices[key] for key in outer]
+        for ours, theirs in zip_longest(field.matches, main.matches):
+            if ours is None or theirs is None or ours.key != theirs.key:
+                raise self._unpaired(field, ours, theirs)
+        return None
+
+    def _pair_by_file(self, field: SurveyedField) -> list[int] | None:
+        """Return the static array for each main array: that of its file, or the only one."""
+        matches = self._main.matches
+        by_file = {match.file: index for index, match in enumerate(field.matches)}
+        lacking = [match for match in matches if match.file not in by_file]
+        if 0 < len(lacking) < len(matches):
+            raise self._unpaired(field, None, lacking[0])
+        if field.stored.sample_axis is not None or field.matches[0].group:
+            return None
+        if not lacking:
+            return [by_file[match.file] for match in matches]
+        if len(by_file) == 1:
+            return [0] * len(matches)
+        return None
+
+    def _check_rows(self, field: SurveyedField) -> None:
+        """Check that a field has the rows of the main field: in each array, or else in total."""
+        main = self._main
+        if len(field.matches) == len(main.matches) and (field.rows != main.rows).any():
+            index = int(np.argmax(field.rows != main.rows))
+            ours = self._name(field, field.matches[index]), field.rows[index]
+            theirs = self._name(main, main.matches[index]), main.rows[index]
+            raise self._unequal(field, ours, theirs)
+        if (total := int(field.rows.sum())) != self._samples:
+            raise self._unequal(
+                field, (repr(field.given), total), (repr(main.given), self._samples)
+            )
 
     def _name(self, field: SurveyedField, match: ArrayMatch) -> str:
         path = f"{match.group}/{field.stored.path}".strip("/")
@@ -270,18 +326,25 @@ class _SlicedFiles:
         main = self._main
         if self._survey.roles.plan.series is None or main.stored.sample_axis is None:
             return None
-        by = ("group",) if self._blocks.groups and main.matches[0].row is None else ()
+        by: tuple[str, ...] = ()
+        if self._blocks.groups and main.matches[0].row is None:
+            by = ("group",)
         axes = main.plan.axes
         is_timed = axes and axes[sample_axis(axes) or 0] == "time"
-        if is_timed and read_step_times(self._blocks, main.stored):
-            return SeriesPlan(by, (TIME,), why="the time coordinate orders the steps")
+        if is_timed and self._read_times():
+            return SeriesPlan(
+                by, (main.sample_dimension,), why="the time coordinate orders the steps"
+            )
         return SeriesPlan(by)
+
+    def _read_times(self) -> Times | None:
+        return read_step_times({**self._main.metadata, "blocks": self._blocks})
 
     def _read_values(self, name: str) -> NDArray[Any]:
         """Implement `Source.values`. Arrays are read only if an option names them."""
         specified = self._survey.roles.plan.series or SeriesPlan()
-        if name == TIME and (times := read_step_times(self._blocks, self._main.stored)):
-            return times[0]
+        if name in (TIME, self._main.sample_dimension) and (times := self._read_times()):
+            return times.values
         if name == "file":
             return self._blocks.per_sample(self._blocks.files.values)
         if name not in specified.order:
@@ -311,22 +374,26 @@ class _SlicedFiles:
 
     def _read_split_lists(self, name: str) -> NDArray[Any]:
         """Return each sample's split, if arrays such as `name`/train list the groups."""
-        files = self._survey.files
         splits: dict[tuple[int, str], str] = {}
         for number, path in enumerate(self._paths):
-            for word in (word for words in PARTS.values() for word in words):
-                if files.split(number, f"{name}/{word}") == (f"{name}/{word}".strip("/"), ""):
-                    with reading(path):
-                        dataset = trusted_dataset(files.file(number), f"{name}/{word}", path)
-                        groups = np.ravel(LibraryRows(dataset)[()]).tolist()
-                    for group in map(to_class_name, groups):
-                        if splits.setdefault((number, group), word) != word:
-                            what = f"{name!r} lists {group!r} in two splits"
-                            raise DataError(what, file=path, remedy="give fractions to --split")
+            for split in chain(*PARTS.values()):
+                for group in self._read_strings(number, f"{name}/{split}"):
+                    if splits.setdefault((number, group), split) != split:
+                        what = f"{name!r} lists {group!r} in two splits"
+                        raise DataError(what, file=path, remedy="give fractions to --split")
         if not splits:
             raise KeyError(name)
         keys = ((match.file, match.group.rpartition("/")[2]) for match in self._main.matches)
         return np.repeat(np.array([splits.get(key, "") for key in keys], object), self._main.rows)
+
+    def _read_strings(self, number: int, name: str) -> list[str]:
+        """Return the strings of an array in one of the files; none if it has no such array."""
+        files = self._survey.files
+        if files.split(number, name) != (name.strip("/"), ""):
+            return []
+        with reading(path := self._paths[number]):
+            dataset = trusted_dataset(files.file(number), name, path)
+            return [to_class_name(text) for text in np.ravel(LibraryRows(dataset)[()]).tolist()]
 
     @contextmanager
     def _use_file(self, path: str) -> Iterator[ShardFile]:

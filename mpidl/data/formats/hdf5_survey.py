@@ -14,10 +14,16 @@ from mpidl.data.formats.hdf5_paths import COLUMN, ArrayMatch, ArrayMatches, Hdf5
 from mpidl.data.formats.sample_list import SampleList
 from mpidl.data.schema.description import FieldSlice
 from mpidl.data.schema.field import UNPACKED, FieldMetadata
+from mpidl.data.schema.grid import FieldGrid, GridAxis
+from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Packing, StoredPacking
 from mpidl.data.schema.plan import ArrayPlan, Axes
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.axes import SAID, read_axes, sample_axis, with_sample_axis
+from mpidl.data.sources.grids.joining import (
+    gather_joined,
+)
+from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import (
     describe_dimensions,
     packing_attributes,
@@ -46,7 +52,6 @@ class SurveyedField:
         shapes: Shape of a sample in each of `matches`.
         dtype: The dtype after unpacking.
         unwritten: Results of `UnwrittenRows.describe`.
-        sample_dimension: The file's name for the sample axis, or "".
     """
 
     given: str
@@ -58,7 +63,12 @@ class SurveyedField:
     plan: ArrayPlan
     metadata: FieldMetadata
     unwritten: list[str]
-    sample_dimension: str = ""
+
+    @property
+    def sample_dimension(self) -> str:
+        """The file's name for the sample axis, or ""."""
+        axis = self.stored.sample_axis
+        return "" if axis is None else self.metadata["joined"].first.names[axis]
 
 
 @dataclass
@@ -94,13 +104,12 @@ class FieldSurvey:
             with reading(self.files.paths[first.file]):
                 path = arrays.suffix.removesuffix(member).strip("/")
                 stored = self._describe_values(dataset, path, member, given)
-                plan, axis, dimensions = self._find_axes(name, given, dataset, first, along)
-            sample_dimension = ""
-            if axis is not None and dimensions:
-                sample_dimension = dimensions[axis]
-                dimensions = dimensions[:axis] + dimensions[axis + 1 :]
-            stored = msgspec.structs.replace(stored, sample_axis=axis)
-            local = self._read_shapes(arrays, given, axis)
+                plan, axis = self._find_axes(name, given, dataset, first, along)
+                grid = read_hdf5_grid(dataset, self.files.paths[first.file])
+            joined = JoinedGrid(grid, axis, self._locate(first), self.roles.by_position)
+            local = self._read_shapes(arrays, given, joined)
+        joined = gather_joined(joined, self.context)
+        stored = msgspec.structs.replace(stored, sample_axis=axis, alignments=joined.alignments)
         parts = gather_ranks(self.context, local, tuple[list[tuple[int, ...]], list[str]])
         shapes = np.array([shape for part in parts for shape in part[0]], np.int64)
         rows = np.ones(len(shapes), np.int64)
@@ -113,22 +122,15 @@ class FieldSurvey:
             last: Axes = ("other",) if "channel" in plan.axes else ("channel",)
             other: Axes = ("other",)
             plan = ArrayPlan((*plan.axes, *other * (len(added) - 1), *last), why=plan.why)
-        known: FieldMetadata = {"dimensions": (*dimensions, *[""] * len(added))}
+        grid = joined.common
+        grid = FieldGrid((*grid.axes, *(GridAxis("", size) for size in added)), grid.coordinates)
+        known: FieldMetadata = {"grid": grid, "joined": joined}
         if len(stored.members) > 1:
             known["reference"] = {"members": ", ".join(stored.members)}
         unwritten = [text for part in parts for text in part[1]]
         dtype = "O" if stored.dtype == "text" else stored.dtype
         field = SurveyedField(
-            given,
-            arrays.matches,
-            rows,
-            shapes,
-            dtype,
-            stored,
-            plan,
-            known,
-            unwritten,
-            sample_dimension,
+            given, arrays.matches, rows, shapes, dtype, stored, plan, known, unwritten
         )
         with together(self.context, activity):
             if stored.is_numeric and dataset.ndim:
@@ -137,6 +139,10 @@ class FieldSurvey:
                 missing = self.roles.plan.missing_in(name)
                 known["fill"] = Packing.of(dtype, {}, unwritten=0, missing=missing).fill
         return field
+
+    def _locate(self, match: ArrayMatch) -> str:
+        file = self.files.paths[match.file]
+        return f"{match.group!r} of {file}" if match.group else file
 
     def _open(self, arrays: ArrayMatches, index: int, given: str) -> tuple[Any, str]:
         """Return the h5py dataset of a match, and the name of the member if there is one."""
@@ -192,8 +198,8 @@ class FieldSurvey:
 
     def _find_axes(
         self, name: str, given: str, dataset: Any, first: ArrayMatch, along: str
-    ) -> tuple[ArrayPlan, int | None, tuple[str, ...]]:
-        """Return the axis names, the sample axis, and the dimension names of the array."""
+    ) -> tuple[ArrayPlan, int | None]:
+        """Return the axis names and the sample axis of the array."""
         specified = self.roles.plan
         file = self.files.paths[first.file]
         dimensions, named = describe_dimensions(dataset)
@@ -208,13 +214,14 @@ class FieldSurvey:
         axis = sample_axis(plan.axes) if plan.axes else 0
         if is_whole or axis is None or not dataset.ndim:
             axes: Axes = ("sample", *plan.axes) if plan.axes else ()
-            return ArrayPlan(axes, why=plan.why), None, dimensions
-        return plan, axis, dimensions
+            return ArrayPlan(axes, why=plan.why), None
+        return plan, axis
 
     def _read_shapes(
-        self, arrays: ArrayMatches, given: str, axis: int | None
+        self, arrays: ArrayMatches, given: str, joined: JoinedGrid
     ) -> tuple[list[tuple[int, ...]], list[str]]:
-        """Return the shapes of this rank's share of the arrays, and their unwritten rows."""
+        """Add this rank's arrays to `joined`; return their aligned shapes and unwritten rows."""
+        axis = joined.sample_axis
         first, member = self._open(arrays, 0, given)
         has_groups = bool(arrays.matches[0].group)
         expected = _describe_kind(first, member, has_groups)
@@ -227,21 +234,39 @@ class FieldSurvey:
             if (number, group) not in seen:
                 dataset = self._open(arrays, index, given)[0]
                 with reading(file):
-                    if (actual := _describe_kind(dataset, member, has_groups)) != expected:
+                    actual = _describe_kind(dataset, member, has_groups)
+                    if actual != expected and (
+                        has_groups or not self._unpack_alike(first, dataset)
+                    ):
                         what = f"has {actual}, but {first.name.lstrip('/')!r} has {expected}"
                         raise self._error(dataset, what, "select only arrays of one kind")
-                    size = math.prod(n for at, n in enumerate(dataset.shape) if at != axis)
+                    order = tuple(range(dataset.ndim))
+                    if any(joined.first.names):
+                        grid = read_hdf5_grid(dataset, file)
+                        where = self._locate(arrays.matches[index])
+                        order = joined.add(grid, number, group, where).alignment.order
+                    along = None if axis is None else order[axis]
+                    size = math.prod(n for at, n in enumerate(dataset.shape) if at != along)
                     if size * dataset.dtype.itemsize > LARGEST_SAMPLE:
                         what = f"has samples of more than {LARGEST_SAMPLE >> 30} GiB"
                         raise self._error(dataset, what, "name its sample axis with --axes")
-                    unwritten.append(find_unwritten(dataset, file, axis).describe())
-                seen[number, group] = dataset.shape
+                    unwritten.append(find_unwritten(dataset, file, along).describe())
+                seen[number, group] = tuple(dataset.shape[at] for at in order)
             shapes.append(seen[number, group])
             length = 0 if axis is None else shapes[-1][axis]
             if self.table is not None and row is not None and row >= length:
                 what = f"names row {row:,}, but its array in {file} has {length:,} rows"
                 raise self.table.error(index, what, "correct the row, or remove it")
         return shapes, list(filter(None, unwritten))
+
+    def _unpack_alike(self, *datasets: Any) -> bool:
+        """Return whether h5py datasets differ only in their dtypes, and some are unpacked."""
+        if any(kind_of(dataset.id) != "numbers" for dataset in datasets):
+            return False
+        keys = [key for key in MEANING if key not in UNPACKED]
+        kinds = {(dataset.ndim, str(read_attributes(dataset, keys))) for dataset in datasets}
+        packings = (Packing.of(dataset.dtype, packing_attributes(dataset)) for dataset in datasets)
+        return self.roles.unpack and len(kinds) == 1 and any(each.is_scaled for each in packings)
 
     def _add_attributes(self, name: str, field: SurveyedField, arrays: ArrayMatches) -> None:
         """Apply the units, fill values, scale and offset that each file declares."""

@@ -14,9 +14,11 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.grid_comparison import BY_POSITION
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import sample_axis
+from mpidl.data.sources.grids.pairing import have_same_rows, pair_rows
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, name_files, read_values
@@ -44,20 +46,22 @@ def group_files(
     return groups if pairs and are_apart else {}
 
 
-def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]]) -> Source:
+def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]], *, by_position: bool) -> Source:
     """Return one source with the fields of all `parts`, which are pairs of files and their source.
 
     A part without a sample axis, such as a terrain map, is repeated for each sample.
 
     Raises:
-        DataError: The parts differ in their samples, times or grids.
+        DataError: The parts differ in their samples or times.
     """
     timed = [(name_files(paths), source) for paths, source in parts if not _is_static(source)]
     static = [(name_files(paths), source) for paths, source in parts if _is_static(source)]
+    if not by_position:
+        timed[1:] = [(where, pair_rows(source, timed[0][1])) for where, source in timed[1:]]
     samples = (timed or static)[0][1].samples
     named = [*timed, *((where, _repeated(source, samples)) for where, source in static)]
     for first, second in combinations(named, 2):
-        _check_aligned(first, second)
+        _check_aligned(first, second, by_position=by_position)
     sources = [source for _, source in named]
     owners = {name: source for source in sources for name in source.fields}
 
@@ -76,11 +80,15 @@ def merge_sources(parts: Sequence[tuple[Sequence[Path], Source]]) -> Source:
         plan=reduce(ReadingPlan.with_words, plans),
         values=lambda name: read_values(owners.get(name, sources[0]), name),
         places=max(sources[: len(timed) or 1], key=_count_bytes).places,
+        requires_one_grid=all(source.requires_one_grid for source in sources),
     )
 
 
 def pair_sources(
-    inputs: tuple[Sequence[Path], Source], labels: tuple[Sequence[Path], Source]
+    inputs: tuple[Sequence[Path], Source],
+    labels: tuple[Sequence[Path], Source],
+    *,
+    by_position: bool,
 ) -> Source:
     """Return the features of one source with the labels of another; NAME_label if names clash.
 
@@ -88,8 +96,11 @@ def pair_sources(
         DataError: The files do not pair up.
     """
     features = without_fields(inputs[1], inputs[1].labels)
+    if not by_position:
+        labels = labels[0], pair_rows(labels[1], inputs[1])
     ours, theirs = (source.places and source.places.blocks for source in (inputs[1], labels[1]))
-    if ours and theirs and ours.rows.length == theirs.rows.length:
+    is_proven = have_same_rows(labels[1], inputs[1])
+    if ours and theirs and ours.rows.length == theirs.rows.length and not is_proven:
         for block in np.flatnonzero(ours.rows.values != theirs.rows.values)[:1].tolist():
             counts = [f"{blocks.rows.values[block]:,}" for blocks in (theirs, ours)]
             what = f"has {counts[0]} samples, but its partner {ours.file(block)} has {counts[1]}"
@@ -99,7 +110,8 @@ def pair_sources(
     names = {name: f"{name}_label" if name in features.fields else name for name in kept}
     known = {name: entry for name, entry in features.metadata.items() if name in features.fields}
     features = replace(features, metadata=known)
-    merged = merge_sources([(inputs[0], features), (labels[0], _renamed(labels[1], names))])
+    paired = replace(_renamed(labels[1], names), places=None)  # so that it is not paired again
+    merged = merge_sources([(inputs[0], features), (labels[0], paired)], by_position=by_position)
     sizes = {**features.sizes, **{names[n]: s for n, s in labels[1].sizes.items() if n in names}}
     notes = (*features.notes, *(n for n in labels[1].notes if n not in features.notes))
     return replace(
@@ -110,6 +122,7 @@ def pair_sources(
         plan=merged.plan,
         notes=notes,
         sizes=sizes,
+        requires_one_grid=merged.requires_one_grid,
     )
 
 
@@ -148,19 +161,24 @@ def _repeated(source: Source, samples: int) -> Source:
     shared: dict[str, FieldMetadata] = {
         name: {"blocks": structs.replace(known["blocks"], rows=IntSequence.of([samples]))}
         for name, known in source.metadata.items()
-        if known.get("slice")
+        if "blocks" in known
     }
     plan = ReadingPlan(arrays=arrays)
     return source.with_metadata(shared, samples=samples, read=read, column=None, plan=plan)
 
 
-def _check_aligned(first: tuple[str, Source], second: tuple[str, Source]) -> None:
-    """Check that two parts have the same samples, and the same coordinates on axes of one size."""
+def _check_aligned(
+    first: tuple[str, Source], second: tuple[str, Source], *, by_position: bool
+) -> None:
+    """Check that two parts have the same samples, with the same times and ids."""
     (origin, ours), (where, theirs) = first, second
-    remedy = "give each variable for the same times, in the same file order, and on the same grid"
+    remedy = "give each variable for the same samples, in the same order"
     if ours.samples != theirs.samples:
         what = f"has {theirs.samples:,} samples, but {origin} has {ours.samples:,}"
         raise DataError(what, file=where, remedy=remedy)
+    if by_position:
+        return
+    remedy += f"; if the difference is intended, add {BY_POSITION}"
     series = (ours.plan or OPEN).series
     pairs = {
         name: (read_column(ours, name), read_column(theirs, name))
@@ -171,7 +189,6 @@ def _check_aligned(first: tuple[str, Source], second: tuple[str, Source]) -> Non
             ours.read_field(name, 0, ours.samples),
             theirs.read_field(name, 0, ours.samples),
         )
-    pairs |= {name: (grid, theirs.grids.get(name)) for name, grid in ours.grids.items()}
     for name, (expected, actual) in pairs.items():
         if _differ(expected, actual):
             what = f"the values of {name!r} differ from those in {origin}"

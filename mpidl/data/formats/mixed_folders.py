@@ -34,13 +34,15 @@ class FolderChoice:
         Args:
             names: The fields that the user or a trained model names.
         """
-        from mpidl.data.formats.hdf5_samples import SUFFIXES, list_hdf5_files
+        from mpidl.data.formats.hdf5_samples import NETCDF_SUFFIXES, SUFFIXES, list_hdf5_files
 
         with reading(path):
             entries = sorted(path.iterdir()) if path.is_dir() else []
         if any(entry.is_dir() or entry.name == "manifest.json" for entry in entries):
             return [path]
-        if not any(entry.suffix.lower() in SUFFIXES for entry in entries):
+        suffixes = {entry.suffix.lower() for entry in entries}
+        has_others = format is None and not suffixes.isdisjoint([*ARROW_SUFFIXES, *IMAGE_SUFFIXES])
+        if suffixes.isdisjoint(SUFFIXES) and (has_others or suffixes.isdisjoint(NETCDF_SUFFIXES)):
             return [path]
         files = list(map(Path, list_hdf5_files([path])))
         if format is not None:

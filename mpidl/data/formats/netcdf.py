@@ -16,8 +16,13 @@ from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.grid import MAX_COORDINATE
+from mpidl.data.schema.grid_comparison import BY_POSITION, JoinedGrid, describe_sides
 from mpidl.data.schema.packing import UNWRITTEN, StoredPacking
 from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.sources.grids.joining import as_first_file, describe_joined, find_common_dtypes
+from mpidl.data.sources.grids.reading import read_xarray_grid
+from mpidl.data.sources.hdf5_attributes import read_attribute
 from mpidl.data.sources.layout.places import SourcePlaces, is_id_name
 from mpidl.data.sources.source import Importer, Roles, Source, concatenated, unusable
 from mpidl.data.sources.variables import (
@@ -27,8 +32,6 @@ from mpidl.data.sources.variables import (
     calendar_of,
     check_variables,
     choose_variables,
-    describe_coordinates,
-    grids_of,
     holds_words,
     reference_of,
     series_of,
@@ -44,7 +47,7 @@ from mpidl.data.storage.hdf5 import (
     stored_dtype,
     trusted_dataset,
 )
-from mpidl.errors import DataError
+from mpidl.errors import DataError, UnreadableError
 from mpidl.extras import load_extra
 from mpidl.files import COPY, read_error, reading
 
@@ -91,16 +94,60 @@ def join_datasets(
         check_variables((paths[0], first), (path, dataset), chosen)
     files = zip(paths, opened, strict=True)
     unwritten = note_unwritten(text for file in files for text in _list_unwritten(*file, chosen))
+    joined = _join_grids(paths, opened, chosen, roles)
     parts = [_part(path, each, chosen) for path, each in zip(paths, opened, strict=True)]
+    dtypes = find_common_dtypes(
+        [{n: chosen.packing(each, n) for n in chosen.names} for each in opened]
+    )
+    parts = [as_first_file(part, n, joined, dtypes) for n, part in enumerate(parts)]
     blocks = SampleBlocks.of(paths, [part.samples for part in parts])
     return replace(
         concatenated(parts),
-        metadata={name: _describe(opened, name, chosen, blocks) for name in chosen.names},
+        metadata={
+            name: _describe(opened, name, chosen, blocks, joined[name]) for name in chosen.names
+        },
         places=_describe_places(opened, chosen, blocks),
         plan=ReadingPlan(arrays=chosen.plans, series=series_of(first, chosen)),
         notes=(*chosen.notes, *unwritten),
-        grids=grids_of(first, chosen),
+        requires_one_grid=True,
     )
+
+
+def _join_grids(
+    paths: Sequence[Path], opened: Sequence[Any], chosen: ChosenVariables, roles: Roles
+) -> dict[str, JoinedGrid]:
+    """Return the grids of each variable, whose dimensions must have the same values."""
+    joined = {}
+    for number, (path, dataset) in enumerate(zip(paths, opened, strict=True)):
+        read = cache(partial(_read_coordinate, path, dataset))
+        for name in chosen.names:
+            grid = read_xarray_grid(dataset[name], read)
+            axis = grid.names.index(chosen.dim) if chosen.dim in grid.names else None
+            if not number:
+                joined[name] = JoinedGrid(grid, axis, str(path), roles.by_position)
+                continue
+            result = joined[name].add(grid, number, "", str(path))
+            if roles.by_position:
+                is_refused = grid.names != joined[name].first.names
+                remedy = f"omit {BY_POSITION}"
+            else:
+                differs = any(repr(dim) in result.different for dim in grid.names)
+                is_refused = differs and not roles.known  # a model may have learned from tiles
+                remedy = f"interpolate the files to one grid; for map tiles, add {BY_POSITION}"
+            if is_refused:
+                sides = describe_sides(result.different, str(path), str(paths[0]))
+                what = f"variable {name!r} has another grid: it differs in {sides}"
+                raise DataError(what, file=path, column=name, remedy=remedy)
+    return joined
+
+
+def _read_coordinate(path: Path, dataset: Any, name: str) -> NDArray[Any]:
+    try:
+        return np.asarray(dataset[name].values)
+    except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # also of codecs
+        if isinstance(failure := read_error(error, path), UnreadableError):
+            raise failure from error
+        return np.empty(0)  # the grid omits it
 
 
 def _describe_places(
@@ -121,16 +168,13 @@ def _describe_places(
     kinds = {str(name): chosen.specified.array(name).kind for name in first.variables}
     ids = [name for name, kind in kinds.items() if kind == "id" or (not kind and is_id_name(name))]
     ids += [dim] if dim and dim in first.coords and not calendar else []
-    coordinates = describe_coordinates(first, chosen)
-    return SourcePlaces(blocks, dim is not None, column, tuple(ids), calendar, coordinates)
+    return SourcePlaces(blocks, dim is not None, column, tuple(ids), calendar)
 
 
 def _describe_slice(opened: Sequence[Any], name: str, chosen: ChosenVariables) -> FieldSlice | None:
     """Return the slice of a NetCDF-4 variable that gives the values of `_part`."""
     variable = opened[0][name]
-    if any(
-        "hdf5" not in each[name].encoding or each[name].dims != variable.dims for each in opened
-    ):
+    if any("hdf5" not in each[name].encoding for each in opened):
         return None
     path = variable.encoding["hdf5"]
     axis = variable.dims.index(chosen.dim) if chosen.dim in variable.dims else None
@@ -138,27 +182,27 @@ def _describe_slice(opened: Sequence[Any], name: str, chosen: ChosenVariables) -
         return FieldSlice(path, "text", axis)
     packings = [chosen.packing(each, name) for each in opened]
     dtype = stored_dtype(np.empty(0, packings[0].meant))
-    if any(packing.meant != packings[0].meant for packing in packings):
-        return None
     if packings[0].stays_whole(label=name in chosen.whole):
         return FieldSlice(path, dtype, axis)
     return FieldSlice(path, dtype, axis, packing=tuple(map(StoredPacking.of, packings)))
 
 
 def _describe(
-    opened: Sequence[Any], name: str, chosen: ChosenVariables, blocks: SampleBlocks
+    opened: Sequence[Any],
+    name: str,
+    chosen: ChosenVariables,
+    blocks: SampleBlocks,
+    joined: JoinedGrid,
 ) -> FieldMetadata:
     dataset = opened[0]
     packing = chosen.packing(dataset, name)
     units = dataset[name].attrs.get("units")
     return {
-        "slice": _describe_slice(opened, name, chosen),
-        "blocks": blocks,
-        "dimensions": tuple(str(dim) for dim in dataset[name].dims if dim != chosen.dim),
+        **describe_joined(joined, _describe_slice(opened, name, chosen), blocks),
         "units": None if units is None else str(units),
         "reference": reference_of(dataset, name, packed=name in chosen.packed),
         "fill": packing.fill if packing.stays_whole(label=name in chosen.whole) else None,
-        "fits_float32": packing.unpacked is not None
+        "fits_float32": any(chosen.packing(other, name).unpacked is not None for other in opened)
         and all(chosen.packing(other, name).fits_float32 for other in opened),
     }
 
@@ -220,6 +264,7 @@ def _open(path: Path, group: str = "") -> Any:
             what = f"has no group {group!r}, which the first file has"
             raise DataError(what, file=path, remedy="shard only files with the same variables")
         members = file[group or "/"]
+        listed = str(read_attribute(members, "coordinates")).split()
         for name in members:
             is_link = not isinstance(members.get(name, getlink=True), h5py.HardLink)
             if is_link or hasattr(members[name], "dtype"):
@@ -230,6 +275,10 @@ def _open(path: Path, group: str = "") -> Any:
                     ChunkSizeCheck(dataset).check(trusted_dataset(file, place, path))
                 if dataset.dtype.kind in "iu":
                     unwritten[name] = fill_value_of(dataset)
+                listed += str(read_attribute(dataset, "coordinates")).split()
+        for item in map(members.get, set(listed) & set(members)):  # the grids read them
+            if isinstance(item, h5py.Dataset) and (item.size or 0) <= MAX_COORDINATE:
+                ChunkSizeCheck(item).check(item)
     try:
         # HDF5 refuses to open a file twice with different locking: as in `open_file`
         opened = xarray.open_dataset(

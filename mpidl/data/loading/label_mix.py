@@ -13,7 +13,7 @@ from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import read_label_range
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.log import logger
+from mpidl.log import WarningText, logger
 
 PROBED_LANES = 64  # one block of each is measured
 PROBED_SAMPLES = 32  # of a block
@@ -53,12 +53,13 @@ def warn_if_sorted(reader: Reader | Mixture, sampler: LaneSampler, context: Cont
         effect = "samples of one class rarely share a batch"
         if sampler.window is not None:
             effect = f"the batches of {block:,} consecutive steps have nearly the same labels"
-        logger.status(
-            f"warning: the training set is sorted by {label!r} (correlation of nearby samples: "
+        text = (
+            f"the training set is sorted by {label!r} (correlation of nearby samples: "
             f"{clustering:.2f}), and is shuffled in blocks of {block:,} samples, so {effect}. To "
             "mix it, repeat its 'mpidl shard' command with --shuffle --overwrite, or train with "
             "--set data.order=uniform, with which ranks read from the whole dataset"
         )
+        logger.info(WarningText(text))
 
 
 def measure_clustering(blocks: list[NDArray[np.float64]], *, is_categorical: bool) -> float:

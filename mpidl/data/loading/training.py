@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
@@ -190,8 +190,12 @@ def open_training(
     driver: str,
     verify: bool,
     verification: ChecksumPolicy | None = None,
+    align: Callable[[list[Reader]], list[Reader]] = list,
 ) -> Reader | Mixture:
     """Open one or several datasets for training. Collective.
+
+    Args:
+        align: Gives the datasets one order of coordinates, before they are mixed.
 
     Raises:
         DataError: On every rank, if a dataset is unusable or the datasets do not match.
@@ -203,6 +207,7 @@ def open_training(
     for reader in readers:
         if names := [name for name, field in reader.fields.items() if _lacks_statistics(field)]:
             complete_labels(reader, names, context)
+    readers = align(readers)
     if len(readers) == 1:
         return readers[0]
     with context.fail_together("mixing the datasets"):

@@ -1,10 +1,14 @@
-"""Selects and splits samples by their dates, or by another coordinate of the sample axis."""
+"""Selects and splits samples by their dates, or by another coordinate of the sample axis.
+
+For example, take four samples of 2019-12-31, 2020-01-01, 2020-01-02 and 2020-02-01.
+`--sel time=2020-01` gives the mask (False, True, True, False), because a date stands for its whole
+period. `--split 2020,2020-02` gives the periods (0, 1, 1, 2), because each date begins a split.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,12 +29,18 @@ def find_times(source: Source, where: str) -> Times | None:
     if times := read_coordinate_times(source):
         return times
     plan = source.plan or OPEN
-    clock = (plan.series and plan.series.order) or find_clock(source)
+    if plan.series and plan.series.order:
+        clock = plan.series.order
+    else:
+        clock = find_clock(source)
     if not clock:
         return None
-    calendar = source.places.calendar if source.places else ""
-    is_dated = len(clock) > 1 or plan.column(clock[0]).kind == "date"
-    return Times(read_times(source, clock, where), calendar or "standard" * is_dated)
+    calendar = ""
+    if source.places and source.places.calendar:
+        calendar = source.places.calendar
+    elif len(clock) > 1 or plan.column(clock[0]).kind == "date":  # several are year, month, ...
+        calendar = "standard"
+    return Times(read_times(source, clock, where), calendar)
 
 
 def select_samples(source: Source, picks: Sequence[AxisPick], where: str) -> NDArray[np.bool_]:
@@ -42,31 +52,62 @@ def select_samples(source: Source, picks: Sequence[AxisPick], where: str) -> NDA
     return is_kept
 
 
+def find_thinning(source: Source) -> tuple[int, int] | None:
+    """Return the offset and the stride of a selection such as `--isel time=9::6`: here (3, 6)."""
+    for pick in (source.plan or OPEN).picks:
+        if pick.by_position and not pick.length and pick.text.count(":") == 2:
+            positions, _ = find_positions(pick, SelectableDimension(source.samples), "")
+            strides = np.diff(positions[:2]).tolist()
+            if strides and strides[0] > 1:
+                return int(positions[0] % strides[0]), strides[0]
+    return None
+
+
 def _find_dimension(source: Source, pick: AxisPick, where: str) -> SelectableDimension:
-    name, plan = pick.dimension, source.plan or OPEN
+    """Return the sample axis with the coordinate that `pick` names."""
+    dimension = None
     if not pick.field:
-        is_clock = name == "time" or (plan.series and plan.series.order == (name,))
-        if is_clock and (times := find_times(source, where)):
-            return SelectableDimension(source.samples, *times)
-        if plan.column(name).kind == "date" and (dates := read_column(source, name)) is not None:
-            return SelectableDimension(source.samples, dates, "standard")
-        if name in ("time", "sample"):
-            return SelectableDimension(source.samples)
-        with suppress(KeyError):
-            column = source.places and source.places.column
-            values = column(name) if column and plan.column(name).kind != "number" else None
-            values = read_keys(source, name) if values is None else values
-            is_text = values.dtype.kind in "OUT"
-            if len(values) == source.samples:
-                return SelectableDimension(
-                    source.samples, to_utf8(map(str, values)) if is_text else values
-                )
-    raise DataError(
-        f"{pick.written} names no axis; the samples have {describe_axes(source)}",
-        file=where,
-        option=pick.option,
-        remedy="name one of these, or time; --axes names the axes of arrays",
-    )
+        dimension = _find_dates(source, pick.dimension, where) or _find_column(
+            source, pick.dimension
+        )
+    if dimension is None:
+        raise DataError(
+            f"{pick.written} names no axis; the samples have {describe_axes(source)}",
+            file=where,
+            option=pick.option,
+            remedy="name one of these, or time; --axes names the axes of arrays",
+        )
+    return dimension
+
+
+def _find_dates(source: Source, name: str, where: str) -> SelectableDimension | None:
+    """Return the times if `name` means them, or else a table's date column of that name."""
+    plan = source.plan or OPEN
+    is_clock = name == "time" or (plan.series is not None and plan.series.order == (name,))
+    if is_clock and (times := find_times(source, where)):
+        return SelectableDimension(source.samples, times.values, times.calendar)
+    if plan.column(name).kind == "date" and (dates := read_column(source, name)) is not None:
+        return SelectableDimension(source.samples, dates, "standard")
+    return None
+
+
+def _find_column(source: Source, name: str) -> SelectableDimension | None:
+    """Return a column with one number or string for each sample."""
+    if name in ("time", "sample"):
+        return SelectableDimension(source.samples)  # only --isel can select from it
+    is_number = (source.plan or OPEN).column(name).kind == "number"
+    try:
+        if source.places and source.places.column and not is_number:
+            values = source.places.column(name)  # as written, whereas `read_keys` encodes strings
+        else:
+            values = read_keys(source, name)
+    except KeyError:
+        return None
+    if len(values) != source.samples:
+        return None
+    if values.dtype.kind in "OUT":
+        values = to_utf8(map(str, values))
+    return SelectableDimension(source.samples, values)
 
 
 def are_dates(text: str | None) -> bool:
@@ -82,14 +123,25 @@ def assign_periods(steps: Source, text: str, where: str) -> Indices:
         raise DataError(
             what, file=where, option="--split", remedy="give fractions: --split 0.9,0.1"
         )
-    words, remedy = text.split(","), "give the first date of each split but the first, ascending"
-    try:
-        starts = [read_period(w, times.calendar)[0] if times.calendar else float(w) for w in words]
-    except ValueError:
-        starts = []
+    starts = _read_starts(text, times.calendar)
     periods = np.searchsorted(starts, times.values, "right")
-    if not starts or len(np.unique(periods)) <= len(words) or starts != sorted(starts):
-        has = SelectableDimension(steps.samples, np.sort(times.values), times.calendar).describe()
-        what = f"--split {text} does not divide the times of the files, which are {has}"
-        raise ConfigError(what, option="--split", remedy=remedy)
+    has_empty_split = len(np.unique(periods)) <= len(starts)
+    if not starts or has_empty_split or starts != sorted(starts):
+        dimension = SelectableDimension(steps.samples, np.sort(times.values), times.calendar)
+        raise ConfigError(
+            f"--split {text} does not divide the times of the files, which are "
+            f"{dimension.describe()}",
+            option="--split",
+            remedy="give the first date of each split but the first, ascending",
+        )
     return periods
+
+
+def _read_starts(text: str, calendar: str) -> list[float]:
+    """Return the time at which each date of --split begins; none if a date is invalid."""
+    try:
+        if calendar:
+            return [read_period(word, calendar)[0] for word in text.split(",")]
+        return [float(word) for word in text.split(",")]  # such as a column of years
+    except ValueError:
+        return []

@@ -12,8 +12,15 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.axes import channels_of
-from mpidl.data.schema.field import MAX_CLASSES, Field, Statistics, is_one_hot, plain_name
+from mpidl.data.schema.axes import channels_of, find_level_axes
+from mpidl.data.schema.field import (
+    MAX_CLASSES,
+    Field,
+    LevelMoments,
+    Statistics,
+    is_one_hot,
+    plain_name,
+)
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.schema.plan_options import write_option
@@ -42,6 +49,8 @@ class Tally:
         highest: Maximum of an integer label; -1 before the first sample.
         values: Distinct values of an integer label, up to about `MANY`.
         extent: Minimum and maximum, ignoring common sentinel values.
+        level_axes: The result of `find_level_axes`.
+        levels: The moments and segments by these axes, if there are any.
     """
 
     moments: Moments | None = None
@@ -51,12 +60,19 @@ class Tally:
     values: set[int] = dataclasses.field(default_factory=set)
     extent: tuple[float, float] = (np.inf, -np.inf)
     segments: dict[int, Moments] = dataclasses.field(default_factory=dict)
+    level_axes: tuple[int, ...] = ()
+    levels: Tally | None = None
 
     @classmethod
     def of(cls, field: Field) -> Tally:
         """Return an empty tally for a field."""
         channels = channels_of(field.shape, named=bool(field.columns))
-        return cls(Moments.empty(channels or 1) if has_statistics(field) else None)
+        if not has_statistics(field):
+            return cls()
+        tally = cls(Moments.empty(channels or 1), level_axes=tuple(find_level_axes(field)))
+        if tally.level_axes:
+            tally.levels = cls(Moments.empty(math.prod(field.shape[n] for n in tally.level_axes)))
+        return tally
 
     def add(self, array: NDArray[Any], role: str) -> None:
         """Update the running statistics with an array of samples."""
@@ -65,6 +81,10 @@ class Tally:
             self.moments.add(array)
             self.missing += array.size - int(self.moments.count.sum() - before)
             self._widen(array)
+            if self.levels is not None and (moments := self.levels.moments) is not None:
+                axes = [axis + 1 for axis in self.level_axes]
+                by_level = np.moveaxis(array, axes, range(len(axes)))
+                moments.add(by_level.reshape(len(moments.mean), -1).T)
         elif role == "label" and array.size:
             self.lowest = min(self.lowest, int(array.min()))
             self.highest = max(self.highest, int(array.max()))
@@ -76,6 +96,8 @@ class Tally:
         if self.moments is not None:
             self.segments[number] = self.moments
             self.moments = Moments.empty(len(self.moments.mean))
+        if self.levels is not None:
+            self.levels.finish_segment(number)
 
     def _widen(self, array: NDArray[Any]) -> None:
         """Update the minimum and maximum in `extent`, ignoring sentinel values such as -999."""
@@ -256,8 +278,7 @@ def note_roles(fields: Mapping[str, Field], candidates: Sequence[str] = ()) -> N
 
 def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
     """Return the field with its statistics and, if `missing` is true, the values to impute."""
-    segments = {number: part for tally in tallies for number, part in tally.segments.items()}
-    moments = [segments[number] for number in sorted(segments)]
+    moments = _list_segments(tallies)
     elements = sum(each.count for each in moments)
     if not np.all(elements):
         _report_empty(name, field, elements)
@@ -275,6 +296,8 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
             remedy="scale the field, or repair its largest values",
         )
     field = msgspec.structs.replace(field, statistics=statistics, extent=extent)
+    if tallies[0].levels is not None:
+        field = msgspec.structs.replace(field, by_level=_merge_levels(field, tallies))
     lacking = sum(tally.missing for tally in tallies)
     total = lacking + int(np.sum(elements))
     if missing and field.role == "feature":
@@ -297,6 +320,19 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
         )
     _note_coarse(name, field, statistics)
     return field
+
+
+def _list_segments(tallies: Sequence[Tally]) -> list[Moments]:
+    segments = {number: part for tally in tallies for number, part in tally.segments.items()}
+    return [segments[number] for number in sorted(segments)]
+
+
+def _merge_levels(field: Field, tallies: Sequence[Tally]) -> LevelMoments:
+    shape = [size if n in tallies[0].level_axes else 1 for n, size in enumerate(field.shape)]
+    total = Moments.empty(math.prod(shape))
+    for segment in _list_segments([tally.levels for tally in tallies if tally.levels]):
+        total.merge(segment)
+    return LevelMoments.of(np.reshape([total.count, total.mean, total.deviations()], (3, *shape)))
 
 
 def _describe_gaps(features: Sequence[str], counts: Any) -> str:

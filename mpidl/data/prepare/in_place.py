@@ -15,13 +15,19 @@ from mpidl.data.prepare.fields import infer_fields
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import SampleBlocks, SampleTable
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import Manifest, Shard, described_version, new_manifest
+from mpidl.data.schema.manifest import (
+    Manifest,
+    Shard,
+    new_manifest,
+    with_described_version,
+)
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.schema.sequences import IntSequence, pack_column
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.hdf5_discovery import absolute_path
 from mpidl.data.sources.selection import subset
+from mpidl.data.sources.series_windows import with_source_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.chunks import ChunkLayout, repack_command
 from mpidl.data.storage.hdf5 import open_file, trusted_dataset
@@ -81,7 +87,7 @@ def place_samples(source: Source, specified: ReadingPlan, *, is_split: bool) -> 
         manifest = new_manifest("in-place", fields, _list_files(table), source.plan)
         manifest = replace(manifest, samples=len(numbers), table=table)
     optional = source.optional_labels if source.separate else []
-    manifest = replace(manifest, version=described_version(source.plan))
+    manifest = with_described_version(with_source_grids(manifest, source))
     return PlacedSplit(manifest, windows, optional, source.missing)
 
 
@@ -167,6 +173,7 @@ def _list_shards(table: SampleTable, fields: Mapping[str, Field]) -> tuple[Shard
     for name, stored in table.slices.items():
         field = fields[name]
         is_same = field.dtype.startswith("float") if stored.packing else field.dtype == stored.dtype
+        is_same = is_same and not stored.differs_by_file
         is_storable = not field.ragged or (has_groups and not stored.packing)
         if not (stored.keeps_layout and stored.path and is_same and is_storable):
             return ()

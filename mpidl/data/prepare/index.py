@@ -47,7 +47,7 @@ from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import sync, writing
-from mpidl.log import Writer, logger, route_notes
+from mpidl.log import WarningText, Writer, logger, route_notes
 from mpidl.storage import choose_protection, current_operation
 
 READ_BYTES = 32 << 20  # bytes of samples per read
@@ -119,8 +119,8 @@ def index_files(
     try:
         context.on_root(lambda: _check_options(paths, options), "reading the options")
         plan, sources = _plan(paths, options, context)
-        for text in plan.notes:
-            note(text)
+        for text, is_warning in plan.notes.items():
+            note(WarningText(text) if is_warning else text)
         protection = choose_protection(context=context)  # a manifest has statistics and names
 
         def save(name: str, manifest: Manifest) -> None:
@@ -160,7 +160,7 @@ class _Plan:
 
     splits: dict[str, PlacedSplit]
     slow: dict[str, dict[str, Any]]
-    notes: list[str]
+    notes: dict[str, bool]  # whether each is a warning
 
 
 def _plan(
@@ -185,7 +185,7 @@ def _plan(
             }
         name = next(iter(sources))
         slow = find_slow_files(sources[name], splits[name].manifest.fields)
-        return _Plan(splits, slow, list(dict.fromkeys(map(str, notes))))
+        return _Plan(splits, slow, {str(text): isinstance(text, WarningText) for text in notes})
 
     return context.on_root(describe, "looking into the files", _Plan), sources
 

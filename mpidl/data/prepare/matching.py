@@ -16,10 +16,15 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 
 
-def load_earlier(folder: Path) -> Manifest:
-    """Return the manifest of a dataset, or of its "train" split if it has one."""
+def find_earlier(folder: Path) -> Path:
+    """Return the folder of a dataset, or of its "train" split if it has one."""
     inner = folder / "train"
-    return load_manifest(inner if (inner / NAME).is_file() else folder)
+    return inner if (inner / NAME).is_file() else folder
+
+
+def load_earlier(folder: Path) -> Manifest:
+    """Return the manifest of `find_earlier`."""
+    return load_manifest(find_earlier(folder))
 
 
 def options_like(earlier: Manifest, given: dict[str, Any]) -> dict[str, Any]:

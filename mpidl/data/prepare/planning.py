@@ -17,20 +17,27 @@ from mpidl.comm.context import Context, together
 from mpidl.compat.differences import TRAJECTORY_WINDOWS
 from mpidl.data.formats import open_source
 from mpidl.data.formats.merging import pair_sources
-from mpidl.data.prepare.dated import select_samples
-from mpidl.data.prepare.matching import fit_to, load_earlier, options_like
+from mpidl.data.prepare.dated import find_thinning, select_samples
+from mpidl.data.prepare.matching import find_earlier, fit_to, load_earlier, options_like
 from mpidl.data.prepare.recall import open_as_planned, with_file_plan
 from mpidl.data.prepare.split_choice import SplitChoice
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan, SeriesPlan
 from mpidl.data.sources.axes import sample_axis
-from mpidl.data.sources.layout.picking import apply_picks
+from mpidl.data.sources.grids.aligning import (
+    align_and_pick,
+    align_source,
+    report_joined,
+    report_step,
+)
 from mpidl.data.sources.layout.trajectories import as_time_steps, find_time_axes
 from mpidl.data.sources.samples import pad_ragged
-from mpidl.data.sources.selection import find_filled, labeled_only, narrowed, subset
+from mpidl.data.sources.selection import find_filled, keeping_first, labeled_only, narrowed, subset
 from mpidl.data.sources.series_windows import Windows, cut_series, require_forecast
 from mpidl.data.sources.source import Source, name_files
+from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.errors import ConfigError, DataError
+from mpidl.log import WarningText
 
 ALL_ROWS = (0, None)
 OpenCode = Callable[[dict[str, Any]], Source]  # takes the arguments of `open_source`
@@ -114,6 +121,7 @@ class _Planner:
         self._paths = paths
         self._choice = choice
         self._open_code = open_code
+        self._by_position = bool(choice.reading.get("by_position"))
         self._earlier: Manifest | None = load_earlier(choice.like) if choice.like else None
         options: dict[str, Any] = {
             "label": tuple(choice.labels),
@@ -190,11 +198,22 @@ class _Planner:
         options = given | {"plan": structs.replace(plan, picks=())}
         inputs = open_source(self._paths, **(options | {"label": ()}))
         options = {key: value for key, value in options.items() if key not in ("known", "training")}
-        labels = open_source(files, **(options | {"features": ()}))
+        labels = open_source(files, **(options | {"features": (), "only_labels": True}))
         with together(given["context"], "pairing the files"):
-            return apply_picks(
-                pair_sources((self._paths, inputs), (files, labels)), plan, self.where
-            )
+            by_position = self._by_position
+            paired = pair_sources((self._paths, inputs), (files, labels), by_position=by_position)
+            paired = report_joined(keeping_first(paired), self.where)
+            is_new = self._earlier is None
+            return align_and_pick(paired, plan, self.where, by_position=by_position, is_new=is_new)
+
+    def _align_with_earlier(self, source: Source) -> Source:
+        """Return the samples or time steps in the order of the dataset of --like."""
+        like = self._choice.like
+        if like is None or self._earlier is None or self._by_position:
+            return source
+        grids = find_grids(find_earlier(like), self._earlier).fields
+        steps = self.as_steps(source)
+        return align_source(steps, grids, self.where, str(like), aligns=bool(self._earlier.grids))
 
     def as_steps(self, source: Source) -> Source:
         """Return the source with a sample for each time step, if windows are cut within samples."""
@@ -209,7 +228,7 @@ class _Planner:
             return True, []
         if TRAJECTORY_WINDOWS.is_restored:
             return False, []
-        note = f"warning: --frames: {TRAJECTORY_WINDOWS.message}"
+        note = WarningText(f"--frames: {TRAJECTORY_WINDOWS.message}")
         return True, [note] if self._may_mean_samples(timed) else []
 
     def find_kept(
@@ -236,6 +255,8 @@ class _Planner:
         within, more = self._choose_windows(source)
         if notes or more:
             source = replace(source, notes=(*source.notes, *notes, *more))
+        source = self._align_with_earlier(source)
+        thinning = find_thinning(source)
         if source.plan is not None and is_kept is not None:  # new files have other samples
             picks = tuple(pick for pick in source.plan.picks if pick.length)
             source = replace(source, plan=structs.replace(source.plan, picks=picks))
@@ -248,8 +269,16 @@ class _Planner:
         elif source.plan is not None and len(choice.labels) == 1:  # as the file has its name
             labels = source.plan.label_columns or choice.labels
         windows = self._windows._replace(within=within)
-        return cut_series(
+        is_consecutive = windows.frames > 1 or (windows.ahead and source.labels)
+        if thinning and is_consecutive:
+            windows = windows._replace(thinning=thinning, trained_step=0.0)
+        source = cut_series(
             source, windows, self.where, labels=labels, selected=choice.rows, is_kept=is_kept
+        )
+        if (earlier := self._earlier) is None or self._by_position:
+            return source
+        return report_step(
+            source, earlier.grids or None, earlier.plan, self.where, str(choice.like)
         )
 
     def _may_mean_samples(self, timed: Collection[str]) -> bool:

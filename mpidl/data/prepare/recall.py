@@ -95,8 +95,7 @@ def open_for_step(
     with together(specified.get("context"), "cutting the series"):
         if files.windows is None or not _count_fit(source, files, has_labels=False):
             return source
-        within = bool(plan.series and plan.series.within)
-        windows = Windows(*files.windows, 0, within, bool(files.targets))
+        windows = Windows(*files.windows).as_trained(plan, has_labels=bool(files.targets))
         return cut_series(narrowed(source), windows, name_files(paths), targets=scored)
 
 

@@ -26,13 +26,14 @@ from mpidl.data.records.reader import (
     TextFormat,
     TextReader,
 )
-from mpidl.data.records.record import WARNING, FileRecord, is_unicode
+from mpidl.data.records.record import FileRecord, is_unicode
 from mpidl.data.tables.columns.summaries import SUMMARY
 from mpidl.data.tables.text.blocks import TextRows
 from mpidl.data.tables.text.content import TextBytes
 from mpidl.data.tables.text.dialect import SAMPLE, Dialect, find_dialect
 from mpidl.data.tables.text.opening import WINDOWS, WINDOWS_NOTE, TextHints, detect_rows, is_windows
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 
 _SINGLE = "\x1f"  # the separator of a file with one column; it does not occur in text
 _SEPARATORS = f"{_SINGLE},;\t|"
@@ -64,6 +65,7 @@ class CsvFormat(msgspec.Struct, tag=True):
     above: frozenset[tuple[str, ...]]
     stop: int
     notes: list[str]
+    warnings: list[str]
     is_padded: bool
     is_multiline: bool
     guesses_quoting: bool
@@ -106,13 +108,15 @@ def detect_csv(text: TextBytes, hints: TextHints) -> CsvFormat:
     _check_names(names, text.path)
     mark = rows.dialect.separator
     padded = (f"{mark} {quote}{name}" for name in names[1:] for quote in ("", '"'))
+    notes += rows.header.notes
     return CsvFormat(
         structs.replace(TextFormat.of(text, rows.encoding), start=(rows.start, rows.lines)),
         rows.dialect,
         names,
         rows.header.above | ({("```",)} if lines[0].startswith("```") else set()),  # Markdown
         rows.stop,
-        [*notes, *rows.header.notes],
+        [note for note in notes if not isinstance(note, WarningText)],
+        [str(note) for note in notes if isinstance(note, WarningText)],
         is_padded=any(part in re.sub(" +", " ", "".join(lines[: rows.lines])) for part in padded),
         is_multiline=hints.quoted and any(line.count('"') % 2 for line in lines),
         guesses_quoting=is_quoted is None,
@@ -138,8 +142,10 @@ def _detect_records(text: TextBytes, raw: list[bytes], hints: TextHints) -> Text
             return _detect_records(text, raw, structs.replace(hints, header=True))
         notes = [note for note in notes if "(--header" not in note]
         notes.append(
-            f"{WARNING}the first row is read as a sample, with the fields column1, column2 and so "
-            "on; pass --header if it names the columns, or else --no-header"
+            WarningText(
+                "the first row is read as a sample, with the fields column1, column2 and so "
+                "on; pass --header if it names the columns, or else --no-header"
+            )
         )
     if hints.lines.skip_footer is None and rows.dialect.width > 1 and not rows.dialect.counted:
         offset, line = rows.last_line
@@ -147,7 +153,7 @@ def _detect_records(text: TextBytes, raw: list[bytes], hints: TextHints) -> Text
             what = "is skipped as a total; --skip-footer 0 keeps it"
             if offset < rows.stop:
                 what = "is read as a sample; if it is a total, pass --skip-footer 1"
-            notes.append(f"{WARNING}the last row {what}")
+            notes.append(WarningText(f"the last row {what}"))
     return replace(rows, header=replace(rows.header, notes=tuple(notes)))
 
 
@@ -395,4 +401,4 @@ class _CsvReader(TextReader):
         notes = [f"{self.seen[key]} {text}" for key, text in _SKIPPED.items() if self.seen[key]]
         if not self.format.dialect.quoted:
             notes.append("the file has no quoting: each line is a record, and quotes are text")
-        return [*self.format.notes, *notes]
+        return [*self.format.notes, *map(WarningText, self.format.warnings), *notes]

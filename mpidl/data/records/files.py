@@ -45,7 +45,7 @@ from mpidl.data.tables.text.opening import TextHints
 from mpidl.errors import ConfigError, DataError
 from mpidl.files import reading
 from mpidl.files.decoding import analyzed
-from mpidl.log import logger
+from mpidl.log import WarningText, logger
 from mpidl.storage import current_operation
 
 HEAD_RECORDS = 256  # the first records, which determine the fields and stay in memory
@@ -314,9 +314,13 @@ class RecordFiles:
                 "end in .jsonl (end it in .txt if this is intended)"
             )
             notes[note] = first.file
-        if current_operation().encrypted_inputs:
-            notes = {note.partition(", starting with")[0]: path for note, path in notes.items()}
-        return [f"{path}: {note}" for note, path in notes.items()]
+        texts = []
+        for note, path in notes.items():
+            text = f"{path}: {note}"
+            if current_operation().encrypted_inputs:
+                text = text.partition(", starting with")[0]
+            texts.append(WarningText(text) if isinstance(note, WarningText) else text)
+        return list(dict.fromkeys(texts))
 
     @property
     def weights(self) -> tuple[NDArray[np.int64], NDArray[np.int64]]:

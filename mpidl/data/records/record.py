@@ -18,7 +18,7 @@ from mpidl.errors import DataError
 from mpidl.storage import read_bytes
 
 ID_BYTES = 1024  # longest id
-WARNING = "warning: "  # marks a note on a reading that may be wrong
+
 CORRECT = "correct this record"
 _PACKED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _KINDS = {".jsonl": "json", ".ndjson": "json", ".json": "json", ".csv": "csv", ".tsv": "csv"}

@@ -113,6 +113,21 @@ class FieldAxes:
         return np.ascontiguousarray(moved.transpose(0, *(np.argsort(self.order) + 1)))
 
 
+def find_level_axes(field: Field) -> list[int]:
+    """Return the axes for `Field.by_level`; none if the statistics by the last axis suffice."""
+    names = field.axis_names or ()
+    choices: list[tuple[str, ...]] = [("channel",)]
+    if {*MAP_AXES} <= {*names}:  # built-in models of maps take "other" axes for channels too
+        choices.insert(0, ("channel", "other"))
+    for meanings in choices:
+        axes = [axis for axis, name in enumerate(names) if name in meanings]
+        if axes == [len(names) - 1] and channels_of(field.shape):
+            return []
+        if 1 < math.prod(field.shape[axis] for axis in axes) <= MAX_CHANNELS:
+            return axes
+    return []
+
+
 def channel_shape(shape: Shape, layout: str) -> Shape:
     """Return `shape` with a channel axis, which is added to scalars and grayscale images."""
     if not shape or (len(shape) == 2 and layout == "image"):

@@ -6,7 +6,7 @@ file, a group, a row and a time step. A split is a sequence of source numbers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Annotated, Literal, NamedTuple
 
@@ -15,6 +15,16 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import ArrayLike
 
+from mpidl.data.schema.grid import (
+    MAX_COORDINATE,
+    AxisNumber,
+    FieldGrid,
+    GridAlignment,
+    GridAxis,
+    GridCoordinate,
+    Picks,
+    StoredGrids,
+)
 from mpidl.data.schema.packing import StoredPacking
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence, PackedArray, PackedColumn, to_utf8
@@ -24,7 +34,11 @@ FEW_BLOCKS = 1 << 20  # up to here, their number is not compared with the size o
 MAX_BLOCKS_PER_SAMPLE = 1 << 16  # a split lists the blocks of the other splits too
 MAX_PICKED = 1 << 26  # positions along one axis
 GREGORIAN = ("standard", "gregorian", "proleptic_gregorian")  # CF calendars of ordinary dates
-_Axis = Annotated[int, Meta(ge=0, le=32)]
+
+
+def block_key(file: int, group: str) -> str:
+    """Return the key of an array, from its index in `SampleBlocks.paths` and its HDF5 group."""
+    return f"{file}:{group}"
 
 
 class SamplePlaces(NamedTuple):
@@ -108,6 +122,22 @@ class SampleBlocks(
     def group(self, block: int) -> str:
         return str(self.groups.values[block].decode(errors="replace")) if self.groups else ""
 
+    def key(self, block: int) -> str:
+        return block_key(int(self.files.values[block]), self.group(block))
+
+    def reordered(self, numbers: Indices) -> SampleBlocks:
+        """Return the blocks whose sample i has the source number numbers[i]."""
+        places = self.locate(numbers)
+        is_start = (np.diff(places.blocks) != 0) | (np.diff(places.rows) != 1)
+        starts = np.append(0, np.flatnonzero(is_start) + 1)
+        return SampleBlocks.of(
+            self.paths,
+            np.diff(starts, append=len(numbers)),
+            files=self.files.values[places.blocks[starts]],
+            groups=[self.group(block) for block in places.blocks[starts]],
+            first=places.rows[starts].tolist(),
+        )
+
     def name(self, number: int) -> str:
         """Return the group and file of a sample, for messages."""
         block = int(self.locate(np.array([number])).blocks[0])
@@ -130,20 +160,22 @@ class FieldSlice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         pad: The value that fills a smaller array up to the field's shape.
         blocks: Index in `SampleTable.blocks`.
         picks: Some axes of the HDF5 dataset, each with the only positions that are read.
+        alignments: By `block_key`, what first turns an HDF5 dataset into the layout of the others.
     """
 
     path: str
     dtype: Annotated[str, Meta(pattern=r"^(u?int(8|16|32|64)|float(16|32|64)|text)\Z")]
-    sample_axis: _Axis | None = 0
-    time_axis: _Axis | None = None
+    sample_axis: AxisNumber | None = 0
+    time_axis: AxisNumber | None = None
     members: tuple[str, ...] = ()
     is_complex: bool = False
     packing: tuple[StoredPacking, ...] = ()
     coding: Literal["", "one-hot", "column", "names"] = ""
-    order: tuple[_Axis, ...] = ()
+    order: tuple[AxisNumber, ...] = ()
     pad: float | Literal["nan", "inf", "-inf"] | None = None
     blocks: Annotated[int, Meta(ge=0)] = 0
-    picks: tuple[tuple[_Axis, IntSequence], ...] = ()
+    picks: Picks = ()
+    alignments: dict[str, GridAlignment] = {}
 
     @property
     def is_numeric(self) -> bool:
@@ -154,7 +186,22 @@ class FieldSlice(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     def keeps_layout(self) -> bool:
         """Return whether a sample is an unchanged row or array, apart from unpacking."""
         is_changed = self.coding or self.order or self.picks or self.pad is not None
+        is_changed = is_changed or bool(self.alignments)
         return self.is_numeric and not (is_changed or self.sample_axis) and self.time_axis is None
+
+    @property
+    def differs_by_file(self) -> bool:
+        """Return whether the files have several layouts or dtypes."""
+        return bool(self.alignments) or len({each.dtype for each in self.packing}) > 1
+
+    def picked(self, axis: int, positions: Indices) -> FieldSlice:
+        """Return the slice that reads only some positions along an axis of a sample."""
+        along = self.stored_axis(axis)
+        picks = dict(self.picks)
+        if along in picks:
+            positions = picks[along].take(positions)
+        picks[along] = IntSequence.of(positions)
+        return msgspec.structs.replace(self, picks=tuple(picks.items()))
 
     def stored_axis(self, axis: int) -> int:
         """Return the axis of the HDF5 dataset that becomes this axis of a sample."""
@@ -193,13 +240,6 @@ class SampleTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
                 yield f"field {name!r} must have one number for each sample"
 
 
-class GridCoordinate(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The values and CF attributes of a coordinate variable."""
-
-    values: PackedArray
-    attributes: dict[str, str] = {}
-
-
 class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where each sample of a dataset comes from, so that predictions can be joined to it.
 
@@ -212,6 +252,8 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
             step.
         calendar: The CF calendar, if the times are seconds since 1970.
         dimensions: The name and length of each axis of a field; "" is an unnamed axis.
+        coordinates: By dimension. Since 0.9.0 the manifest stores these; see `with_grids`.
+        initial_times: The time of the last step of each window, if the windows have labels.
     """
 
     blocks: SampleBlocks
@@ -222,6 +264,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     calendar: str = ""
     dimensions: dict[str, tuple[tuple[str, int], ...]] = {}
     coordinates: dict[str, GridCoordinate] = {}
+    initial_times: PackedColumn | None = None
 
     def __post_init__(self) -> None:
         count = self.numbers.length
@@ -233,5 +276,44 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
         if not count or low < 0 or high >= self.blocks.starts[-1]:
             raise ValueError("the samples are outside their files")
         has_times = self.times is None or self.times.length % count == 0
-        if not has_times or any(column.length != count for column in self.ids.values()):
+        columns = [*self.ids.values(), self.initial_times]
+        if not has_times or any(column and column.length != count for column in columns):
             raise ValueError("ids and times must have a value for each sample")
+
+    def with_grids(
+        self, grids: StoredGrids, shapes: Mapping[str, tuple[int, ...]]
+    ) -> SampleOrigins:
+        """Return the origins with the axes of the fields `shapes`; earlier fields keep a name."""
+        dimensions = dict(self.dimensions)
+        coordinates: dict[str, GridCoordinate] = {}
+        for field in filter(grids.fields.__contains__, shapes):
+            grid = grids.fields[field]
+            axes = [("", size) for size in shapes[field][: -len(grid.axes)]]
+            for number, axis in enumerate(grid.axes):
+                name = axis.title
+                if coordinate := grid.along(number):
+                    if coordinates.get(name, coordinate).values != coordinate.values:
+                        name = f"{name}_{field}"
+                    coordinates[name] = coordinate
+                axes.append((name, axis.size))
+            dimensions[field] = tuple(axes)
+        coordinates = self.coordinates | coordinates
+        return msgspec.structs.replace(self, dimensions=dimensions, coordinates=coordinates)
+
+    def to_grids(self, windows: Collection[str]) -> dict[str, FieldGrid]:
+        """Return `dimensions` as grids, which is all that datasets up to 0.8.0 have.
+
+        Args:
+            windows: The fields whose first axis has the steps of a sliding window.
+        """
+        grids = {}
+        for field, dimensions in self.dimensions.items():
+            axes = tuple(GridAxis(name, size, picked_as=name) for name, size in dimensions)
+            axes = axes[1:] if field in windows else axes
+            coordinates = {}
+            for number, axis in enumerate(axes):
+                coordinate = self.coordinates.get(axis.name)
+                if coordinate and coordinate.values.length == axis.size <= MAX_COORDINATE:
+                    coordinates[axis.name] = msgspec.structs.replace(coordinate, axes=(number,))
+            grids[field] = FieldGrid(axes, coordinates)
+        return grids

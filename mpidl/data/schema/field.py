@@ -12,18 +12,23 @@ import hashlib
 import math
 import struct
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, NamedTuple, Protocol, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, TypedDict
 
 import msgspec
 import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
-from mpidl.data.schema.description import FieldSlice, GridCoordinate, SampleBlocks
+from mpidl.data.schema.description import FieldSlice, SampleBlocks
+from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
+from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
+
+if TYPE_CHECKING:
+    from mpidl.data.schema.grid_comparison import JoinedGrid
 
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
@@ -165,6 +170,31 @@ class Statistics(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
 
+class LevelMoments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The number of values, their mean and their standard deviation, for each level of a field.
+
+    Attributes:
+        shape: The last axes of a sample, with length 1 for those over which values are pooled.
+    """
+
+    shape: Annotated[tuple[Annotated[int, Meta(ge=1)], ...], Meta(min_length=1)]
+    packed: PackedArray
+
+    def __post_init__(self) -> None:
+        size = 3 * math.prod(self.shape)
+        if self.packed.dtype != "<f8" or not size == self.packed.length <= 3 * MAX_CHANNELS:
+            raise ValueError("the statistics by level must have three numbers for each level")
+
+    @staticmethod
+    def of(values: NDArray[np.float64]) -> LevelMoments:
+        return LevelMoments(values.shape[1:], PackedArray.of(values.astype("<f8").ravel()))
+
+    @property
+    def values(self) -> NDArray[np.float64]:
+        """Return the counts, means and deviations as an array (3, *shape)."""
+        return self.packed.values.reshape(3, *self.shape)
+
+
 class Gaps(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Counts of the samples in which a field has missing values; recorded by `mpidl index`.
 
@@ -221,6 +251,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         ragged: Variable-length axes, if any; readers then return a `Ragged`.
         encoded: Meaning of uint8 values: booleans, or the UTF-8 bytes of a string.
         axis_names: The meaning of each axis of a sample, if any is known.
+        by_level: The statistics of each level, if the levels are not just the last axis.
     """
 
     dtype: str
@@ -242,6 +273,7 @@ class Field(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ragged: RaggedAxes | UnsetType = UNSET
     encoded: Encoded | UnsetType = UNSET
     axis_names: AxisNames | UnsetType = UNSET
+    by_level: LevelMoments | UnsetType = UNSET
 
     @property
     def instead(self) -> tuple[float, ...]:
@@ -324,10 +356,10 @@ class FieldMetadata(TypedDict, total=False):
     encoded: Encoded
     fits_float32: bool  # see `Packing.fits_float32`
     axis_names: AxisNames
-    dimensions: tuple[str, ...]  # the file's own names of a sample's axes
+    grid: FieldGrid  # of a sample; read it with `Source.grid`
+    joined: JoinedGrid  # the grids of the arrays in `blocks`
     slice: FieldSlice | None  # with `blocks`: where an HDF5 file has the values
     blocks: SampleBlocks
-    picked: dict[str, GridCoordinate]  # the coordinates that a selection has left, by dimension
 
 
 def describe_field(array: NDArray[Any], role: Role, known: FieldMetadata) -> Field:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -16,11 +16,12 @@ from msgspec import UNSET, Meta, UnsetType
 import mpidl
 from mpidl.data.schema.description import FEW_BLOCKS, SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
+from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.packing import StoredPacking
-from mpidl.data.schema.plan import ReadingPlan, has_selection
+from mpidl.data.schema.plan import ReadingPlan, has_grid_selection, has_selection
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
-from mpidl.files import check_file_size, meant, read_error, read_limited, reading
+from mpidl.files import check_file_size, meant, read_error, read_limited, reading, write_value
 from mpidl.files.decoding import decode_tree
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.storage import unseal_bytes, write_sealed
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
 
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
-VERSION = 8  # earlier ones: see mpidl.migrations
+VERSION = 9  # earlier ones: see mpidl.migrations
+SELECTED_VERSION = 8  # written for selections without grids
 DESCRIBED_VERSION = 7  # written for samples with places, windows or named axes
 PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
 MAX_MANIFEST_BYTES = 1 << 30
@@ -104,6 +106,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         table: Where the files that are used in place have the samples, if `shards` alone cannot
             describe that.
         origins: The SHA-256 of the file that names the source of each sample.
+        grids: The dimensions, coordinates and time step of the fields, if their files have any.
     """
 
     format: str
@@ -118,6 +121,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     windows: StoredWindows | None = None
     table: SampleTable | UnsetType = UNSET
     origins: str | UnsetType = UNSET
+    grids: StoredGrids | UnsetType = UNSET
 
     @property
     def in_place(self) -> bool:
@@ -175,6 +179,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             what = f"has no field {wanted!r}: data.{role} must be one of {known}"
         elif names:
             what = f"has several fields that could be the {role}: {', '.join(names)}"
+            remedy = f"list those to use, in the order of their channels: {self._list_roles()}"
         else:
             what = f"has no field with the role {role!r}; its fields are {known}"
             if role == "label":
@@ -192,6 +197,15 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             column=wanted or "",
             remedy=remedy,
         )
+
+    def _list_roles(self) -> str:
+        """Return the settings that select all features and labels."""
+        settings = []
+        for role in ("feature", "label"):
+            names = [name for name, field in self.fields.items() if field.role == role]
+            if len(names) > 1:
+                settings.append(f"data.{role} = {write_value(names)}")
+        return " and ".join(settings)
 
 
 def stored_fields(manifest: Manifest) -> dict[str, Field]:
@@ -230,9 +244,20 @@ def require_dense(fields: Mapping[str, Field], where: str, setting: str = "") ->
             )
 
 
-def described_version(plan: ReadingPlan | None) -> int:
-    """Return the version of a manifest with this plan that `PLAIN_VERSION` cannot hold."""
-    return VERSION if has_selection(plan) else DESCRIBED_VERSION
+def with_described_version(manifest: Manifest) -> Manifest:
+    """Return a manifest that `PLAIN_VERSION` cannot hold, in the oldest version that can."""
+    slices = manifest.table.slices.values() if manifest.table else ()
+    version = DESCRIBED_VERSION
+    if has_selection(manifest.plan):
+        version = SELECTED_VERSION
+    if (
+        manifest.grids
+        or has_grid_selection(manifest.plan)
+        or any(field.by_level for field in manifest.fields.values())
+        or any(stored.differs_by_file for stored in slices)
+    ):
+        version = VERSION
+    return msgspec.structs.replace(manifest, version=version)
 
 
 def new_manifest(
@@ -247,9 +272,9 @@ def new_manifest(
     extended = extended or any(field.axis_names for field in fields.values())
     extended = extended or bool(plan and (plan.lines or plan.files)) or has_selection(plan)
     extended = extended or any(shard.groups or shard.index for shard in shards)
-    return Manifest(
+    manifest = Manifest(
         FORMAT,
-        described_version(plan) if extended else PLAIN_VERSION,
+        PLAIN_VERSION,
         layout,
         samples,
         fields,
@@ -257,6 +282,7 @@ def new_manifest(
         plan=plan,
         release=mpidl.__version__,
     )
+    return with_described_version(manifest) if extended else manifest
 
 
 def load_manifest(folder: Path | str) -> Manifest:
@@ -349,6 +375,9 @@ def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
         if field.ragged and manifest.in_place and not has_groups:
             yield f"the ragged field {name!r} needs one group for each sample"
     yield from _packing_problems(manifest)
+    for name, grid in (manifest.grids or NO_GRIDS).fields.items():
+        if name in manifest.fields and manifest.fields[name].shape[-len(grid.axes) :] != grid.shape:
+            yield f"the grid of field {name!r} must have its shape"
 
 
 def _files_can_hold(manifest: Manifest, blocks: int) -> bool:
@@ -466,6 +495,11 @@ def _field_problems(path: Path, name: str, field: Field) -> Iterator[str]:
     text = len(field.shape) == len(field.axes) == 1
     if field.encoded and (field.dtype != "uint8" or (field.encoded == "text" and not text)):
         yield f"the dtype or shape of field {name!r} cannot hold {field.encoded}"
+    if levels := field.by_level:
+        sizes = zip_longest(reversed(levels.shape), reversed(field.shape))
+        fits = all(size is not None and count in (None, 1, size) for count, size in sizes)
+        if not (fits and np.isfinite(levels.values).all()):
+            yield f"the statistics by level of field {name!r} must be finite, and fit its shape"
     if field.statistics:
         yield from _statistics_problems(path, name, field.shape, field.statistics)
 

@@ -13,6 +13,8 @@ from typing import Annotated, Any, Literal, Protocol, TypeVar
 import msgspec
 from msgspec import Meta
 
+from mpidl.data.schema.sequences import PackedArray
+
 Role = Literal["feature", "label", "other"]
 # number: continuous; class: integer categories; word: string categories; date: timestamps;
 # id: sample identifier; text: free text; drop: ignored
@@ -83,6 +85,7 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         step: Usual interval between steps: seconds for dates, otherwise in the column's units.
         why: Human-readable reason for these choices.
         within: Whether each row, group or file is a trajectory with a time axis of its own.
+        thinning: The first step and the stride, if only every nth step of the files is used.
     """
 
     by: tuple[str, ...] = ()
@@ -90,6 +93,7 @@ class SeriesPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     step: float | None = None
     why: Text = ""
     within: bool | None = None
+    thinning: tuple[Annotated[int, Meta(ge=0)], Annotated[int, Meta(ge=2)]] | None = None
 
 
 class LinePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -133,6 +137,7 @@ class AxisPick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         field: The field to which it applies; "" for all that have the axis.
         length: The length of the axis in the dataset's files; 0 until it has been applied.
         count: The number of positions that it has selected there.
+        among: The coordinate in the dataset's files, if the selection depends on its order.
     """
 
     dimension: Text
@@ -141,6 +146,7 @@ class AxisPick(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     field: Text = ""
     length: Annotated[int, Meta(ge=0)] = 0
     count: Annotated[int, Meta(ge=0)] = 0
+    among: PackedArray | None = None
 
     @property
     def option(self) -> str:
@@ -232,6 +238,13 @@ OPEN = ReadingPlan()  # the empty plan: everything is undecided
 def has_selection(plan: ReadingPlan | None) -> bool:
     """Return whether a plan has parts that releases up to 0.7.0 cannot read."""
     return plan is not None and bool(plan.picks or plan.skips_gaps)
+
+
+def has_grid_selection(plan: ReadingPlan | None) -> bool:
+    """Return whether a plan has parts that releases up to 0.8.0 cannot read."""
+    if plan is None:
+        return False
+    return any(pick.among for pick in plan.picks) or bool(plan.series and plan.series.thinning)
 
 
 def _either(base: _Part | None, overrides: _Part | None) -> _Part | None:

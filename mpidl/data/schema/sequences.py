@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import zlib
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Annotated, Any
+from weakref import WeakValueDictionary
 
 import msgspec
 import numpy as np
@@ -23,7 +25,9 @@ _Integer = Annotated[int, Meta(ge=-2 * LIMIT, le=2 * LIMIT)]
 Run = tuple[_Integer, _Length, _Integer, _Length, _Integer]
 
 
-class PackedArray(msgspec.Struct, frozen=True, dict=True, tag="array", forbid_unknown_fields=True):
+class PackedArray(
+    msgspec.Struct, frozen=True, dict=True, weakref=True, tag="array", forbid_unknown_fields=True
+):
     """Numbers or UTF-8 strings, which are decompressed when they are first used."""
 
     dtype: Annotated[str, Meta(pattern=r"^([<>|]([biu]1|[iuf][248])|\|S[1-9][0-9]{0,4})\Z")]
@@ -38,6 +42,12 @@ class PackedArray(msgspec.Struct, frozen=True, dict=True, tag="array", forbid_un
     @staticmethod
     def of(values: NDArray[Any]) -> PackedArray:
         return PackedArray(values.dtype.str, len(values), zlib.compress(values.tobytes(), 3))
+
+    @staticmethod
+    def shared(values: NDArray[Any]) -> PackedArray:
+        """Like `of`, but compress and hold equal arrays once, such as the grids of many files."""
+        key = values.dtype.str, hashlib.sha256(values.tobytes()).digest()
+        return _SHARED.get(key) or _SHARED.setdefault(key, PackedArray.of(values))
 
     @cached_property
     def values(self) -> NDArray[Any]:
@@ -54,6 +64,9 @@ class PackedArray(msgspec.Struct, frozen=True, dict=True, tag="array", forbid_un
 
     def take(self, indices: Indices) -> NDArray[Any]:
         return self.values[indices]
+
+
+_SHARED: WeakValueDictionary[tuple[str, bytes], PackedArray] = WeakValueDictionary()
 
 
 class IntSequence(

@@ -269,6 +269,8 @@ def arrangement(axes: Sequence[Axis], like: Sequence[Axis] = ()) -> tuple[int, .
     usual = tuple(sorted(range(len(axes)), key=lambda place: axes[place] == "channel"))
     if not like or len(like) != len(axes):
         return usual
+    if [*("other" if axis == "channel" else axis for axis in axes[:-1]), axes[-1]] == list(like):
+        return tuple(range(len(axes)))  # the training has left these channels in place
     wanted = [like[place] for place in arrangement(like)]
     left, places = list(range(len(axes))), {}
     for index, axis in enumerate(wanted):

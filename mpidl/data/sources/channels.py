@@ -11,6 +11,7 @@ from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.grid import NO_GRID
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axes, ReadingPlan, TrainingData
 from mpidl.data.sources.axes import (
     SAID,
@@ -132,8 +133,8 @@ def _with_names(known: FieldMetadata, plan: ArrayPlan, order: tuple[int, ...]) -
     # A guess that moves nothing is not stored, so that later stages do not take it for a fact.
     if "axis_names" not in known and (plan.why != SIZES or "channel" in axes[:-1]):
         known["axis_names"] = tuple(axes[place] for place in order) or axes
-    if order and len(dimensions := known.get("dimensions", ())) == len(order):
-        known["dimensions"] = tuple(dimensions[place] for place in order)
+    if order and len(known.get("grid", NO_GRID).axes) == len(order):
+        known["grid"] = known["grid"].arranged(order)
     return known
 
 
@@ -184,6 +185,9 @@ def _find_axes(
         plan = known.array(name)
         if plan.axes and channels == "last":
             plan = structs.replace(_unmoved(plan), why=SAID)
+        elif _is_unrecognized_cube(plan, array) and specified.array(name).why == SAID:
+            trained = _trained_plan(name, array.ndim, specified)
+            plan = trained if sample_axis(trained.axes) == sample_axis(plan.axes) else plan
         elif not plan.axes:
             plan = read_axes(name, array.ndim, specified, where) or _trained_plan(
                 name, array.ndim, specified
@@ -208,6 +212,12 @@ def _find_axes(
         if array.ndim > 3 or not tabular:
             plans[name] = structs.replace(plan, role=source.fields[name].role)
     return plans
+
+
+def _is_unrecognized_cube(plan: ArrayPlan, array: NDArray[Any]) -> bool:
+    """Return whether neither the file's names nor the sizes would reveal a wrong axis order."""
+    is_unknown = plan.why != SAID and set(of_samples(plan.axes)) == {"other"}
+    return is_unknown and array.ndim > 2 and len(set(array.shape[1:])) == 1
 
 
 def _trained_plan(name: str, axes: int, specified: ReadingPlan) -> ArrayPlan:

@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
+from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
+from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import (
     DAMAGED,
     describe_group,
@@ -128,6 +130,7 @@ class ExaminedFile:
         unwritten: The samples without storage, by HDF5 path.
         columns: The HDF5 datasets with one number per sample by path, fields or not.
         arrays: The paths of all numeric HDF5 datasets.
+        grids: The grids of the fields, by HDF5 path.
     """
 
     path: Path
@@ -137,6 +140,7 @@ class ExaminedFile:
     unwritten: dict[str, UnwrittenRows]
     columns: dict[str, Hdf5Variable]
     arrays: tuple[str, ...]
+    grids: dict[str, FieldGrid]
 
     @property
     def samples(self) -> int:
@@ -181,7 +185,9 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
         _check_lengths(chosen, maps, path)
         with open_file(path) as file:
-            unwritten = {n: find_unwritten(trusted_dataset(file, n, path), path) for n in chosen}
+            datasets = {name: trusted_dataset(file, name, path) for name in chosen}
+            unwritten = {name: find_unwritten(item, path) for name, item in datasets.items()}
+            grids = {name: read_hdf5_grid(item, path) for name, item in datasets.items()}
     names = field_names(chosen)
     rows = next(iter(chosen.values())).samples
     return ExaminedFile(
@@ -192,6 +198,7 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         unwritten,
         {name: variable for name, variable in usable.items() if variable.layout.shape == (rows,)},
         tuple(usable),
+        grids,
     )
 
 
@@ -412,7 +419,7 @@ def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -
         seen.add(file.path)
         for name in {**first.variables, **file.variables}:
             ours, other = first.variables.get(name), file.variables.get(name)
-            if ours is None or other is None or ours.kind != other.kind:
+            if ours is None or other is None or not _is_same_kind(ours, other, name in unpacked):
                 words = [
                     "no such field" if var is None else f"{var.dtype}{list(var.kind[1])}"
                     for var in (other, ours)
@@ -426,6 +433,10 @@ def check_alike(files: Sequence[ExaminedFile], unpacked: Collection[str] = ()) -
                 )
             ignored = {*UNPACKED, "missing values"} if name in unpacked else set()
             _check_meaning(name, ours, other, (first.path, file.path), ignored)
+
+
+def _is_same_kind(ours: Hdf5Variable, other: Hdf5Variable, is_unpacked: bool) -> bool:
+    return ours.kind == other.kind or (is_unpacked and ours.kind[1] == other.kind[1])
 
 
 def _check_meaning(

@@ -27,6 +27,7 @@ from mpidl.data.sources.layout.skipped_steps import find_skips
 from mpidl.data.sources.questions import suggest_option
 from mpidl.data.sources.source import Source, read_keys
 from mpidl.errors import DataError, nearest
+from mpidl.log import WarningText
 
 COMPARED_PAIRS = 16  # of rows with the same time, which may be duplicates
 # Lowercase names of numeric time columns
@@ -316,7 +317,7 @@ def _note_file_order(source: Source, rows: Indices, groups: Indices) -> list[str
     files = blocks.per_sample(blocks.files.values)[rows]
     for step in np.flatnonzero((np.diff(files) < 0) & (np.diff(groups) == 0))[:1]:
         first, second = (blocks.paths[number] for number in files[step : step + 2])
-        return [f"warning: {second} is given before {first}, but has later times; times decide"]
+        return [WarningText(f"{second} is given before {first}, but has later times; times decide")]
     return []
 
 
@@ -335,8 +336,10 @@ def _in_file_order(source: Source, specified: SeriesPlan, marks: Indices | None)
         )
     if marks is None and places and (pair := find_misplaced(places.blocks.paths)):
         notes += (
-            f"warning: {pair[0]} comes before {pair[1]}, so windows may jump in time; quote a "
-            "pattern such as 'out_*.h5' to get the natural order",
+            WarningText(
+                f"{pair[0]} comes before {pair[1]}, so windows may jump in time; quote a "
+                "pattern such as 'out_*.h5' to get the natural order"
+            ),
         )
     marks = np.zeros(source.samples, np.int64) if marks is None else marks
     rows, stops = np.argsort(marks, kind="stable"), np.cumsum(np.bincount(marks, minlength=1))

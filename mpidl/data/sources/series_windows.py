@@ -4,99 +4,35 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
 import numpy as np
-from msgspec import UNSET
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference
-from mpidl.data.schema.manifest import Manifest, described_version
+from mpidl.data.schema.grid_comparison import is_same_step
+from mpidl.data.schema.manifest import Manifest, with_described_version
 from mpidl.data.schema.missing import stand_ins
-from mpidl.data.schema.plan import AxisNames, ReadingPlan, Role
-from mpidl.data.schema.ranges import Indices, expand_ranges, list_indices
-from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
+from mpidl.data.schema.plan import AxisNames, ReadingPlan, SeriesPlan
+from mpidl.data.schema.ranges import Indices, expand_ranges
+from mpidl.data.schema.windows import StoredWindows
+from mpidl.data.sources.grids.aligning import describe_grids
+from mpidl.data.sources.layout.dates import read_coordinate_times
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
+from mpidl.data.sources.layout.skipped_steps import find_short_steps, usual_interval
 from mpidl.data.sources.layout.trajectories import as_time_steps
 from mpidl.data.sources.selection import reordered, subset, without_fields
 from mpidl.data.sources.series_order import Steps, order_steps
-from mpidl.data.sources.source import Roles, Source
+from mpidl.data.sources.source import Roles, Source, WindowedSeries
 from mpidl.errors import ConfigError, DataError
+from mpidl.log import WarningText
 from mpidl.messages import MessageText, Option
 
 WHOLE_BYTES = 64 << 20  # overlapping samples up to this total size are stored expanded
 MAX_GROWTH = 1.25  # larger samples are stored expanded only up to this multiple of their steps
-
-
-@dataclass(frozen=True)
-class WindowedSeries:
-    """Sliding windows over time steps.
-
-    Attributes:
-        steps: A source whose samples are the ordered steps.
-        firsts: First step of each sample.
-        frames: Number of steps in a feature window.
-        ahead: Forecast horizon: labels come from this many steps after the window's last step.
-        roles: The role of each field of a sample.
-    """
-
-    steps: Source
-    firsts: Indices
-    frames: int
-    ahead: int
-    roles: dict[str, Role]
-
-    @property
-    def span(self) -> int:
-        """Return the number of steps that one sample covers."""
-        return self.frames + self.ahead
-
-    def read(self, start: int, stop: int) -> Arrays:
-        wanted = self.firsts[start : max(start, stop)]
-        low = int(wanted.min()) if len(wanted) else 0
-        arrays = self.steps.read(low, int(wanted.max()) + self.span if len(wanted) else low)
-        places = wanted - low
-        return {
-            name: cut_windows(arrays[name], places, self.frames, self._ahead(role))
-            for name, role in self.roles.items()
-        }
-
-    def _ahead(self, role: Role) -> int | None:
-        return None if role == "feature" else self.ahead if role == "label" else 0
-
-    def of(self, numbers: Indices) -> WindowedSeries:
-        """Return the windows of the samples `numbers`."""
-        return replace(self, firsts=self.firsts[numbers])
-
-    def once(self) -> tuple[Source, StoredWindows]:
-        """Return the needed time steps without duplicates, and the windows' positions in them."""
-        numbers, windows = self.cover()
-        return without_fields(subset(self.steps, numbers), windows.copies or ()), windows
-
-    def cover(self) -> tuple[Indices, StoredWindows]:
-        """Return the positions of the needed time steps, and the windows over these steps."""
-        whole = self.describe(np.sort(self.firsts))
-        ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
-        return list_indices(ranges), whole.starting_at(places)
-
-    def describe(self, firsts: Indices) -> StoredWindows:
-        """Return the manifest entry of windows that begin at the stored rows `firsts`."""
-        features = tuple(name for name, role in self.roles.items() if role == "feature")
-        labels = tuple(name for name, role in self.roles.items() if role == "label")
-        fields = self.steps.fields
-        # Class labels have no statistics to share with their past, and may be renumbered.
-        copies = {
-            name: origin
-            for name in features
-            if (origin := str((fields[name].reference or {}).get(PAST))) in labels
-            and fields[origin].dtype.startswith("float")
-            and fields[origin].dtype == fields[name].dtype
-        }
-        windows = StoredWindows(self.frames, self.ahead, (), features, labels, copies or UNSET)
-        return windows.starting_at(firsts)
 
 
 class WrittenSource(NamedTuple):
@@ -105,29 +41,42 @@ class WrittenSource(NamedTuple):
     Attributes:
         source: The rows to write: the samples, or their time steps.
         windows: The samples' positions if time steps are written, otherwise None.
+        samples: The windows, if time steps are written.
     """
 
     source: Source
     windows: StoredWindows | None = None
+    samples: Source | None = None
 
     @staticmethod
     def of(source: Source) -> WrittenSource:
         """Choose to write time steps if the samples are large, overlapping windows."""
         if source.cut is None or source.samples < 2:
             return WrittenSource(source)
-        steps, windows = source.cut.once()
+        numbers, windows = source.cut.cover()
+        steps = without_fields(subset(source.cut.steps, numbers), windows.copies or ())
         sizes = {name: field.sample_bytes for name, field in source.cut.steps.fields.items()}
         sample = sum(size * len(windows.offsets(name)) for name, size in sizes.items())
         step = sum(size for name, size in sizes.items() if name not in (windows.copies or ()))
         if sample * source.samples <= max(WHOLE_BYTES, MAX_GROWTH * step * steps.samples):
             return WrittenSource(source)
-        return WrittenSource(replace(steps, notes=source.notes, plan=source.plan), windows)
+        return WrittenSource(replace(steps, notes=source.notes, plan=source.plan), windows, source)
 
     def complete(self, manifest: Manifest) -> Manifest:
         """Convert the manifest of the written rows into the manifest of the samples."""
+        manifest = with_source_grids(manifest, self.samples or self.source)
         if self.windows is None:
             return manifest
         return with_windows(manifest, self.windows, missing=self.source.missing)
+
+
+def with_source_grids(manifest: Manifest, samples: Source) -> Manifest:
+    """Return the manifest with the grids of its samples, if they have any."""
+    has_grids = any("grid" in known for known in samples.metadata.values())
+    if not has_grids or (grids := describe_grids(samples)) is None:
+        return manifest
+    stored = grids.excerpt(grids.fields)
+    return with_described_version(msgspec.structs.replace(manifest, grids=stored))
 
 
 def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> Manifest:
@@ -147,9 +96,8 @@ def with_windows(steps: Manifest, windows: StoredWindows, *, missing: bool) -> M
             reference={**(fields[name].reference or {}), **settings},
             axis_names=_with_time(fields[name]),
         )
-    version = described_version(steps.plan)
-    return msgspec.structs.replace(
-        steps, version=version, fields=fields, samples=windows.samples, windows=windows
+    return with_described_version(
+        msgspec.structs.replace(steps, fields=fields, samples=windows.samples, windows=windows)
     )
 
 
@@ -188,6 +136,8 @@ class Windows(NamedTuple):
         ahead: Forecast horizon: labels come from this many steps after the window's last step.
         stride: Steps between consecutive samples. 0 means 1, or `frames` for unlabeled data.
         within: Whether a time axis within the samples counts, if they have one.
+        thinning: See `SeriesPlan`.
+        trained_step: If not 0, `thinning` applies only to files to which it gives this time step.
     """
 
     frames: int
@@ -195,6 +145,8 @@ class Windows(NamedTuple):
     stride: int = 0
     within: bool = True
     is_trained_on_labels: bool = False
+    thinning: tuple[int, int] | None = None
+    trained_step: float = 0.0
 
     @staticmethod
     def from_options(frames: int | None, ahead: int, stride: int) -> Windows | None:
@@ -208,7 +160,7 @@ class Windows(NamedTuple):
         return None if frames is None else Windows(frames, ahead, stride)
 
     def check(self) -> None:
-        for name, number, least in zip(self._fields, self, (1, 0, 0), strict=False):
+        for name, number, least in zip(self._fields, self[:3], (1, 0, 0), strict=False):
             if number < least:
                 what = f"must be at least {least}, but is {number}"
                 raise ConfigError(what, option=f"--{name}", remedy=f"give at least {least}")
@@ -219,9 +171,17 @@ class Windows(NamedTuple):
         settings = next((reference for reference in references if "frames" in reference), None)
         if settings is None:
             return None
-        within = bool(plan and plan.series and plan.series.within)
-        return Windows(
-            int(settings["frames"]), int(settings.get("ahead", 0)), 0, within, "ahead" in settings
+        windows = Windows(int(settings["frames"]), int(settings.get("ahead", 0)))
+        return windows.as_trained(plan, has_labels="ahead" in settings)
+
+    def as_trained(self, plan: ReadingPlan | None, *, has_labels: bool) -> Windows:
+        """Return these windows over the steps that a dataset or a model has used."""
+        series = (plan and plan.series) or SeriesPlan()
+        return self._replace(
+            within=bool(series.within),
+            is_trained_on_labels=has_labels,
+            thinning=series.thinning,
+            trained_step=series.step or 0.0,
         )
 
 
@@ -272,8 +232,8 @@ def cut_series(
     labeled = targets and "label" in roles.values()
     span = windows.frames + (windows.ahead if labeled else 0)
     stride = windows.stride or (1 if labeled or not targets else windows.frames)
-    steps = order_steps(source, where)
-    used = range(source.samples)[slice(*selected)]
+    steps = _order_used_steps(source, windows, where)
+    used = range(int(steps.stops[-1]))[slice(*selected)]
     firsts, notes = _find_first_steps(source, steps, used, (span, stride), where)
     if is_kept is not None:
         is_omitted = ~(is_kept if steps.rows is None else is_kept[steps.rows])
@@ -285,9 +245,16 @@ def cut_series(
     if source.places is not None:
         ahead = windows.ahead if labeled or windows.is_trained_on_labels else None
         numbers = np.arange(source.samples) if steps.rows is None else steps.rows
-        timing = windows.frames, ahead, steps.clock, steps.plan.step or 0, is_kept is not None
-        ordered = WindowPlaces(numbers, steps.stops, used, *timing)
+        times = steps.clock
         calendar = source.places.calendar if steps.times is None else "standard"
+        if coordinate := read_coordinate_times(source):
+            times = coordinate.values[numbers]
+            calendar = coordinate.calendar
+        interval = 0.0 if times is None else usual_interval(times, steps.stops)
+        timing = windows.frames, ahead, times, interval, is_kept is not None, steps.skips
+        ordered = WindowPlaces(numbers, steps.stops, used, *timing)
+        if coordinate and span > 1:
+            notes += _warn_of_short_steps(ordered, firsts, span)
         places = replace(source.places, windows=ordered, calendar=calendar)
         source = replace(source, places=replace(places, ids=(*places.ids, *_key_columns(steps))))
     source = replace(source, notes=(*source.notes, *notes))
@@ -298,11 +265,46 @@ def cut_series(
         firsts, rows = firsts[order], rows[order]
     kept = {name: role for name, role in roles.items() if labeled or role != "label"}
     line = source
-    if steps.rows is not None:  # whole files in another order are cheap to read
+    if steps.rows is not None and steps.plan.thinning:
+        line = replace(reordered(source, steps.rows, caches=False), samples=len(steps.rows))
+    elif steps.rows is not None:  # whole files in another order are cheap to read
         is_mixed = np.count_nonzero(np.diff(steps.rows) != 1) >= _count_files(source)
         line = reordered(source, steps.rows, caches=bool(is_mixed))
     cut = WindowedSeries(line, firsts, windows.frames, span - windows.frames, kept)
     return _described(source, cut, rows, steps)
+
+
+def _order_used_steps(source: Source, windows: Windows, where: str) -> Steps:
+    """Order the steps, or every nth of them if `windows.thinning` applies."""
+    if windows.thinning is None:
+        return order_steps(source, where)
+    first, stride = windows.thinning
+    if windows.trained_step:
+        steps = order_steps(source, where)
+        if not is_same_step((steps.plan.step or 0) * stride, windows.trained_step):
+            return steps
+    used = np.arange(min(first, source.samples - 1), source.samples, stride)
+    steps = order_steps(subset(source, used), where)
+    return replace(
+        steps,
+        rows=used if steps.rows is None else used[steps.rows],
+        plan=msgspec.structs.replace(steps.plan, thinning=windows.thinning),
+        notes=(*steps.notes, f"the windows take one of every {stride} steps of the files"),
+    )
+
+
+def _warn_of_short_steps(ordered: WindowPlaces, firsts: Indices, span: int) -> list[str]:
+    assert ordered.times is not None
+    short = find_short_steps(ordered.times, ordered.stops)
+    count = np.count_nonzero(_count_within(short, firsts + 1, span - 1))
+    if not count:
+        return []
+    fraction = (ordered.times[short] - ordered.times[short - 1]).min() / ordered.interval
+    text = (
+        f"{count:,} of {len(firsts):,} windows have a time step that is shorter than the usual "
+        f"one (down to {fraction:.0%} of it), so their steps and labels are closer than the others'"
+    )
+    return [WarningText(text)]
 
 
 def _count_within(marked: Indices, firsts: Indices, length: int) -> Indices:
@@ -323,8 +325,10 @@ def _apply_skips(
         return firsts[~is_broken]
     if is_broken.any():
         notes.append(
-            f"warning: {count} span a gap of missing time steps, so their steps and labels are "
-            "further apart than the others'; --skip-gaps of mpidl index and shard drops them"
+            WarningText(
+                f"{count} span a gap of missing time steps, so their steps and labels are "
+                "further apart than the others'; --skip-gaps of mpidl index and shard drops them"
+            )
         )
     return firsts
 
@@ -340,7 +344,6 @@ def _described(source: Source, cut: WindowedSeries, rows: Indices, steps: Steps)
     }
     for name, entry in known.items():
         entry["axis_names"] = _with_time(source.fields[name])
-        entry["dimensions"] = ("", *source.metadata.get(name, {}).get("dimensions", ()))
     values = source.values
     plan = None if source.plan is None else msgspec.structs.replace(source.plan, series=steps.plan)
     return source.with_metadata(

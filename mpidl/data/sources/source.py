@@ -7,31 +7,31 @@ import tokenize
 import zipfile
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, wraps
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import numpy as np
-from msgspec import structs
+from msgspec import UNSET, structs
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.compat.names import warn
-from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference, describe_field
+from mpidl.data.schema.axes import PAST
+from mpidl.data.schema.field import Arrays, Field, FieldMetadata, Reference, describe_field, is_cut
+from mpidl.data.schema.grid import NO_GRID, FieldGrid
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ArrayPlan, Axis, ReadingPlan, Role, TrainingData
 from mpidl.data.schema.ragged import Integers
-from mpidl.data.schema.ranges import overlaps
+from mpidl.data.schema.ranges import Indices, list_indices, overlaps
+from mpidl.data.schema.windows import StoredWindows, WindowCutter, cut_windows
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces
 from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.options import Section
 from mpidl.registry import NoOptions
-
-if TYPE_CHECKING:
-    from mpidl.data.sources.series_windows import WindowedSeries
 
 _Class = TypeVar("_Class", bound=type[Any])
 _POSITIONS = (
@@ -155,6 +155,8 @@ class Roles:
         unpack: Apply `scale_factor` and `add_offset`; only files in place can do without.
         pads: Arrays may differ in shape between files, because the caller pads them.
         rows: The range of samples that the caller will use, to which notes are limited.
+        by_position: Join files as they are stored, whatever their coordinates and names.
+        only_labels: Whether the features come from other files.
     """
 
     features: tuple[str, ...] = ()
@@ -171,6 +173,8 @@ class Roles:
     unpack: bool = True
     pads: bool = False
     rows: tuple[int, int | None] = (0, None)
+    by_position: bool = False
+    only_labels: bool = False
 
     @property
     def label(self) -> str | None:
@@ -218,7 +222,7 @@ class Source:
         cut: The sliding windows and their time steps, if the samples are windows of a time series.
         sizes: The `Ragged.sizes` of all samples for each ragged field.
         separate: Whether samples are read one at a time, so that long ranges have no advantage.
-        grids: The coordinates along each named axis of a sample, if the format has them.
+        requires_one_grid: Whether other coordinates in a paired file are an error, not a warning.
         places: Where the files have the samples.
         is_scattered: Whether a subset should read only its own samples, since each is costly.
         aliases: The field that each path or pattern of the options selects.
@@ -242,7 +246,7 @@ class Source:
     values: Callable[[str], NDArray[Any]] | None = None
     sizes: Mapping[str, Integers] = field(default_factory=dict)
     separate: bool = False
-    grids: Mapping[str, NDArray[Any]] = field(default_factory=dict)
+    requires_one_grid: bool = False
     places: SourcePlaces | None = None
     is_scattered: bool = False
     aliases: Mapping[str, str] = field(default_factory=dict)
@@ -283,6 +287,20 @@ class Source:
         return next(
             (label.class_names for label in self.labels.values() if label.class_names), None
         )
+
+    def grid(self, name: str) -> FieldGrid:
+        """Return the grid of a field; for a window, of one step. An unknown grid has no axes."""
+        grid = self.metadata.get(name, {}).get("grid", NO_GRID)
+        field = self.fields[name]
+        shape = field.shape[1:] if is_cut(field) else field.shape
+        if len(grid.axes) < len(shape):
+            return NO_GRID
+        return grid.resized(shape)  # padding changes lengths, and a one-hot label loses an axis
+
+    def with_notes(self, notes: Iterable[str]) -> Source:
+        """Return the source with the notes that it does not have yet."""
+        new = [note for note in dict.fromkeys(notes) if note not in self.notes]
+        return replace(self, notes=(*self.notes, *new)) if new else self
 
     def with_metadata(self, more: Mapping[str, FieldMetadata], **changes: Any) -> Source:
         """Return a copy with more field metadata.
@@ -335,6 +353,69 @@ class Source:
     def number(self, index: int) -> int:
         """Return the index that sample `index` of this subset has in the original files."""
         return index if self.numbers is None else int(self.numbers[index])
+
+
+@dataclass(frozen=True)
+class WindowedSeries:
+    """Sliding windows over time steps.
+
+    Attributes:
+        steps: A source whose samples are the ordered steps.
+        firsts: First step of each sample.
+        frames: Number of steps in a feature window.
+        ahead: Forecast horizon: labels come from this many steps after the window's last step.
+        roles: The role of each field of a sample.
+    """
+
+    steps: Source
+    firsts: Indices
+    frames: int
+    ahead: int
+    roles: dict[str, Role]
+
+    @property
+    def span(self) -> int:
+        """Return the number of steps that one sample covers."""
+        return self.frames + self.ahead
+
+    def read(self, start: int, stop: int) -> Arrays:
+        wanted = self.firsts[start : max(start, stop)]
+        low = int(wanted.min()) if len(wanted) else 0
+        arrays = self.steps.read(low, int(wanted.max()) + self.span if len(wanted) else low)
+        places = wanted - low
+        return {
+            name: cut_windows(arrays[name], places, self.frames, self._ahead(role))
+            for name, role in self.roles.items()
+        }
+
+    def _ahead(self, role: Role) -> int | None:
+        return None if role == "feature" else self.ahead if role == "label" else 0
+
+    def of(self, numbers: Indices) -> WindowedSeries:
+        """Return the windows of the samples `numbers`."""
+        return replace(self, firsts=self.firsts[numbers])
+
+    def cover(self) -> tuple[Indices, StoredWindows]:
+        """Return the positions of the needed time steps, and the windows over these steps."""
+        whole = self.describe(np.sort(self.firsts))
+        ranges, places = WindowCutter(whole).cover([(0, len(self.firsts))])
+        return list_indices(ranges), whole.starting_at(places)
+
+    def describe(self, firsts: Indices) -> StoredWindows:
+        """Return the manifest entry of windows that begin at the stored rows `firsts`."""
+        features = tuple(name for name, role in self.roles.items() if role == "feature")
+        labels = tuple(name for name, role in self.roles.items() if role == "label")
+        fields = self.steps.fields
+        # Class labels have no statistics to share with their past, and may be renumbered.
+        copies = {
+            name: origin
+            for name in features
+            if (origin := str((fields[name].reference or {}).get(PAST))) in labels
+            and fields[origin].dtype.startswith("float")
+            and fields[origin].dtype == fields[name].dtype
+        }
+        windows = StoredWindows(self.frames, self.ahead, (), features, labels, copies or UNSET)
+        return windows.starting_at(firsts)
 
 
 class Importer(ABC):

@@ -15,11 +15,9 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
-from mpidl.data.schema.description import GridCoordinate
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
-from mpidl.data.schema.sequences import PackedArray
 from mpidl.data.sources.axes import (
     SAID,
     auxiliary,
@@ -75,7 +73,6 @@ def calendar_of(attributes: Mapping[str, Any]) -> str:
     return str(attributes.get("calendar") or "standard").lower() if is_dated else ""
 
 
-COORDINATE_ATTRIBUTES = ("units", "calendar", "standard_name", "long_name", "axis", "positive")
 # Variable attributes that must match between files
 _AGREE = ("units", "standard_name", "cell_methods", "grid_mapping", "calendar", "positive")
 _GLOBAL = ("crs", "projection")
@@ -287,7 +284,7 @@ def _no_variable(path: Path, dataset: Any, name: str) -> DataError:
 def check_variables(
     reference: tuple[Path, Any], compared: tuple[Path, Any], chosen: ChosenVariables
 ) -> None:
-    """Check that a file has the chosen variables, with the first file's units, grid and CRS.
+    """Check that a file has the chosen variables, with the first file's units, sizes and CRS.
 
     Args:
         reference: Path and xarray dataset of the first file.
@@ -297,6 +294,9 @@ def check_variables(
     (first, baseline), (path, other) = reference, compared
     for name in chosen.names:
         wanted, actual = (_comparable(each, name, chosen) for each in (baseline, other))
+        is_scaled = any(chosen.packing(each, name).is_scaled for each in (baseline, other))
+        if is_scaled and "float" in wanted["dtype"] and "float" in actual["dtype"]:
+            actual["dtype"] = wanted["dtype"]  # they are read in the wider one
         for key in sorted({*wanted, *actual}):
             if wanted.get(key) != actual.get(key):
                 raise DataError(
@@ -306,40 +306,6 @@ def check_variables(
                     column=name,
                     remedy="convert the files to the same units and grid, or shard them separately",
                 )
-        for axis in baseline[name].dims:
-            grids = [_grid(each[axis]) for each in (baseline, other) if axis in each[name].coords]
-            if axis != chosen.dim and (len(grids) == 1 or (grids and not np.array_equal(*grids))):
-                raise DataError(
-                    f"the grid {axis!r} of variable {name!r} differs from the grid in {first}",
-                    file=path,
-                    column=name,
-                    remedy="interpolate the files to one grid, or shard them separately",
-                )
-
-
-def grids_of(dataset: Any, chosen: ChosenVariables) -> dict[str, NDArray[Any]]:
-    """Return the numeric coordinates of the chosen variables' axes, except the sample axis."""
-    axes = {axis for name in chosen.names for axis in dataset[name].dims} - {chosen.dim}
-    numeric = (
-        axis for axis in axes if axis in dataset.coords and dataset[axis].dtype.kind in "iuf"
-    )
-    return {axis: _grid(dataset[axis]) for axis in sorted(numeric)}
-
-
-def describe_coordinates(dataset: Any, chosen: ChosenVariables) -> dict[str, GridCoordinate]:
-    """Return the result of `grids_of` with the attributes that predictions copy."""
-    return {
-        name: GridCoordinate(
-            PackedArray.of(values),
-            {key: str(v) for key, v in dataset[name].attrs.items() if key in COORDINATE_ATTRIBUTES},
-        )
-        for name, values in grids_of(dataset, chosen).items()
-        if values.ndim == 1 and values.size
-    }
-
-
-def _grid(coordinate: Any) -> Any:
-    return packing_of(coordinate).decode(np.ascontiguousarray(coordinate.values))
 
 
 def _check_readable(path: Path, dataset: Any, chosen: ChosenVariables) -> None:
@@ -408,6 +374,8 @@ def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:
     coordinate.
     """
     dim, specified = chosen.dim, chosen.specified.series
+    if specified and specified.why and not set(specified.order) <= set(dataset.variables):
+        specified = structs.replace(specified, order=())  # the training had another name for time
     is_time = any(
         plan.axes[list(dataset[name].dims).index(dim)] == "time"
         for name, plan in chosen.plans.items()
@@ -433,7 +401,9 @@ def _comparable(dataset: Any, name: str, chosen: ChosenVariables) -> dict[str, s
             properties[f"attribute {key!r} of {mapping!r}"] = repr(attributes[key])
     for key in _GLOBAL:
         properties[f"global attribute {key!r}"] = repr(dataset.attrs.get(key))
-    properties["sizes"] = str({key: s for key, s in variable.sizes.items() if key != chosen.dim})
+    dims = sorted(set(variable.dims) - {chosen.dim})
+    properties["sizes"] = str({dim: variable.sizes[dim] for dim in dims})
+    properties["coordinates"] = str([dim for dim in dims if dim in variable.coords])
     packing = chosen.packing(dataset, name)
     if holds_words(variable):
         return properties | {"dtype": "words"}

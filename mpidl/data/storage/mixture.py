@@ -143,7 +143,9 @@ def pool(folders: Sequence[str], manifests: Sequence[Manifest]) -> Manifest:
         next((manifest.plan for manifest in manifests if manifest.plan is not None), None),
     )
     # Shards of windowed series count time steps, so the total cannot come from the shards
-    return msgspec.structs.replace(pooled, samples=sum(m.samples for m in manifests))
+    return msgspec.structs.replace(
+        pooled, samples=sum(m.samples for m in manifests), grids=manifests[0].grids
+    )
 
 
 def _check_agree(
@@ -203,6 +205,7 @@ def _pooled(name: str, manifests: Sequence[Manifest]) -> Field:
         encoded=fields[0].encoded if all(field.encoded for field in fields) else msgspec.UNSET,
         classes=classes,
         statistics=statistics,
+        by_level=msgspec.UNSET,  # a run pools those of the readers
         missing=means if fields[0].role == "feature" else (),
         fill=lacking[0].fill if lacking else None,
         present=float(np.average([field.present for field in fields], weights=samples)),

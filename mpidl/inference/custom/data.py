@@ -13,8 +13,12 @@ import numpy as np
 from mpidl.comm.context import Context
 from mpidl.config import Config
 from mpidl.data.admission import open_signed
+from mpidl.data.aligned import align_reader
 from mpidl.data.custom.collation import FieldCollator
 from mpidl.data.prepare.fields import infer_fields
+from mpidl.data.schema.grid import NO_GRIDS
+from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA
+from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
@@ -57,6 +61,10 @@ def open_batches(
         reader = open_signed(name, context, driver="posix")
     with closing(reader):
         with context.fail_together(f"opening {name}"):
+            if not (choice.is_custom or choice.by_position):
+                reader = align_reader(
+                    reader, predictor.spec.grids or None, TRAINING_DATA, BY_POSITION
+                )
             if not choice.is_custom:
                 select_fields(config.data, reader, name, needs_label=scored)
             if not len(reader):
@@ -70,6 +78,7 @@ class RawBatches:
 
     def __init__(self, config: Config, source: Source, where: str) -> None:
         self._source, fields = source, infer_fields(source)
+        self.grids = (describe_grids(source) or NO_GRIDS).fields
         self._collator = FieldCollator(fields, where, config.data.ragged, open_collate(config))
         kinds = {name: (f.shape, f.dtype) for name, f in source.fields.items() if not f.ragged}
         self._key = "" if source.keys else find_key(kinds, ())

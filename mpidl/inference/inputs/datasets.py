@@ -16,6 +16,7 @@ from mpidl.data.custom.dataset import CustomDataset
 from mpidl.data.custom.names import is_custom_dataset, is_object_name, names_dataset
 from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.grid import FieldGrid
 from mpidl.errors import ConfigError
 from mpidl.inference.inputs.ids import Columns, make_ids
 from mpidl.log import logger
@@ -36,12 +37,14 @@ class DataChoice:
             the user gave `name`. Only a name that the user gave counts as consent to run the
             dataset's code.
         dataset: A dataset object that the calling Python program passed.
+        by_position: Take a stored dataset as it is, whatever its coordinates.
     """
 
     name: str
     arguments: Mapping[str, Any] = field(default_factory=dict)
     split: str = ""
     dataset: CustomDataset | None = None
+    by_position: bool = False
 
     @classmethod
     def held_out(cls, data: DataConfig, where: str) -> DataChoice:
@@ -145,6 +148,7 @@ class DatasetSamples(CheckedReader):
             features = [feature.name for feature in task.spec.features]
             reader.select(task.spec.field_names if scored else features)
         super().__init__(reader, task.missing_in(reader.fields))
+        self.grids: dict[str, FieldGrid] = {}
         self.units: Mapping[str, str] = {}
 
     def ids(self, low: int, arrays: Arrays) -> Columns:

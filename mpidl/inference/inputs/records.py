@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.formats.tabular import CsvImporter
 from mpidl.data.records.files import RECORD_OPTIONS, RecordFiles, split_names
-from mpidl.data.records.record import CORRECT, WARNING, FileRecord, count_bytes
+from mpidl.data.records.record import CORRECT, FileRecord, count_bytes
 from mpidl.data.records.template import (
     INPUTS,
     RecordTemplate,
@@ -96,8 +96,7 @@ class RecordMapping:
         notes = files.scan(weigh).notes()
         files.select(self.paths or None)
         for note in notes if context.is_root else ():
-            log = logger.warning if WARNING in note else logger.notice
-            log(note.replace(WARNING, ""))
+            logger.notice(note)
 
     def describe(self, files: RecordFiles) -> str:
         """Describe which fields are used and ignored."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -14,14 +15,18 @@ from numpy.typing import NDArray
 
 from mpidl.comm.context import Context, together
 from mpidl.data.admission import open_signed
+from mpidl.data.aligned import align_manifest, align_reader
 from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, refuse_other
+from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
+from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dense
 from mpidl.data.schema.missing import find_missing, mask_name, replace_missing
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.plan import OPEN, Role, label_kind, training_options
+from mpidl.data.sources.grids.aligning import align_with_model, describe_grids
 from mpidl.data.sources.selection import order_columns
 from mpidl.data.sources.series_windows import Windows, cut_series
 from mpidl.data.sources.source import Source
@@ -87,6 +92,8 @@ class RawSamples:
             self._names |= {name: name for name in task.extra_fields if name in first}
             self._renumbered = self._renumber()
             task.check(new_manifest("in-place", self._describe(), ()), where)
+        grids = (describe_grids(source) or NO_GRIDS).fields
+        self.grids = grids | {name: grids[n] for name, n in self._names.items() if n in grids}
         kinds = {name: (field.shape, np.dtype(field.dtype).str) for name, field in first.items()}
         used = [sizes for name, sizes in source.sizes.items() if name in self._names.values()]
         self.varies = any((sizes != sizes[:1]).any() for sizes in used)
@@ -371,7 +378,7 @@ def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) 
     """Return the shape of each field. Errors are ignored here and reported by the later read."""
     with suppress(MpidlError, OSError):
         if is_dataset(paths):
-            fields = load_manifest(paths[0]).fields
+            fields = align_manifest(load_manifest(paths[0]), expected_grids(spec, options)).fields
             if not (spec.tiles and list_varying(fields)):
                 return {name: field.shape for name, field in fields.items()}
             with Reader(paths[0]) as reader:
@@ -380,10 +387,18 @@ def _shapes(paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any]) 
     return {}
 
 
+def expected_grids(spec: InputSpec, options: Mapping[str, Any] | None) -> StoredGrids | None:
+    """Return the grids with which a model's data are aligned; None for --by-position."""
+    if options and options.get("by_position"):
+        return None
+    return spec.grids or None
+
+
 class SampleSource(Protocol):
     """Random access to the samples for a prediction."""
 
     masked: Sequence[str]  # see `CheckedReader`
+    grids: dict[str, FieldGrid]  # by field, aligned with the model
 
     @property
     def units(self) -> Mapping[str, str]:
@@ -407,10 +422,21 @@ class StoredSamples(CheckedReader):
     Args:
         names: The fields to read.
         context: The ranks, which verify the files in parallel.
+        expected: The result of `expected_grids`.
     """
 
-    def __init__(self, folder: Path, names: Sequence[str], task: Task, context: Context) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        names: Sequence[str],
+        task: Task,
+        context: Context,
+        expected: StoredGrids | None = None,
+    ) -> None:
         reader = open_signed(folder, context, driver="posix")
+        with context.fail_together(f"opening {folder}"):
+            reader = align_reader(reader, expected, TRAINING_DATA, BY_POSITION)
+        self.grids = (reader.manifest.grids or NO_GRIDS).fields
         fields = reader.manifest.fields
         super().__init__(reader, task.missing_in(fields))
         self.units: Mapping[str, str] = {
@@ -484,7 +510,7 @@ def open_samples(
     names: list[str] = []
     with context.fail_together(f"opening {where}"):
         if is_dataset(paths):
-            manifest = load_manifest(paths[0])
+            manifest = align_manifest(load_manifest(paths[0]), expected_grids(spec, options))
             if spec.tiles:  # the shapes of ragged fields are checked sample by sample
                 shapes = {f.name: f.shape for f in (*spec.features, *spec.target.fields)}
                 manifest = replace(manifest, fields=with_shapes(manifest.fields, shapes))
@@ -493,7 +519,7 @@ def open_samples(
             if scored:
                 names = [*spec.field_names, *task.extra_fields]
     if names:
-        samples = StoredSamples(paths[0], names, task, context)
+        samples = StoredSamples(paths[0], names, task, context, expected_grids(spec, options))
     else:
         given = {**(options or {}), "context": context}
         samples = open_raw(paths, task, scored=scored, options=given, loud=context.is_root)
@@ -510,6 +536,7 @@ def open_raw(
     scored: bool = False,
     options: Mapping[str, Any] | None = None,
     loud: bool = True,
+    aligns: bool = True,
 ) -> RawSamples:
     """Open raw files the same way as the model's training data.
 
@@ -519,12 +546,13 @@ def open_raw(
         scored: The targets are needed too, for metrics.
         options: Options of `open_source`.
         loud: Log notes about assumptions that were made.
+        aligns: If false, only warn of coordinates in another order.
 
     Raises:
         DataError: The samples do not match the model, or cannot be read.
     """
     where = ", ".join(map(str, paths))
-    source = open_as_trained(paths, task.spec, options or {}, scored=scored)
+    source = open_as_trained(paths, task.spec, options or {}, scored=scored, aligns=aligns)
     with together((options or {}).get("context"), f"opening {where}"):
         samples = RawSamples(source, task, where, scored=scored)
         for text in source.notes if loud else ():
@@ -533,7 +561,12 @@ def open_raw(
 
 
 def open_as_trained(
-    paths: Sequence[Path], spec: InputSpec, options: Mapping[str, Any], *, scored: bool = False
+    paths: Sequence[Path],
+    spec: InputSpec,
+    options: Mapping[str, Any],
+    *,
+    scored: bool = False,
+    aligns: bool = True,
 ) -> Source:
     """Open raw files with the same reader options as the model's training data.
 
@@ -557,7 +590,25 @@ def open_as_trained(
     source = open_as_planned(paths, given, options, has_labels=scored)
     with together(given.get("context"), f"opening {where}"):
         windows = Windows.known(given["known"].values(), spec.plan)
-        return cut_series(source, windows, where, targets=scored) if windows else source
+        if windows:
+            source = cut_series(source, windows, where, targets=scored)
+        if options.get("by_position"):
+            return source
+        grids = spec.grids and _under_source_names(spec, spec.grids, source)
+        return align_with_model(source, grids or None, spec.plan, where, aligns=aligns)
+
+
+def _under_source_names(spec: InputSpec, grids: StoredGrids, source: Source) -> StoredGrids:
+    """Return the model's grids, also for the fields that may stand for one under another name."""
+    fields = dict(grids.fields)
+    for role, specs in (("feature", spec.features), ("label", spec.target.fields)):
+        offered = [name for name, field in source.fields.items() if field.role == role]
+        if all(field.name in offered for field in specs):
+            continue
+        for name, field in zip(offered, cycle(specs)):
+            if field.name in grids.fields:
+                fields.setdefault(name, grids.fields[field.name])
+    return grids.with_fields(fields)
 
 
 def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:

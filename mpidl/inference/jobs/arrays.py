@@ -30,6 +30,7 @@ from mpidl.inference.jobs.work import (
 )
 from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.grids import OutputGrids
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.variables import Variables, has_variables
 from mpidl.modeling.evaluate import OnBatch, pass_size
@@ -97,6 +98,8 @@ class ArrayWork(ChunkWork):
         self._data = data
         self._names = [":".join(filter(None, (each.name, each.argument))) for each in outputs]
         self.forecast_steps = max((output.steps for output in outputs), default=0)
+        self.grids = samples.grids
+        self._output_grids = OutputGrids(predictor.task, self.grids, self.forecast_steps)
         self._plan_layout()
 
     def _choose_chunk(self) -> int:
@@ -173,7 +176,7 @@ class ArrayWork(ChunkWork):
 
     def _predict(self, rows: range, arrays: Arrays) -> Computed:
         passed = Passed(self.predictor, arrays, self._batch, rows.start)
-        columns = compute(self._outputs, passed)
+        columns = self._output_grids.restore(compute(self._outputs, passed))
         ids = self._samples.ids(rows.start, arrays) if columns else {}
         sums = None if self._loss is None else self._score(passed, self._loss, rows)
         if self.watch is not None:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +14,20 @@ from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.prepare.recall import open_for_step, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
+from mpidl.data.schema.field import Field
+from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.sources.grids.aligning import align_others, align_with_model
 from mpidl.data.sources.layout.origins import describe_origins
 from mpidl.data.sources.source import Source, name_files
-from mpidl.data.storage.described.origins_file import ORIGINS, load_origins, note_missing_origins
+from mpidl.data.storage.described.origins_file import (
+    ORIGINS,
+    add_grids,
+    list_grids,
+    load_origins,
+    note_missing_origins,
+)
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.files import reading
@@ -39,10 +47,11 @@ from mpidl.inference.jobs.volumes import VolumeWork
 from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
-from mpidl.log import logger
+from mpidl.log import WarningText, logger
 from mpidl.storage import SealFor
 
 PREPARING = "preparing the prediction"
+_OF_DATASETS = {"tokenizer", "by_position"}  # the reading options that apply to them too
 
 
 @dataclass(frozen=True)
@@ -97,9 +106,11 @@ class WorkChooser:
     def choose_data(self, paths: Sequence[Path]) -> DataChoice:
         """Return the data that the paths name."""
         settings, name = self._settings, str(paths[0])
-        if settings.split:
-            return DataChoice(name, split=settings.split)
-        choice = DataChoice.typed(name, settings.arguments)
+        by_position = bool(settings.source.get("by_position"))
+        if settings.split:  # as in the run
+            by_position = by_position or bool(self._predictor.config.data.by_position)
+            return DataChoice(name, split=settings.split, by_position=by_position)
+        choice = replace(DataChoice.typed(name, settings.arguments), by_position=by_position)
         if len(paths) > 1 and (choice.is_custom or any(is_dataset([path]) for path in paths)):
             what, remedy = f"expected one dataset, got {len(paths)}", "run one job for each dataset"
             raise ConfigError(what, where="mpidl predict", remedy=remedy)
@@ -118,18 +129,18 @@ class WorkChooser:
         else:
             work = self._open_records(paths, resources)
         if not choice.is_custom and is_dataset(paths):
-            work.read_origins = lambda: self._read_origins(paths[0])
+            work.read_origins = lambda: self._read_origins(paths[0], work)
             work.hides_origins = (paths[0] / ORIGINS).exists()
             work.has_checksums = self._context.on_root(
                 lambda: not load_manifest(paths[0]).in_place, PREPARING, bool
             )
         return work
 
-    def _read_origins(self, folder: Path) -> SampleOrigins | None:
+    def _read_origins(self, folder: Path, work: ChunkWork) -> SampleOrigins | None:
         manifest = load_manifest(folder)
         if self._context.is_root:
             note_missing_origins(folder, manifest)
-        return load_origins(folder, manifest)
+        return _with_grids(load_origins(folder, manifest), work, manifest.fields)
 
     def _open_arrays(
         self, paths: Sequence[Path], choice: DataChoice, resources: ExitStack
@@ -137,6 +148,8 @@ class WorkChooser:
         predictor, context, settings = self._predictor, self._context, self._settings
         samples: SampleSource
         scored, options, digest = settings.metrics, settings.source, ""
+        if choice.by_position:
+            options = {**options, "by_position": True}
         if choice.is_custom:
             config, task = predictor.config, predictor.task
             samples = DatasetSamples(config, task, choice, context, scored=scored)
@@ -158,7 +171,7 @@ class WorkChooser:
                 work = ArrayWork(predictor, samples, *details)
         if isinstance(samples, RawSamples):
             _add_origins(work, samples.source)
-        elif options.keys() - {"tokenizer"} and context.is_root:
+        elif options.keys() - _OF_DATASETS and context.is_root:
             logger.notice(f"the options for raw files have no effect on the dataset {choice.name}")
         return work
 
@@ -168,7 +181,7 @@ class WorkChooser:
 
         predictor, context, settings = self._predictor, self._context, self._settings
         with context.fail_together("choosing the data"):
-            if settings.source.keys() - {"tokenizer"}:
+            if settings.source.keys() - _OF_DATASETS:
                 what = "the options for raw files do not apply to a dataset"
                 raise ConfigError(what, file=choice.name, remedy="remove them")
         wanted = settings.outputs
@@ -203,6 +216,12 @@ class WorkChooser:
         source = open_for_step(paths, predictor.spec.plan, options, scored=settings.outputs is None)
         with context.fail_together(PREPARING):
             where, digest = name_files(paths), identify_samples(paths, settings.source)
+            if not options.get("by_position"):
+                spec = predictor.spec
+                source = align_with_model(source, spec.grids or None, spec.plan, where)
+            for note in source.notes:
+                if isinstance(note, WarningText) and context.is_root:
+                    logger.warning(note)
             if (outputs := settings.outputs) is None:
                 batches = RawBatches(predictor.config, source, where)
                 return StepEvaluationWork(
@@ -218,6 +237,7 @@ class WorkChooser:
 
         whole = with_other_arrays(source, paths, predictor.spec.plan, options)
         with context.fail_together(PREPARING):
+            whole = align_others(whole, source)
             try:
                 work = make_work(whole)
             except MpidlError:
@@ -276,8 +296,19 @@ def _can_resize_tiles(predictor: Predictor) -> bool:
     return predictor.meta.quantized is None
 
 
+def _with_grids(
+    origins: SampleOrigins | None, work: ChunkWork, fields: Mapping[str, Field]
+) -> SampleOrigins | None:
+    """Return the origins with the aligned grids, and give the work the axes that only they name."""
+    if origins is None:
+        return None
+    grids = NO_GRIDS.with_fields(work.grids)
+    work.grids = {**work.grids, **list_grids(origins, grids, fields)}
+    return add_grids(origins, grids, fields)
+
+
 def _add_origins(work: ChunkWork, source: Source) -> None:
-    work.read_origins = partial(describe_origins, source)
+    work.read_origins = lambda: _with_grids(describe_origins(source), work, source.fields)
     if places := source.places:
         work.hides_origins = places.blocks.files.length > 1 or places.windows is not None
 

@@ -17,8 +17,6 @@ from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.comm.objects import largest
 from mpidl.comm.signals import StopRequest
 from mpidl.data.formats import choose_importers, open_tables
-from mpidl.data.schema.field import is_cut
-from mpidl.data.schema.plan import OPEN
 from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
 from mpidl.files import check_folder, partial_path, refuse_existing, writing
 from mpidl.files.outages import (
@@ -63,7 +61,6 @@ from mpidl.pretrained.preview import TokenCounts
 from mpidl.report.stored import RANGES
 from mpidl.storage import SealFor, choose_protection, write_output
 from mpidl.task import Evaluation
-from mpidl.task.rollout import Rollout
 
 # Receives the layout and the number of samples that an interrupted run has finished
 Begin = Callable[[PredictionLayout, int], Progress]
@@ -295,15 +292,13 @@ class PredictionJob:
             if settings.ids == "source":
                 logger.notice(f"--ids source has no effect: {reason}")
             return None
-        sources = SourceColumns(origins, is_netcdf=out.suffix == NETCDF)
-        if isinstance(task := self.predictor.task, Rollout):
-            return replace(sources, history=task.options.history, time_axes=task.time_axes)
-        if not work.forecast_steps:
-            return sources
-        series = (task.spec.plan or OPEN).series
-        ahead = next(f.reference["ahead"] for f in task.spec.features if is_cut(f) and f.reference)
-        lead = float(ahead) * (series.step or 0) if series and origins.calendar else 0.0
-        return replace(sources, steps=work.forecast_steps, lead_seconds=lead)
+        return SourceColumns.of(
+            origins,
+            self.predictor.task,
+            work.grids,
+            work.forecast_steps,
+            is_netcdf=out.suffix == NETCDF,
+        )
 
     def _conclude(
         self,

@@ -24,6 +24,7 @@ from mpidl.inference.jobs.work import (
     encode_text,
 )
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.grids import OutputGrids
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.modeling.custom.batches import BatchSource
@@ -86,6 +87,8 @@ class StepWork(_BatchWork):
     ) -> None:
         self.predictor, self._source, self._where = predictor, source, where
         self._ids = ids or (lambda rows: {SAMPLE: np.array(rows, np.int64)})
+        self.grids = source.grids
+        self._output_grids = OutputGrids(predictor.task, self.grids)
         self.forms = forms = OutputForms(predictor, partial(self._run, {}), len(source), wanted)
         self.good_row = forms.good_row
         about, notes = self.describe(len(source), data, outputs=list(forms.forms))
@@ -106,7 +109,11 @@ class StepWork(_BatchWork):
                 if isinstance(outputs, MpidlError):
                     yield Failed.of_sample(part.start, outputs, self._where)
                 else:
-                    yield Computed(part, self._ids(part) | self.forms.separate(outputs, part))
+                    columns = self.forms.separate(outputs, part)
+                    forms = self.forms.forms
+                    dense = {name: columns[name] for name in forms if forms[name].kind == "rows"}
+                    columns |= self._output_grids.restore(dense)
+                    yield Computed(part, self._ids(part) | columns)
 
     def compute_all(self) -> dict[str, Any]:
         """Return each output as one array, or as a list with an array per sample."""

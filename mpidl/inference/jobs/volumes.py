@@ -54,6 +54,8 @@ class VolumeWork(ArrayWork):
         # A target whose last axis is space has statistics by position, which a tile would misplace.
         has_channels = getattr(part, "channels", 0) == getattr(task, "channels", 0)
         self._streams = has_channels and loss is None and not any(each.steps for each in outputs)
+        if any(grid.restoration for grid in samples.grids.values()):
+            self._streams = False  # only a whole output can return to the order of its file
         super().__init__(predictor, samples, data, outputs, loss, where)
         self.at_once = 1
         self.prefetches = False

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -13,6 +14,7 @@ from numpy.typing import NDArray
 
 import mpidl
 from mpidl.data.schema.description import SampleOrigins
+from mpidl.data.schema.grid import FieldGrid
 from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.answers import KeptAnswers
@@ -95,6 +97,7 @@ class ChunkWork(ABC):
         has_checksums: Whether `layout.about` identifies every byte of the input, as the manifest of
             a stored dataset does. The chunks then need no digest of their own.
         read_origins: Returns where the samples come from, if that is known.
+        grids: The grids of the data's fields, aligned with the model.
         hides_origins: Whether the sample number is not simply the row of one file.
         keeps_answers: Whether its stream stores the results of single samples.
         forecast_steps: The N of the output forecast:N, or 0.
@@ -110,6 +113,7 @@ class ChunkWork(ABC):
     prefetches = has_checksums = False
     read_origins: Callable[[], SampleOrigins | None] | None = None
     hides_origins = False
+    grids: Mapping[str, FieldGrid] = MappingProxyType({})
     keeps_answers = False
     forecast_steps = 0
     scratch: Path | None = None

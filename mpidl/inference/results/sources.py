@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import chain, count
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.comm import phases
-from mpidl.data.schema.description import GREGORIAN, GridCoordinate, SampleOrigins
+from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.data.schema.field import plain_name
+from mpidl.data.schema.grid import FieldGrid, GridAxis, GridCoordinate
+from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import PackedArray, to_utf8
-from mpidl.data.sources.layout.dates import EPOCH
+from mpidl.data.sources.layout.dates import EPOCH, advance_times
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.extras import load_extra
 from mpidl.inference.inputs.ids import SAMPLE, Columns
+from mpidl.inference.results.grids import STEP, OutputGrids
+from mpidl.task import Task
+from mpidl.task.rollout import Rollout
 
 PREFIX = "source_"
 TIME = PREFIX + "time"
@@ -36,18 +41,38 @@ class SourceColumns:
 
     Attributes:
         history: For a rollout, the number of frames that are inputs; otherwise 0.
-        time_axes: For a rollout, the time axis of each field.
         is_netcdf: Give all arrays dimensions, even if none is a grid.
         steps: The number of forecast steps in the arrays value_NAME; 0 if they have no such axis.
-        lead_seconds: The time between these steps; 0 if it is unknown.
+        ahead: The time steps between a model's last input and its target.
+        interval: The length of such a step in training; 0 if it is unknown.
     """
 
     origins: SampleOrigins
+    grids: OutputGrids
     history: int = 0
-    time_axes: Mapping[str, int] | None = None
     is_netcdf: bool = False
     steps: int = 0
-    lead_seconds: float = 0.0
+    ahead: int = 0
+    interval: float = 0.0
+
+    @staticmethod
+    def of(
+        origins: SampleOrigins,
+        task: Task,
+        given: Mapping[str, FieldGrid],
+        steps: int,
+        *,
+        is_netcdf: bool,
+    ) -> SourceColumns:
+        """Return the columns of a task's predictions for data with the grids `given`."""
+        spec = task.spec
+        sources = SourceColumns(origins, OutputGrids(task, given, steps), 0, is_netcdf, steps)
+        if isinstance(task, Rollout):
+            return replace(sources, history=task.options.history)
+        series = (spec.plan or OPEN).series
+        interval = (spec.grids and spec.grids.step) or (series and series.step) or 0.0
+        horizons = (int((field.reference or {}).get("ahead", 0)) for field in spec.features)
+        return replace(sources, ahead=max(horizons, default=0), interval=interval)
 
     @cached_property
     def _paths(self) -> NDArray[np.bytes_]:
@@ -68,16 +93,21 @@ class SourceColumns:
         if blocks.steps:
             columns["step"] = places.steps
         if origins.times:
-            frames = origins.times.length // origins.numbers.length
-            steps = np.arange(self.history, frames) if 0 < self.history < frames else frames - 1
-            positions = np.add.outer(samples * frames, steps)
-            columns["time"] = origins.times.take(positions.ravel()).reshape(positions.shape)
+            columns["time"] = self._take_times(samples)
         for path, column in origins.ids.items():
             name = path.rpartition("/")[2].replace("\0", "")
             while name in columns:
                 name += "_"
             columns[name] = column.take(samples)
         return {PREFIX + name: values for name, values in columns.items()}
+
+    def _take_times(self, samples: Indices) -> NDArray[Any]:
+        times = self.origins.times
+        assert times is not None
+        frames = times.length // self.origins.numbers.length
+        steps = np.arange(self.history, frames) if 0 < self.history < frames else frames - 1
+        positions = np.add.outer(samples * frames, steps)
+        return times.take(positions.ravel()).reshape(positions.shape)
 
     def list_names(self, outputs: Sequence[str]) -> list[str]:
         """Return the names of the columns, except those that the model's outputs have."""
@@ -105,37 +135,49 @@ class SourceColumns:
                 file[name][low : low + len(values)] = values.astype(file[name].dtype)
         if TIME in names and self.origins.times and self.origins.calendar:
             file[TIME].attrs.update(units=EPOCH, calendar=self.origins.calendar)
-        grids = {
-            name: self._name_axes(name, file[name].shape[1:]) for name in outputs if name in file
-        }
-        if self.is_netcdf or any(map(any, grids.values())):
+        present = [name for name in outputs if name in file]
+        grids = {name: self.grids.describe(name, file[name].shape[1:]) for name in present}
+        if self.is_netcdf or any(any(grid.names) for grid in grids.values()):
+            taken = {*file, *(name for grid in grids.values() for name in grid.names)}
+            names += self._write_times(file, np.asarray(kept, np.int64), taken)
             self._attach_dimensions(file, grids, names)
 
-    def _name_axes(self, output: str, shape: tuple[int, ...]) -> list[str]:
-        """Return the dimensions of a label or feature whose sizes an output has; "" for others."""
-        if self.steps and output.startswith("value_"):
-            return ["step", *replace(self, steps=0)._name_axes(output, shape[1:])]
-        fields = self.origins.dimensions
-        masked = re.sub("^valid_", "value_", output)
-        ordered = sorted(fields, key=lambda name: masked != f"value_{name.removesuffix('_past')}")
-        for name in ordered if output.partition("_")[0] not in ("embedding", "top") else ():
-            axes = list(fields[name])
-            if self.time_axes is not None:
-                if name not in self.time_axes:
-                    continue
-                time, steps = axes.pop(self.time_axes[name])
-                axes.insert(0, (time or "step", steps - self.history))
-            named = [axis for axis in axes if axis[0]]
-            for candidate in (axes, named, named[-2:], named[:2]):
-                sizes = tuple(size for _, size in candidate)
-                if sizes == shape or (len(sizes) > 1 and sizes == shape[: len(sizes)]):
-                    return [axis for axis, _ in candidate] + [""] * (len(shape) - len(sizes))
-                if len(sizes) > 1 and sizes == shape[-len(sizes) :]:
-                    return [""] * (len(shape) - len(sizes)) + [axis for axis, _ in candidate]
-        return [""] * len(shape)
+    def _write_times(self, file: Any, samples: Indices, taken: Collection[str]) -> list[str]:
+        """Write the initial and the valid time of each forecast, and return their names."""
+        origins = self.origins
+        if origins.times is None or not len(samples):
+            return []
+        valid = self._take_times(samples)
+        frames = origins.times.length // origins.numbers.length
+        if 0 < self.history < frames:
+            initial = origins.times.take(samples * frames + self.history - 1)
+        elif origins.initial_times:
+            initial = origins.initial_times.take(samples)
+        elif self.ahead and self.interval:  # a dataset of 0.8.0 or earlier
+            initial = self._advance(valid, -self.ahead)
+        else:
+            return []
+        if self.ahead and self.interval:
+            leads = self.ahead * np.arange(1, max(self.steps, 1) + 1)
+            valid = np.stack([self._advance(initial, lead) for lead in leads.tolist()], axis=1)
+            valid = valid if self.steps else valid[:, 0]
+        times = {
+            "initial_time": (initial, "forecast_reference_time"),
+            "valid_time": (valid, "time"),
+        }
+        names = [name for name in times if name not in taken]
+        for name in names:
+            values, meaning = times[name]
+            dataset = file.create_dataset(name, data=values, track_times=False)
+            if origins.calendar:
+                dataset.attrs.update(units=EPOCH, calendar=origins.calendar, standard_name=meaning)
+        return names
+
+    def _advance(self, times: NDArray[Any], steps: int) -> NDArray[Any]:
+        return advance_times(times, steps, self.interval, self.origins.calendar)
 
     def _attach_dimensions(
-        self, file: Any, grids: Mapping[str, list[str]], sources: Sequence[str]
+        self, file: Any, grids: Mapping[str, FieldGrid], sources: Sequence[str]
     ) -> None:
         """Give every array dimension scales, as NetCDF-4 requires."""
         arrays = [name for name in file if name != SAMPLE]
@@ -143,21 +185,17 @@ class SourceColumns:
             if name in file:  # NetCDF readers skip it, and h5py finds it as in other files
                 file[name].make_scale(f"{_NO_VARIABLE}{len(file[name]):10}")
                 arrays.remove(name)
-        coordinates = {**self.origins.coordinates, **self._describe_steps()}
         file[SAMPLE].make_scale(SAMPLE)
-        for name in arrays:
-            dataset = file[name]
-            axes = [SAMPLE, *grids.get(name, ["step"])] if name in (*grids, *sources) else []
-            for axis, size in enumerate(dataset.shape):
-                dimension = "".join(axes[axis : axis + 1])
-                is_free = plain_name(dimension) and dimension not in (*arrays, *axes[:axis])
-                if not is_free or (dimension in file and len(file[dimension]) != size):
-                    dimension = f"{name}_axis_{axis}"
-                if dimension not in file:
-                    _create_scale(file, dimension, size, coordinates.get(dimension))
-                dataset.dims[axis].attach_scale(file[dimension])
+        writer = _CoordinateWriter(file, self._describe_steps())
+        for name in sorted(arrays, key=lambda name: name not in grids):
+            shape = file[name].shape
             if name in grids:
-                dataset.attrs["coordinates"] = " ".join(n for n in sources if " " not in n)
+                listed = [*sources, *writer.attach(name, grids[name])]
+                file[name].attrs["coordinates"] = " ".join(n for n in listed if " " not in n)
+            elif name in sources:
+                writer.attach(name, FieldGrid(tuple(GridAxis(STEP, size) for size in shape[1:])))
+            else:
+                writer.attach(name, FieldGrid(tuple(GridAxis("", size) for size in shape)))
 
     def _describe_steps(self) -> dict[str, GridCoordinate]:
         """Return the coordinate of a forecast's steps: hours, if they are of fixed length."""
@@ -165,10 +203,10 @@ class SourceColumns:
             return {}
         steps: NDArray[Any] = np.arange(1, self.steps + 1)
         attributes = {"long_name": "forecast step"}
-        if 0 < self.lead_seconds < MONTH:
-            steps = steps * self.lead_seconds / 3600
+        if self.origins.calendar and 0 < self.ahead * self.interval < MONTH:
+            steps = steps * self.ahead * self.interval / 3600
             attributes = {"standard_name": "forecast_period", "units": "hours"}
-        return {"step": GridCoordinate(PackedArray.of(steps), attributes)}
+        return {STEP: GridCoordinate(PackedArray.of(steps), attributes)}
 
     def with_dates(self, columns: Columns, *, as_text: bool) -> Columns:
         """Return the columns with the times as datetime64, or as ISO 8601 strings."""
@@ -199,12 +237,86 @@ def _create_column(file: Any, name: str, rows: int, block: NDArray[Any]) -> None
     file.create_dataset(name, (rows, *block.shape[1:]), dtype, track_times=False, **options)
 
 
-def _create_scale(file: Any, name: str, size: int, coordinate: GridCoordinate | None) -> None:
-    if coordinate is None or coordinate.values.length < size:
-        scale = file.create_dataset(name, (size,), "f4", track_times=False)
-        scale.make_scale(f"{_NO_VARIABLE}{size:10}")
-        return
-    # A rollout predicts the last steps of a time coordinate.
-    scale = file.create_dataset(name, data=coordinate.values.values[-size:], track_times=False)
-    scale.make_scale(name)
-    scale.attrs.update(coordinate.attributes)
+class _CoordinateWriter:
+    """Writes each dimension and coordinate of an h5py file once.
+
+    Args:
+        defaults: The coordinates of dimensions for which a grid has none.
+    """
+
+    def __init__(self, file: Any, defaults: Mapping[str, GridCoordinate]) -> None:
+        self._file = file
+        self._defaults = defaults
+        self._contents: dict[str, object] = {}  # what has been written under each name
+
+    def attach(self, name: str, grid: FieldGrid) -> list[str]:
+        """Give an array its dimensions, and return the names of its auxiliary coordinates.
+
+        Args:
+            grid: Its axes, except that of the samples.
+        """
+        dataset = self._file[name]
+        leading = dataset.ndim - len(grid.axes)
+        dimensions = [SAMPLE] if leading else []
+        variable = name.removeprefix("value_").removeprefix("valid_")
+        for number, axis in enumerate(grid.axes):
+            names = [axis.title, f"{axis.title}_{variable}"] if axis.title else []
+            names = [each for each in names if each not in dimensions]
+            names.append(f"{name}_axis_{len(dimensions)}")
+            coordinate = grid.along(number) or self._defaults.get(axis.title)
+            dimensions.append(self._write_dimension(names, axis, coordinate))
+        self._attach_scales(dataset, dimensions)
+        auxiliary = []
+        for key, coordinate in grid.coordinates.items():
+            if key not in grid.names and plain_name(key):
+                along = [dimensions[leading + axis] for axis in coordinate.axes]
+                chosen = self._choose([key, f"{key}_{variable}"], (along, coordinate.values))
+                if chosen not in self._file:
+                    shape = [grid.shape[axis] for axis in coordinate.axes]
+                    self._attach_scales(self._write(chosen, coordinate, shape), along)
+                auxiliary.append(chosen)
+        return auxiliary
+
+    def _choose(self, names: Sequence[str], content: object) -> str:
+        """Return the first of these names that has this content, or is free."""
+        numbered = (f"{names[-1].replace('/', '.')}_{number}" for number in count(2))
+        name = next(
+            name
+            for name in filter(plain_name, chain(names, numbered))
+            if name not in self._file or self._contents.get(name) == content
+        )
+        self._contents[name] = content
+        return name
+
+    def _write_dimension(
+        self, names: Sequence[str], axis: GridAxis, coordinate: GridCoordinate | None
+    ) -> str:
+        if coordinate is not None and coordinate.values.length == axis.size:
+            name = self._choose(names, coordinate.values)
+            if name not in self._file:
+                # Since 0.8.0, xarray reads selected strings as bytes.
+                self._write(
+                    name, coordinate, [axis.size], as_bytes=bool(axis.picked_as)
+                ).make_scale(name)
+            return name
+        if axis.name == STEP and STEP in self._contents and self._file[STEP].size == axis.size:
+            return STEP  # the times of a rollout share the dimension of its frames
+        name = self._choose(names, axis.size)
+        if name not in self._file:
+            scale = self._file.create_dataset(name, (axis.size,), "f4", track_times=False)
+            scale.make_scale(f"{_NO_VARIABLE}{axis.size:10}")
+        return name
+
+    def _write(
+        self, name: str, coordinate: GridCoordinate, shape: Sequence[int], *, as_bytes: bool = False
+    ) -> Any:
+        values = coordinate.values.values.reshape(shape)
+        dataset = self._file.create_dataset(name, data=values, track_times=False)
+        dataset.attrs.update(coordinate.attributes)
+        if values.dtype.kind == "S" and not as_bytes:
+            dataset.attrs["_Encoding"] = "utf-8"
+        return dataset
+
+    def _attach_scales(self, dataset: Any, dimensions: Sequence[str]) -> None:
+        for axis, dimension in enumerate(dimensions):
+            dataset.dims[axis].attach_scale(self._file[dimension])

@@ -21,6 +21,7 @@ from mpidl.data.custom.reader import CustomReader, ReadJob
 from mpidl.data.loading.read_ahead import count_read_threads, read_ahead
 from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
@@ -76,6 +77,7 @@ class BatchSource:
 
     def __init__(self, config: Config, reader: Reader | Mixture) -> None:
         self.reader = reader
+        self.grids = (reader.manifest.grids or NO_GRIDS).fields
         self._length = len(reader)
         is_custom = isinstance(reader, CustomReader)
         self._collator = None if is_custom else field_collator(config, reader)

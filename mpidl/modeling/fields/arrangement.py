@@ -201,6 +201,13 @@ def find_volumes(
     return volumes
 
 
+def as_stack(field: Field, arranged: FieldAxes | None) -> FieldAxes:
+    """Return the axes of a volume that has a field's channels as its first spatial axis."""
+    *space, planes = (arranged or FieldAxes(field.shape)).order
+    names: Any = tuple(name if name in MAP_AXES else "other" for name in field.axis_names or ())
+    return FieldAxes(field.shape, names, (planes, *space))
+
+
 def _arrange_trajectories(config: Config, features: Mapping[str, Field]) -> dict[str, FieldAxes]:
     """Return the axes of one rollout's fields, in which time counts as the first spatial axis."""
     static = getattr(config.task.options, "static", ())

@@ -1,14 +1,17 @@
-"""Measures the statistics of each level of fields whose dataset has them by another axis."""
+"""Provides the statistics of each level of fields whose dataset has them by another axis."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import chain
 
 import numpy as np
 
+from mpidl.data.admission import readers_of
 from mpidl.data.schema.axes import FieldAxes
 from mpidl.data.schema.field import MAX_CHANNELS, Field, Statistics
+from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.storage.mixture import Mixture
@@ -36,6 +39,42 @@ def find_unmeasured(
     }
     is_complete = all(has_stored_levels(fields[name], axes) for name, axes in layered.items())
     return {} if is_complete else layered
+
+
+def read_stored_levels(
+    training: Reader | Mixture, arranged: Mapping[str, FieldAxes]
+) -> dict[str, Statistics]:
+    """Return the statistics by level of all training values; none if a dataset lacks them."""
+    statistics = {}
+    for name, axes in arranged.items():
+        parts = [_list_moments(reader.manifest, name, axes) for reader in readers_of(training)]
+        if not all(parts):
+            return {}
+        statistics[name] = _round(statistics_of([*chain(*parts)], (math.prod(axes.level_shape),)))
+    return statistics
+
+
+def _list_moments(manifest: Manifest, name: str, axes: FieldAxes) -> list[Moments]:
+    """Return the moments by level, one for each position along the dataset's further level axes."""
+    field = manifest.fields[name]
+    if field.by_level:
+        values = field.by_level.values
+    elif field.statistics and has_stored_levels(field, axes):
+        means = field.statistics.channel_means
+        values = np.array([np.ones(len(means)), means, field.statistics.channel_stds])
+    else:
+        return []
+    values = values.reshape(3, *[1] * (1 + len(field.shape) - values.ndim), *values.shape[1:])
+    levels = [axis + 1 for axis, meaning in enumerate(axes.names) if meaning == "channel"]
+    count = math.prod(axes.level_shape)
+    if math.prod(values.shape[axis] for axis in levels) != count:
+        return []
+    counts, centers, stds = np.moveaxis(values, levels, range(-len(levels), 0)).reshape(
+        3, -1, count
+    )
+    # Datasets count by their samples, whether they store windows or single steps.
+    counts = counts / counts.sum() * manifest.samples * math.prod(field.shape)
+    return list(map(Moments, counts, centers, counts * stds**2, centers, centers))
 
 
 def measure_levels(

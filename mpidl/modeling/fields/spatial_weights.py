@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import SPATIAL_AXES, channel_shape
+from mpidl.data.schema.grid import NO_GRID, is_in_degrees
 from mpidl.data.schema.sequences import PackedArray
-from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.modeling.fields.given_scales import read_small_array
@@ -19,7 +20,7 @@ from mpidl.task import Task
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
 from mpidl.task.spec import Shape, SpatialWeights
-from mpidl.task.variables import TargetVariable, read_coordinate
+from mpidl.task.variables import TargetVariable
 
 SETTING = "data.spatial_weights"
 MAX_WEIGHTS = 1 << 22  # each checkpoint stores them
@@ -58,23 +59,27 @@ def _find_grid(task: Task, variable: TargetVariable, names: tuple[str, ...]) -> 
     return list(range(len(channel_shape(variable.shape, task.spec.layout)) - 1))
 
 
-def _weigh_latitudes(name: str, grid: list[int], reader: Reader) -> NDArray[np.float64]:
+def _weigh_latitudes(name: str, space: list[int], reader: Reader) -> NDArray[np.float64]:
+    """Return the cosines of a field's latitudes, with one axis for each of the axes `space`."""
     field = reader.manifest.fields[name]
-    names, degrees = field.axis_names or (), None
-    if "y" in names:
-        axis, origins = names.index("y"), find_origins(reader)
-        dimension, degrees = read_coordinate(origins, name, axis, field.shape[axis])
-        if origins is not None and degrees is not None:
-            units = origins.coordinates[dimension].attributes.get("units", "")
-            is_latitude = units.startswith("degree") or (not units and "lat" in dimension.lower())
-            degrees = degrees if is_latitude and np.abs(degrees).max() <= 90 else None
-    if degrees is None:
-        raise _error(
-            f'is "latitude", but {name!r} has no coordinate of latitudes in degrees',
-            "save their cosines with numpy.save, with the shape (rows, 1), and name that .npy file",
-        )
-    cosines = np.cos(np.deg2rad(degrees.astype(np.float64))).clip(0)
-    return cosines.reshape([-1 if each == axis else 1 for each in grid])
+    grid = find_grids(Path(reader.place), reader.manifest).fields.get(name, NO_GRID)
+    leading = len(field.shape) - len(grid.axes)
+    grid = grid.arranged([axis - leading for axis in space if axis >= leading])
+    rows = [n for n, axis in enumerate(space) if field.axis_names and field.axis_names[axis] == "y"]
+    # The rows' own coordinate comes first: on a rotated grid, it is what gives the cells' areas.
+    candidates = [(grid.names[n], grid.along(n)) for n in rows if n < len(grid.axes)]
+    candidates += [(key, c) for key, c in grid.coordinates.items() if c.axes and c.meaning == "y"]
+    for key, coordinate in candidates:
+        if coordinate and is_in_degrees(coordinate, has_usual_name="lat" in key.lower()):
+            degrees = grid.array(key).astype(np.float64)
+            if np.isfinite(degrees).any() and np.nanmax(np.abs(degrees)) <= 90:
+                return np.nan_to_num(np.cos(np.deg2rad(degrees))).clip(0)  # land may have none
+    shape = tuple(field.shape[axis] for axis in space)
+    raise _error(
+        f'is "latitude", but {name!r} has no coordinate of latitudes in degrees',
+        f"save their cosines with numpy.save, with the shape {shape}, and name that .npy file; "
+        "for 2-D latitudes in a dataset of 0.8.0 or earlier, index the files again",
+    )
 
 
 def _read_weights(path: Path, sizes: Shape) -> NDArray[np.float64]:

@@ -77,7 +77,7 @@ def read_model_inputs(path: Path, model: ModelDescription) -> Arrays:
     try:
         task = _task_of(model)
         may_be_plain |= path.suffix == ".csv" and not any(f.columns for f in task.spec.features)
-        samples = open_raw([path], task)
+        samples = open_raw([path], task, aligns=False)  # responses have no coordinates
         return fit_inputs(samples.read(0, len(samples)), model, path)
     except MpidlError:
         if not may_be_plain:

@@ -72,6 +72,7 @@ def settle() -> None:
 
 
 SECONDS = 5e-3  # length of a step (at least one pass); the rank's other models wait meanwhile
+MAX_SENT_VALUES = 1 << 14  # of a coordinate in the description that clients get
 
 
 class TextWriter:
@@ -294,7 +295,9 @@ class ServedModel:
             int(values.nbytes),
             0,
             () if ids else tuple(map(_outlier_scale, predictor.spec.features)),
-            msgspec.json.encode(predictor.spec).decode(),
+            msgspec.json.encode(
+                predictor.spec.with_grids(predictor.spec.grids, MAX_SENT_VALUES)
+            ).decode(),
             model_eos_tokens(predictor.config.model),
         )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,7 @@ from mpidl.data.admission import DataAccess, check_opened, readers_of, verify_da
 from mpidl.data.loading.loader import Loader
 from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import open_training
+from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.storage.locations import StageConfig, is_remote
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
@@ -39,6 +40,7 @@ class DataSets:
         access: Checks signatures and the access policy.
         custom: The open custom datasets, see `open_custom_readers`.
         verification: How the checksums of large datasets are verified; None: all at once.
+        read_learned: Returns the grids of `model.weights`, if it has any.
 
     Attributes:
         held_out: The readers that `open_held_out` has opened, by split.
@@ -55,12 +57,14 @@ class DataSets:
         context: Context,
         custom: Mapping[str, CustomReader] | None = None,
         verification: ChecksumPolicy | None = None,
+        read_learned: Callable[[], StoredGrids | None] = lambda: None,
     ) -> None:
         self.config = config
         self.access = access
         self.context = context
         self._custom = custom or {}
         self._verification = verification
+        self._read_learned = read_learned
         self._places = list(config.stored)  # of the stored datasets: training, then held-out
         self._staging = self._copy(copies) if copies.folder and config.stored else None
         if self._staging is None:
@@ -105,9 +109,30 @@ class DataSets:
             driver=data.driver,
             verify=data.verify,
             verification=self._verification,
+            align=self._align_training,
         )
         check_opened(reader, signed, context)
         return reader
+
+    def _align_training(self, readers: list[Reader]) -> list[Reader]:
+        """Give the training datasets the order of `model.weights`, or else of the first."""
+        first, *others = readers
+        if first.manifest.grids:
+            with self.context.fail_together("reading model.weights"):
+                learned = self._read_learned()
+            first = self._align(first, learned, "model.weights", moves_channels=False)
+        grids = first.manifest.grids or None
+        return [first, *(self._align(other, grids, self._places[0]) for other in others)]
+
+    def _align(
+        self, reader: Reader, grids: StoredGrids | None, there: str, *, moves_channels: bool = True
+    ) -> Reader:
+        if grids is None or self.config.by_position:
+            return reader
+        from mpidl.data.aligned import align_reader
+
+        with self.context.fail_together(f"comparing the coordinates of {reader.folder}"):
+            return align_reader(reader, grids, there, moves_channels=moves_channels)
 
     def prepare_patches(self) -> None:
         """Let a built-in task with tiles train on patches of samples that differ in size."""
@@ -179,6 +204,8 @@ class DataSets:
         with context.fail_together(f"checking the dataset {place}"):
             reader.check_all_files()  # their first read may follow the whole training
         check_opened(reader, signed, context)
+        grids = self.train.manifest.grids if spec is None else spec.grids
+        reader = self._align(reader, grids or None, "the training data")
         if spec is not None and spec.tiles:
             reader = self._view_volumes(reader)
         return reader

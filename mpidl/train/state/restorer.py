@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.file.loader import load_snapshot
 from mpidl.checkpoint.file.weights import open_external
 from mpidl.checkpoint.restarts import note_attempt
 from mpidl.checkpoint.retention import restore_scheduled_best
@@ -31,6 +32,7 @@ from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
 from mpidl.train.state.changes import changed_settings, check_initial_values, check_same_weights
 from mpidl.train.state.position import Position
+from mpidl.train.state.same_data import LoadWeights, reproduces_best, warn_of_other_grids
 
 
 class Restorer:
@@ -52,6 +54,7 @@ class Restorer:
         self.private = parts.private
         self.rate = parts.rate
         self.validation = parts.data.held_out.get("validation")
+        self.evaluator = parts.evaluator
         self.training = parts.data.train
         self.sample_hashes = parts.data.sample_hashes
         self.arrays = arrays
@@ -128,13 +131,14 @@ class Restorer:
         return snapshots
 
     def fill(
-        self, snapshots: Sequence[ckpt.Snapshot], file: Path | None
+        self, snapshots: Sequence[ckpt.Snapshot], file: Path | None, load_weights: LoadWeights
     ) -> tuple[Position, RunState]:
         """Fill the model and the optimizer from the snapshots of all ranks.
 
         Args:
             snapshots: This rank's snapshots; at least one.
             file: The checkpoint that they were read from; None for in-memory snapshots.
+            load_weights: Fills the model from other snapshots, to evaluate them.
 
         Returns:
             The position at which the run resumes, and the run state.
@@ -180,7 +184,8 @@ class Restorer:
             loss, samples = metrics.pop("loss", math.nan), int(metrics.pop("samples"))
             score = self.task.score(loss, metrics)
             at.last = Evaluation(loss, samples, metrics, score)
-            if file is not None and self._has_new_validation_set(meta):
+            is_new = file is not None and self._has_new_validation_set(meta)
+            if is_new and not self._has_same_samples(snapshots, load_weights):
                 logger.info(
                     "data.validation is not the dataset that selected best.h5 so far: model "
                     "selection and early stopping start again from this checkpoint"
@@ -199,6 +204,19 @@ class Restorer:
             return find_validation_digest(meta) not in ("", validation.digest)
 
         return self.context.on_root(differs, "comparing the validation set", bool)
+
+    def _has_same_samples(
+        self, snapshots: Sequence[ckpt.Snapshot], load_weights: LoadWeights
+    ) -> bool:
+        """Check whether a stored validation set differs only in its metadata. Collective."""
+        if self.evaluator is None or "validation" in self.config.data.custom_splits:
+            return False
+
+        def read_best() -> ckpt.Snapshot:
+            path = self.folder / ckpt.BEST
+            return load_snapshot(path, self.context, self.access.file, streamed=self.files.streamed)
+
+        return reproduces_best(self.evaluator, read_best, snapshots, load_weights)
 
     def _best_score(self, known: float | None, *, in_memory: bool) -> tuple[float | None, bool]:
         """Return the best score so far by the current `task.best`, and if its definition changed.
@@ -269,6 +287,8 @@ class Restorer:
                     f'model.weights = "{self.config.train.output}"'
                 )
             raise CheckpointError(what, file=where, remedy=remedy, agreed=True)
+        if not self.config.data.by_position:
+            warn_of_other_grids(self.task.spec, ckpt.read_input_spec(meta, where))
         if not self.config.checkpoint.accept_changes:
             for section in (self.config.model, self.config.loss):
                 section.check_same(meta.config.get(section.SECTION, {}), where)

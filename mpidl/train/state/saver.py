@@ -391,7 +391,7 @@ class Saver:
             data = replace_fields(data, order=order if order in get_args(Order) else "lanes")
         self._set_window(data)
         self.restorer.config = self.config
-        at, state = self.restorer.fill(snapshots, file)
+        at, state = self.restorer.fill(snapshots, file, self.load_weights)
         self._origins = snapshots[0].meta.origins
         if self._origins and file is not None:
             self._origins[-1].note_other_kernels(self.model.ops)

@@ -9,6 +9,7 @@ import pytest
 import xarray
 
 from mpidl.cli.main import main
+from mpidl.data import Reader
 
 SPACES = (["x"], ["lat", "lon"], ["k", "lat", "lon"])
 MODULES = """
@@ -90,3 +91,47 @@ def train(model="net.py:Identity", more="", *, defaults=True, data="data", statu
         return None
     records = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
     return [record for record in records if record["kind"] == "evaluation"][-1]
+
+
+def weather(steps=8, hours=6, levels=(500, 700, 850), sizes=(4, 6), seed=0):
+    """Return t(time, level, lat, lon) around the globe."""
+    grid = {
+        "time": times(steps, hours),
+        "level": ("level", list(levels), {"units": "hPa"}),
+        "lat": ("lat", np.linspace(60.1, -50.3, sizes[0]), {"units": "degrees_north"}),
+        "lon": ("lon", np.arange(sizes[1]) * 360 / sizes[1], {"units": "degrees_east"}),
+    }
+    mean = np.arange(len(levels))[:, None, None] * 10
+    values = np.random.default_rng(seed).normal(mean, 1, (steps, len(levels), *sizes))
+    return xarray.DataArray(values.astype("f4"), grid, list(grid))
+
+
+def flipped(array, *names):
+    return array.isel(dict.fromkeys(names, slice(None, None, -1)))
+
+
+def read_labeled(folder, name):
+    """Return a field of a dataset with its stored grid, and the samples along "time"."""
+    with Reader(folder) as reader:
+        values = reader.read([(0, len(reader))])[name]
+        grid = reader.manifest.grids.fields[name]
+    along = {n: grid.coordinates[n].values.values for n in grid.names if n in grid.coordinates}
+    return xarray.DataArray(values, along, ["time", *grid.names])
+
+
+def assert_same(actual, expected, tolerance=0.0):
+    """Compare two arrays after xarray has aligned their grids."""
+    along = {n: expected[n].values for n in ("level", "lat", "lon") if n in expected.indexes}
+    aligned = (
+        actual.sortby(list(along))
+        .sel(along, method="nearest", tolerance=1e-4)
+        .transpose(*expected.dims)
+    )
+    np.testing.assert_allclose(aligned, expected, rtol=0, atol=tolerance)
+
+
+def list_warnings(capfd):
+    """Return the warnings since the last call."""
+    printed = "".join(capfd.readouterr())
+    assert "note: warning" not in printed
+    return [line for line in printed.splitlines() if "warning:" in line]

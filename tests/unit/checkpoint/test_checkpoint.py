@@ -91,7 +91,7 @@ def test_metadata_grows_beyond_what_an_attribute_can_hold(tmp_path: Path, contex
 @pytest.mark.parametrize(
     ("version", "what", "remedy"),
     [
-        (9, r"version 9\b.*mpidl 0\.9\.0", "mpidl 0.9.0"),
+        (99, r"version 99\b.*mpidl 0\.9\.0", "mpidl 0.9.0"),
         (3, r"version 3\b", "--resume-from FILE"),
     ],
 )

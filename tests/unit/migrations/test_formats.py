@@ -72,8 +72,8 @@ def test_the_next_version_of_manifests_names_its_release() -> None:
 @pytest.mark.parametrize(
     ("head", "what", "remedy"),
     [
-        ({"version": 9, "release": "0.9.0"}, "mpidl 0.9.0", "mpidl 0.9"),
-        ({"version": 9}, "newer", "install"),
+        ({"version": 99, "release": "9.9.0"}, "mpidl 9.9.0", "mpidl 9.9"),
+        ({"version": 99}, "newer", "install"),
         ({"version": 2}, "no release", "again"),
         ({"version": "3"}, "version '3'", "again"),
         ({}, "version None", "again"),

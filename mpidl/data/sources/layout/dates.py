@@ -10,16 +10,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.description import GREGORIAN
+from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.grid_comparison import write_coordinate
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.axes import sample_axis
-from mpidl.data.sources.layout.hdf5_coordinates import read_step_times
 from mpidl.data.sources.source import Source
-from mpidl.data.sources.variables import to_seconds
+from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.errors import MpidlError
 from mpidl.extras import load_extra
 
 DATE = r"\d{4}(?:-\d\d?(?:-\d\d?(?:[T ]\d\d(?::\d\d(?::\d\d)?)?)?)?)?"
 EPOCH = "seconds since 1970-01-01"
+MEAN_MONTH = 30.44 * 86400
 _SECONDS = (86400, 3600, 60, 1)  # of a day, an hour, a minute and a second
 
 
@@ -31,17 +33,56 @@ class Times(NamedTuple):
 
 
 def read_coordinate_times(source: Source) -> Times | None:
-    """Return the time coordinate of HDF5 files by source number."""
+    """Return the time coordinate of a source's files by source number."""
     has_steps = source.places is not None and source.places.blocks.steps is not None
     for name, known in source.metadata.items():
         axes = (source.plan or OPEN).array(name).axes
         along = sample_axis(axes)
         is_timed = has_steps or (along is not None and axes[along] == "time")
-        if is_timed and (stored := known.get("slice")):
-            with suppress(MpidlError):  # such as a missing cftime, which training does not need
-                if times := read_step_times(known["blocks"], stored):
-                    return Times(*times)
+        if is_timed and (times := read_step_times(known)):
+            return times
     return None
+
+
+def read_step_times(known: FieldMetadata) -> Times | None:
+    """Return the numeric coordinate of the axis of a field that the source numbers count."""
+    if "joined" not in known:
+        return None
+    axis = known["joined"].sample_axis
+    if known["blocks"].steps is not None:
+        stored = known.get("slice")
+        axis = stored.time_axis if stored else None
+    if axis is None:
+        return None
+    times = read_row_coordinate(known, known["joined"].first.names[axis])
+    return times if times and times.values.dtype.kind != "S" else None
+
+
+def read_row_coordinate(known: FieldMetadata, name: str) -> Times | None:
+    """Return a coordinate of a field by source number; None if one of its files lacks it."""
+    blocks = known["blocks"]
+    stored = known.get("slice")
+    picked = (
+        dict(stored.picks).get(stored.time_axis)
+        if stored and stored.time_axis is not None
+        else None
+    )
+    parts = []
+    calendar = ""
+    for block in np.flatnonzero(np.diff(blocks.starts)).tolist():
+        if (coordinate := known["joined"].coordinate(name, blocks.key(block))) is None:
+            return None
+        values = coordinate.values.values
+        if values.dtype.kind != "S" and (calendar := calendar_of(coordinate.attributes)):
+            try:
+                values = to_seconds(values, coordinate.attributes["units"], calendar)
+            except MpidlError:  # a missing cftime, which training does not need
+                return None
+        if picked:
+            values = values[picked.values]
+        places = blocks.locate(np.arange(*blocks.starts[block : block + 2]))
+        parts.append(values[places.rows if blocks.steps is None else places.steps])
+    return Times(np.concatenate(parts), calendar) if parts else None
 
 
 def read_period(text: str, calendar: str) -> tuple[float, float]:
@@ -70,10 +111,34 @@ def _to_seconds(parts: list[int], calendar: str) -> float:
     return float(to_seconds(np.zeros(1), f"seconds since {text}", calendar)[0])
 
 
+def advance_times(times: NDArray[Any], steps: int, interval: float, calendar: str) -> NDArray[Any]:
+    """Return the times some steps later. Steps of months or years follow the calendar."""
+    months = round(interval / MEAN_MONTH)
+    is_monthly = months > 0 and abs(interval / months - MEAN_MONTH) < 86400
+    is_even = len(times) > 12 and (np.diff(times) == interval).all()  # such as every 30 days
+    if calendar and is_monthly and not is_even:
+        cftime = load_extra("cftime", "writing dates")
+        with suppress(ValueError):  # an unknown calendar
+            dates = [
+                _add_months(d, steps * months) for d in cftime.num2date(times, EPOCH, calendar)
+            ]
+            return np.asarray(cftime.date2num(dates, EPOCH, calendar), np.float64)
+    return times + steps * interval
+
+
+def _add_months(date: Any, months: int) -> Any:
+    """Advance a cftime date. The last day of a month stays the last."""
+    years, month = divmod(date.month - 1 + months, 12)
+    first = date.replace(year=date.year + years, month=month + 1, day=1)
+    if date.day == date.daysinmonth:
+        return first.replace(day=first.daysinmonth)
+    return first.replace(day=min(date.day, first.daysinmonth))
+
+
 def write_time(value: Any, calendar: str) -> str:
     """Return a time or another coordinate value as the user would write it."""
-    if not calendar:
-        return value.decode(errors="replace") if isinstance(value, bytes) else f"{value:.10g}"
+    if not calendar or not np.isfinite(value):
+        return write_coordinate(value)
     if calendar in GREGORIAN:
         text = str(np.datetime64(round(value), "s"))
     else:

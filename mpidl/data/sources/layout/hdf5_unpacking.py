@@ -35,7 +35,8 @@ def unpack_in_place(source: Source, files: Sequence[Variables], unpack: bool) ->
         values = np.empty(stored.shape, np.float32 if name in narrow else np.float64)
         for number in np.unique(numbers):
             rows = numbers == number
-            values[rows] = packings[name][number].load().decode(stored[rows])
+            packing = packings[name][number]  # files of several dtypes are read in a common one
+            values[rows] = packing.load().decode(stored[rows].astype(packing.dtype, copy=False))
         return values
 
     metadata: dict[str, FieldMetadata] = {name: {"fits_float32": False} for name in files[0]}

@@ -1,9 +1,8 @@
-"""Collects the file, group, row, ids, time and coordinates of a source's samples."""
+"""Collects the file, group, row, ids and time of a source's samples."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
@@ -12,12 +11,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.description import GridCoordinate, SampleBlocks, SampleOrigins
+from mpidl.data.schema.axes import MAP_AXES
+from mpidl.data.schema.description import SampleBlocks, SampleOrigins
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
 from mpidl.data.sources.layout.dates import read_coordinate_times
-from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates
 from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
 from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, read_values
@@ -63,19 +62,22 @@ def describe_origins(source: Source) -> SampleOrigins | None:
         return None
     numbers = source.numbers
     times = None
+    initial = None
     calendar = places.calendar
     if (coordinate := read_coordinate_times(source)) is not None:
         times, calendar = coordinate
     if (windows := places.windows) is not None and numbers is not None:
         lasts = windows.positions(numbers)
         numbers = windows.numbers[lasts - windows.frames + 1]
-        ordered = windows.times if times is None else times[windows.numbers]
-        times = None if ordered is None else _window_times(windows, ordered, lasts)
+        if windows.times is not None:
+            has_labels = bool(source.labels)
+            times = _window_times(windows, windows.times, lasts, has_labels=has_labels)
+            if windows.ahead:
+                initial = _pack_times(windows.times[lasts])
     elif times is not None and numbers is not None:
         times = times[numbers]
     elif times is None and calendar and source.plan and source.plan.series:
         times = read_column(source, next(iter(source.plan.series.order), ""))
-    dimensions, coordinates = _describe_grid(source, places)
     return SampleOrigins(
         places.blocks,
         IntSequence.of(range(source.samples) if numbers is None else numbers),
@@ -83,8 +85,8 @@ def describe_origins(source: Source) -> SampleOrigins | None:
         _read_ids(places, source.numbers),
         None if times is None else _pack_times(times.ravel()),
         calendar,
-        dimensions,
-        coordinates,
+        _name_map_axes(source),
+        initial_times=initial,
     )
 
 
@@ -109,17 +111,19 @@ def _is_short_string(value: object) -> bool:
     return isinstance(value, str | bytes) and len(value) <= MAX_ID_LENGTH
 
 
-def _window_times(windows: WindowPlaces, times: NDArray[Any], lasts: Indices) -> NDArray[Any]:
+def _window_times(
+    windows: WindowPlaces, times: NDArray[Any], lasts: Indices, *, has_labels: bool
+) -> NDArray[Any]:
     """Return the time of each label, or of each step if there are no labels."""
     if windows.ahead is None:
         return np.asarray(times[lasts[:, None] + np.arange(1 - windows.frames, 1)])
-    ends = windows.stops[windows.stops.searchsorted(lasts, "right")] - 1
+    stops = windows.stops
+    if windows.skips is not None and not has_labels:  # a row after a gap does not date a forecast
+        stops = np.union1d(stops, windows.skips)
+    ends = stops[stops.searchsorted(lasts, "right")] - 1
     known = np.minimum(lasts + windows.ahead, ends)
-    beyond = lasts + windows.ahead - known  # a forecast past the end of its series
-    interval = np.median(np.diff(times)) if beyond.any() and len(times) > 1 else 0
-    return np.asarray(
-        times[known] + beyond * (interval or windows.interval) if beyond.any() else times[known]
-    )
+    beyond = lasts + windows.ahead - known  # a forecast past the end of its steps
+    return np.asarray(times[known] + beyond * windows.interval if beyond.any() else times[known])
 
 
 def _pack_times(times: NDArray[Any]) -> PackedColumn:
@@ -127,38 +131,11 @@ def _pack_times(times: NDArray[Any]) -> PackedColumn:
     return pack_column(times.astype(np.int64) if is_whole else times)
 
 
-def _describe_grid(
-    source: Source, places: SourcePlaces
-) -> tuple[dict[str, tuple[tuple[str, int], ...]], dict[str, GridCoordinate]]:
-    """Return the named axes of the labels and features, and the coordinates along them."""
+def _name_map_axes(source: Source) -> dict[str, tuple[tuple[str, int], ...]]:
+    """Return y and x as the dimensions of the maps whose files name none, labels first."""
     dimensions = {}
-    coordinates = dict(places.coordinates)
-    visited = {"", *coordinates}
     for name, field in sorted(source.fields.items(), key=lambda item: item[1].role != "label"):
-        known = source.metadata.get(name, {})
-        names = known.get("dimensions", ())
-        if not visited.issuperset(names) and (stored := known.get("slice")):
-            visited.update(names)
-            with suppress(MpidlError):
-                coordinates = read_coordinates(known["blocks"], stored) | coordinates
-        if not any(names):
-            names = tuple(axis if axis in ("y", "x") else "" for axis in field.axis_names or ())
-        if any(names) and len(names) == len(field.shape) and not field.ragged:
+        names = [axis if axis in MAP_AXES else "" for axis in field.axis_names or ()]
+        if any(names) and not (field.ragged or any(source.grid(name).names)):
             dimensions[name] = tuple(zip(names, field.shape, strict=True))
-    for known in source.metadata.values():
-        coordinates |= known.get("picked", {})
-    return _without_clashes(source, dimensions), coordinates
-
-
-def _without_clashes(
-    source: Source, dimensions: dict[str, tuple[tuple[str, int], ...]]
-) -> dict[str, tuple[tuple[str, int], ...]]:
-    """Remove an axis's name from the fields that lack the selection that another field has."""
-    picked = {name: known.get("picked", {}) for name, known in source.metadata.items()}
-    changed = {dimension for each in picked.values() for dimension in each}
-    return {
-        name: tuple(
-            ("" if d in changed and d not in picked.get(name, ()) else d, n) for d, n in axes
-        )
-        for name, axes in dimensions.items()
-    }
+    return dimensions

@@ -3,30 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from msgspec import structs
 
-from mpidl.data.schema.description import FieldSlice, GridCoordinate
+from mpidl.data.schema.description import FieldSlice
 from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.grid import FieldGrid, GridCoordinate, is_longitude
+from mpidl.data.schema.grid_comparison import find_order, is_reordered
 from mpidl.data.schema.plan import OPEN, AxisPick, ReadingPlan, has_selection
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices
-from mpidl.data.schema.sequences import IntSequence, PackedArray
-from mpidl.data.sources.layout.hdf5_coordinates import read_coordinates, read_names
-from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
+from mpidl.data.sources.layout.positions import (
+    SelectableDimension,
+    describe_half_range,
+    find_positions,
+)
 from mpidl.data.sources.source import Source
 from mpidl.data.sources.variables import calendar_of, to_seconds
-from mpidl.errors import DataError, MpidlError
+from mpidl.errors import DataError
+from mpidl.log import WarningText
 
 
 def find_axis(source: Source, name: str, dimension: str) -> int | None:
     """Return the axis of a field that has this name in the file, or else this meaning."""
-    names = source.metadata.get(name, {}).get("dimensions", ())
+    names = source.grid(name).names
     meanings: Sequence[str] = source.fields[name].axis_names or ()
-    for known in (names if len(names) == len(source.fields[name].shape) else (), meanings):
+    for known in (names, meanings):
         if known.count(dimension) == 1:
             return known.index(dimension)
     return None
@@ -36,13 +40,13 @@ def describe_axes(source: Source) -> str:
     """Return the fields with the names and lengths of their axes, for a message."""
     parts = []
     for name, field in source.fields.items():
-        names = source.metadata.get(name, {}).get("dimensions", ())
+        names = source.grid(name).names
         pairs = zip(names or [""] * 32, field.axis_names or ["?"] * 32, field.shape, strict=False)
         parts.append(f"{name} ({', '.join(f'{a or b}: {size}' for a, b, size in pairs)})")
     return ", ".join(parts)
 
 
-def apply_picks(source: Source, specified: ReadingPlan, where: str) -> Source:
+def apply_picks(source: Source, specified: ReadingPlan, where: str, *, by_position: bool) -> Source:
     """Return the source with the selected parts of its samples, and a plan that records them.
 
     A selection that names no axis of a sample is recorded without a `length`: it may select
@@ -52,6 +56,8 @@ def apply_picks(source: Source, specified: ReadingPlan, where: str) -> Source:
         return source
     resolved: list[AxisPick] = []
     for pick in _replace_remembered(specified.picks):
+        if by_position:
+            pick = structs.replace(pick, among=None)
         if pick.field and pick.field not in source.fields and not pick.length:
             what = f"{pick.written} names no field; the files have {describe_axes(source)}"
             raise DataError(what, file=where, option=pick.option, remedy="name one of these")
@@ -86,11 +92,17 @@ def _pick_axis(
         what = f"{pick.written} cannot select along an axis of {name!r} whose length varies"
         raise DataError(what, file=where, option=pick.option, remedy="select in a Python dataset")
     length = field.shape[axis]
-    coordinate = _read_coordinate(source, name, axis)
+    grid = source.grid(name)
+    coordinate = grid.along(axis) if grid.axes else None
     is_selected = length == pick.count and (pick.by_position or coordinate is None)
     if is_selected and length != pick.length:  # new files hold only what training has selected
         return source, pick
-    positions, is_single = find_positions(pick, _as_dimension(length, coordinate), where)
+    dimension = SelectableDimension(length)
+    if coordinate is not None:
+        dimension = _as_dimension(grid.names[axis], coordinate)
+    elif grid.axes and not pick.by_position:
+        _reject_varying(source.metadata[name], grid.names[axis], pick, where)
+    positions, is_single, warnings = _find_as_trained(pick, dimension, where)
     if is_single and field.ragged:
         what = f"{pick.written} cannot drop an axis of {name!r}, whose samples differ in shape"
         raise DataError(what, file=where, option=pick.option, remedy="add a comma to keep the axis")
@@ -104,47 +116,65 @@ def _pick_axis(
         return array.take(positions[0] if is_single else positions, axis + 1)
 
     known = _describe_picked(source, name, axis, positions, is_single=is_single)
+    if grid.axes:
+        known["grid"] = grid.take(axis, positions, drops_axis=is_single)
+        if not is_single:
+            known["grid"] = _with_title(source, name, known["grid"], axis)
     source = replace(source.with_arrays(take), metadata={**source.metadata, name: known})
-    if coordinate is not None and not is_single:
-        values = PackedArray.of(coordinate.values.values[positions])
-        source = _with_coordinate(source, name, axis, GridCoordinate(values, coordinate.attributes))
-    return source, structs.replace(pick, field=name, length=length, count=len(positions))
+    depends_on_order = pick.by_position or ":" in pick.text
+    if coordinate and depends_on_order and not (dimension.calendar or pick.among):
+        pick = structs.replace(pick, among=coordinate.values)
+    applied = structs.replace(pick, field=name, length=length, count=len(positions))
+    return source.with_notes(warnings), applied
 
 
-def _as_dimension(length: int, coordinate: GridCoordinate | None) -> SelectableDimension:
-    if coordinate is None:
-        return SelectableDimension(length)
-    values, calendar = coordinate.values.values, calendar_of(coordinate.attributes)
-    if calendar:
+def _find_as_trained(
+    pick: AxisPick, dimension: SelectableDimension, where: str
+) -> tuple[Indices, bool, list[WarningText]]:
+    """Return the result of `find_positions` in the order of `pick.among`, and warnings."""
+    if pick.among and dimension.values is not None:
+        trained = replace(dimension, values=pick.among.values)
+        order = find_order(dimension.values, pick.among.values, is_cyclic=dimension.is_longitude)
+        if order is not None:
+            positions, is_single = find_positions(pick, trained, where)
+            text = (
+                f"aligned the order of {pick.dimension!r} before {pick.written}: {where} has "
+                f"{dimension.describe()}, but the earlier data had {trained.describe()}; "
+                "--by-position keeps the stored positions"
+            )
+            return order[positions], is_single, [WarningText(text)] if is_reordered(order) else []
+    positions, is_single = find_positions(pick, dimension, where)
+    text = describe_half_range(pick, dimension)
+    return positions, is_single, [WarningText(text)] if text else []
+
+
+def _reject_varying(known: FieldMetadata, name: str, pick: AxisPick, where: str) -> None:
+    if "joined" in known and name in known["joined"].varying:
+        raise DataError(
+            f"{pick.written} needs the same values of {name!r} in all files, but they differ",
+            file=where,
+            option=pick.option,
+            remedy="make one dataset from the files of each grid, and list them in data.train",
+        )
+
+
+def _as_dimension(name: str, coordinate: GridCoordinate) -> SelectableDimension:
+    values = coordinate.values.values
+    if calendar := calendar_of(coordinate.attributes):
         values = to_seconds(values, coordinate.attributes["units"], calendar)
-    return SelectableDimension(length, values, calendar)
+    return SelectableDimension(len(values), values, calendar, is_longitude(name, coordinate))
 
 
-def _read_coordinate(source: Source, name: str, axis: int) -> GridCoordinate | None:
-    known = source.metadata.get(name, FieldMetadata())
-    dimension = "".join(known.get("dimensions", ())[axis : axis + 1])
-    coordinates = source.places.coordinates if source.places else {}
-    coordinate = known.get("picked", {}).get(dimension) or coordinates.get(dimension)
-    if coordinate is None and (stored := known.get("slice")):
-        with suppress(MpidlError):
-            coordinate = read_coordinates(known["blocks"], stored).get(dimension)
-            coordinate = coordinate or read_names(known["blocks"], stored, axis)
-    has_length = coordinate and coordinate.values.length == source.fields[name].shape[axis]
-    return coordinate if has_length else None
-
-
-def _with_coordinate(source: Source, name: str, axis: int, coordinate: GridCoordinate) -> Source:
-    """Record a field's new coordinate, under a new name if another field has other values."""
-    known = source.metadata[name].copy()
-    dimensions = list(known.get("dimensions", ()))
-    if len(dimensions) <= axis:
-        return source
-    picked = {n: m.get("picked", {}).get(dimensions[axis]) for n, m in source.metadata.items()}
-    if any(other not in (None, coordinate) for n, other in picked.items() if n != name):
-        dimensions[axis] = f"{dimensions[axis]}_{name}"
-    known["dimensions"] = tuple(dimensions)
-    known["picked"] = {**known.get("picked", {}), dimensions[axis]: coordinate}
-    return replace(source, metadata={**source.metadata, name: known})
+def _with_title(source: Source, name: str, grid: FieldGrid, axis: int) -> FieldGrid:
+    """Mark an axis as selected, under a new name if another field has selected other values."""
+    title = dimension = grid.names[axis]
+    coordinate = grid.along(axis)
+    for other in map(source.grid, source.fields.keys() - {name}):
+        theirs = other.coordinates.get(dimension)
+        is_taken = any(each.picked_as == dimension for each in other.axes)
+        if is_taken and coordinate and theirs and theirs.values != coordinate.values:
+            title = f"{dimension}_{name}"
+    return grid.with_axis(axis, structs.replace(grid.axes[axis], picked_as=title, file_order=None))
 
 
 def _describe_picked(
@@ -155,9 +185,8 @@ def _describe_picked(
     rank = len(source.fields[name].shape)
     if stored := known.get("slice"):
         known["slice"] = _pick_slice(stored, axis, rank, positions, is_single=is_single)
-    for key in ("axis_names", "dimensions") if is_single else ():
-        if len(names := known.get(key, ())) == rank:  # type: ignore[arg-type]
-            known[key] = names[:axis] + names[axis + 1 :]  # type: ignore[literal-required,index]
+    if is_single and len(names := known.get("axis_names", ())) == rank:
+        known["axis_names"] = names[:axis] + names[axis + 1 :]
     return known
 
 
@@ -169,12 +198,8 @@ def _pick_slice(
     is_added = (len(stored.members) > 1 or stored.is_complex) and order[axis] == max(order)
     if is_added or stored.coding:
         return None
-    along = stored.stored_axis(axis)
-    earlier = dict(stored.picks)
-    if along in earlier:
-        positions = earlier[along].take(positions)
-    picks = tuple((earlier | {along: IntSequence.of(positions)}).items())
+    stored = stored.picked(axis, positions)
     if not is_single:
-        return structs.replace(stored, picks=picks)
+        return stored
     moved = (*order[:axis], *order[axis + 1 :], order[axis])  # readers drop last axes of length 1
-    return structs.replace(stored, picks=picks, order=moved)
+    return structs.replace(stored, order=moved)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.description import GridCoordinate, SampleBlocks
+from mpidl.data.schema.description import SampleBlocks
 from mpidl.data.schema.ranges import Indices
 
 TRAJECTORY = "trajectory"
@@ -29,6 +29,7 @@ class WindowPlaces:
         ahead: The forecast horizon; None if the windows have no labels.
         interval: The usual time between steps.
         has_omissions: Whether options leave out further steps.
+        skips: The steps that follow missing ones within a run.
     """
 
     numbers: Indices
@@ -39,17 +40,18 @@ class WindowPlaces:
     times: NDArray[Any] | None = None
     interval: float = 0.0
     has_omissions: bool = False
+    skips: Indices | None = None
 
     def positions(self, numbers: Indices) -> Indices:
         """Return the position among the ordered steps of some source numbers."""
-        inverse = np.empty_like(self.numbers)
-        inverse[self.numbers] = np.arange(len(inverse))
+        inverse = np.empty(self.numbers.max() + 1, np.int64)
+        inverse[self.numbers] = np.arange(len(self.numbers))
         return inverse[numbers]
 
 
 @dataclass(frozen=True)
 class SourcePlaces:
-    """The files, ids and coordinates of a source. Selecting samples does not change it.
+    """The files and ids of a source. Selecting samples does not change it.
 
     Attributes:
         has_rows: False if each sample is a whole file or group.
@@ -57,7 +59,6 @@ class SourcePlaces:
             raises `KeyError` for an unknown name.
         ids: The columns that identify samples.
         calendar: The CF calendar, if the time coordinate holds dates.
-        coordinates: The coordinate variables, if they are not HDF5 dimension scales.
         has_table: Whether a table lists the samples of HDF5 files.
     """
 
@@ -66,7 +67,6 @@ class SourcePlaces:
     column: Callable[[str], NDArray[Any]] | None = None
     ids: tuple[str, ...] = ()
     calendar: str = ""
-    coordinates: Mapping[str, GridCoordinate] = field(default_factory=dict)
     windows: WindowPlaces | None = None
     has_table: bool = False
 

@@ -1,7 +1,8 @@
 """Finds the positions along one axis that an expression of --sel or --isel selects.
 
 The rules are those of xarray's `sel` and `isel`: a range of values includes both ends and follows
-the direction of its coordinate, and a date stands for its whole period.
+the direction of its coordinate, and a date stands for its whole period. In addition, a range of
+longitudes may cross the edge of the grid, and a value may be rounded as messages print it.
 """
 
 from __future__ import annotations
@@ -13,11 +14,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.grid_comparison import ROUNDING
 from mpidl.data.schema.plan import AxisPick
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.dates import DATE, read_period, write_time
 from mpidl.errors import DataError
 
+PRINTED_DIGITS = 8  # from which a bound counts as copied from a message
 SHOWN = 12  # values in a message
 
 
@@ -32,6 +35,7 @@ class SelectableDimension:
     length: int
     values: NDArray[Any] | None = None
     calendar: str = ""
+    is_longitude: bool = False
 
     def describe(self) -> str:
         """Return what the axis has, for a message."""
@@ -81,7 +85,10 @@ def _select(pick: AxisPick, dimension: SelectableDimension) -> tuple[Indices, bo
         return every[slice(*(int(part) if part else None for part in (start, stop, step)))], False
     elif ":" in text:
         start, stop, step = _split_range(text)
-        return _select_range(dimension, start, stop)[:: int(step or 1)], False
+        positions = _select_range(dimension, start, stop)
+        if dimension.is_longitude and start and stop and not len(positions):
+            positions = _select_arc(dimension, start, stop)
+        return positions[:: int(step or 1)], False
     words = text.removesuffix(",").split(",")
     parts = [_select_one(pick, dimension, word.strip()) for word in words]
     return np.concatenate(parts), "," not in text and len(parts[0]) == 1
@@ -104,6 +111,10 @@ def _select_one(pick: AxisPick, dimension: SelectableDimension, word: str) -> In
         positions = np.flatnonzero(values == word.encode())
     else:
         positions = _select_range(dimension, word, word)
+        if values.dtype.kind == "f" and not (len(positions) or dimension.calendar):
+            positions = np.flatnonzero(np.isclose(values, float(word), ROUNDING, 0))
+            if len(positions) > 1:
+                raise LookupError(word)
     if not len(positions):
         raise LookupError(word)
     return positions
@@ -124,10 +135,60 @@ def _select_range(dimension: SelectableDimension, start: str, stop: str) -> Indi
         if stop:
             is_inside &= values < read_period(stop, dimension.calendar)[1]
         return np.flatnonzero(is_inside)
-    # As in the file, so that 0.1 finds the float32 nearest to it
-    number = values.dtype.type if values.dtype.kind == "f" else float
     if start:
-        is_inside &= values >= number(start)
+        is_inside &= values >= _read_bound(start, values)
     if stop:
-        is_inside &= values <= number(stop)
+        is_inside &= values <= _read_bound(stop, values)
     return np.flatnonzero(is_inside)
+
+
+def _read_bound(text: str, values: NDArray[Any]) -> Any:
+    """Return a number as the file has it, so that 0.1 finds the float32 nearest to it."""
+    if values.dtype.kind != "f":
+        return float(text)
+    number = values.dtype.type(text)
+    nearest = values[np.abs(values - number).argmin()]
+    # A round bound, such as 0.3 beside 0.30000000000000004, is exact, as in xarray.
+    is_copied = len(text.strip("-0.").replace(".", "")) >= PRINTED_DIGITS
+    return nearest if is_copied and write_time(nearest, "") == text else number
+
+
+def _select_arc(dimension: SelectableDimension, start: str, stop: str) -> Indices:
+    """Return the longitudes from `start` to `stop` modulo 360; none if they have a hole."""
+    assert dimension.values is not None
+    degrees = dimension.values.astype(np.float64)
+    steps = (np.diff(degrees) + 180) % 360 - 180
+    direction = -1 if (steps < 0).all() else 1
+    margin = ROUNDING * 360
+    offsets = (direction * (degrees - float(start)) + margin) % 360
+    offsets, positions = np.unique(offsets, return_index=True)  # a grid may have 0 and 360
+    is_inside = offsets <= direction * (float(stop) - float(start)) % 360 + 2 * margin
+    if (np.diff(offsets[is_inside]) > 1.5 * np.abs(steps).max(initial=0)).any():
+        return positions[:0]
+    return positions[is_inside]
+
+
+def describe_half_range(pick: AxisPick, dimension: SelectableDimension) -> str:
+    """Return a warning if a range such as -60:60 misses the longitudes stored as 300 to 359."""
+    if pick.by_position or not dimension.is_longitude or ":" not in pick.text:
+        return ""
+    start, stop, _ = _split_range(pick.text)
+    if not (start and stop):
+        return ""
+    selected = _select_range(dimension, start, stop)
+    whole = _select_arc(dimension, start, stop)
+    assert dimension.values is not None
+    values = dimension.values
+    if abs(float(stop) - float(start)) >= 360:
+        whole = np.arange(len(values))
+    low, high = sorted([float(start), float(stop)])
+    margin = 2 * ROUNDING * 360
+    is_missed = (values[whole] < low - margin) | (values[whole] > high + margin)
+    if not (len(selected) and is_missed.any()):
+        return ""
+    ends = ":".join(write_time(value, "") for value in values[whole[[0, -1]]].tolist())
+    return (
+        f"{pick.written} selects only {len(selected):,} of the {len(whole):,} longitudes in that "
+        f"range, because {pick.dimension!r} has {dimension.describe()}; {pick.dimension}={ends} "
+        "selects all"
+    )

@@ -1,4 +1,4 @@
-"""Finds the places where a regular time series lacks steps."""
+"""Finds the places where a regular time series lacks steps, or has additional ones."""
 
 from __future__ import annotations
 
@@ -22,14 +22,38 @@ def find_skips(times: NDArray[Any], stops: Indices) -> Indices:
         times: Ascending within each run of steps.
         stops: The end of each run.
     """
-    intervals = np.diff(times.astype(np.float64))
-    is_inside = ~np.isin(np.arange(1, len(times)), stops)
-    usual = float(np.median(intervals[is_inside])) if is_inside.any() else 0.0
-    is_usual = (intervals > usual / TOLERANCE) & (intervals < usual * TOLERANCE)
-    if usual <= 0 or 2 * is_usual[is_inside].sum() <= is_inside.sum():
+    if not (usual := _regular_interval(times, stops)):
         return np.empty(0, np.int64)
     counted = np.diff(_without_days_off((times - times.min()) / usual))
-    return np.flatnonzero(is_inside & (counted > SKIP)) + 1
+    return np.flatnonzero(_is_inside(times, stops) & (counted > SKIP)) + 1
+
+
+def find_short_steps(times: NDArray[Any], stops: Indices) -> Indices:
+    """Like `find_skips`, for the steps that follow too short an interval."""
+    if not (usual := _regular_interval(times, stops)):
+        return np.empty(0, np.int64)
+    intervals = np.diff(times.astype(np.float64))
+    is_short = (intervals > 0) & (intervals <= usual / TOLERANCE)
+    return np.flatnonzero(_is_inside(times, stops) & is_short) + 1
+
+
+def usual_interval(times: NDArray[Any], stops: Indices) -> float:
+    """Return the median interval within the runs; 0 if there is none."""
+    intervals = np.diff(times.astype(np.float64))[_is_inside(times, stops)]
+    intervals = intervals[np.isfinite(intervals)]
+    return float(np.median(intervals)) if len(intervals) else 0.0
+
+
+def _is_inside(times: NDArray[Any], stops: Indices) -> NDArray[np.bool_]:
+    return ~np.isin(np.arange(1, len(times)), stops)
+
+
+def _regular_interval(times: NDArray[Any], stops: Indices) -> float:
+    """Return the usual interval if most intervals are about equal to it, or else 0."""
+    usual = usual_interval(times, stops)
+    intervals = np.diff(times.astype(np.float64))[_is_inside(times, stops)]
+    is_usual = (intervals > usual / TOLERANCE) & (intervals < usual * TOLERANCE)
+    return usual if 2 * is_usual.sum() > len(intervals) else 0.0
 
 
 def _without_days_off(steps: NDArray[np.float64]) -> NDArray[np.float64]:

@@ -129,8 +129,9 @@ def _describe_step(source: Source, name: str, axis: int | None, lengths: Indices
         known["blocks"] = _with_steps(known["blocks"], lengths)
     if axis is None:
         return known
-    for key in {"axis_names", "dimensions"} & known.keys():
-        known[key] = known[key][:axis] + known[key][axis + 1 :]  # type: ignore[literal-required]
+    names = known["axis_names"]
+    known["axis_names"] = names[:axis] + names[axis + 1 :]
+    known["grid"] = source.grid(name).without(axis)
     if stored:
         order = [n - (n > stored.order[axis]) for n in stored.order if n != stored.order[axis]]
         time_axis = stored.stored_axis(axis)

@@ -71,6 +71,18 @@ class SlabArray:
         shape = (*self.shape[:axis], len(positions), *self.shape[axis + 1 :])
         return SlabArray(shape, self.dtype, self.chunks, read_box)
 
+    def transposed(self, order: Sequence[int]) -> SlabArray:
+        """Return the array with its axes permuted."""
+        if len(order) != len(self.shape):
+            raise ValueError(f"{self.shape} does not have {len(order)} axes")
+
+        def read_box(box: Box) -> NDArray[Any]:
+            values = self.read_box([box[axis] for axis in np.argsort(order)])
+            return values.transpose(*order, *range(len(order), values.ndim))
+
+        chunks = tuple(self.chunks[axis] for axis in order) if self.chunks else ()
+        return SlabArray(tuple(self.shape[axis] for axis in order), self.dtype, chunks, read_box)
+
     def read(self, limits: Mapping[int, range]) -> NDArray[Any]:
         """Return the array, with some axes limited to a range."""
         for axis, span in limits.items():

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from mpidl.data.schema.description import SampleOrigins
-from mpidl.data.schema.manifest import Manifest, described_version
+from mpidl.data.schema.field import Field, is_cut
+from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
+from mpidl.data.schema.manifest import Manifest, with_described_version
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import check_file_size, read_limited, reading
 from mpidl.files.decoding import decode_msgpack
@@ -37,8 +41,7 @@ def save_origins(folder: Path, origins: SampleOrigins, seal: SealingKey | None) 
 
 def with_origins(manifest: Manifest, digest: str) -> Manifest:
     """Return the manifest with the result of `save_origins`."""
-    version = described_version(manifest.plan)
-    return msgspec.structs.replace(manifest, version=version, origins=digest)
+    return with_described_version(msgspec.structs.replace(manifest, origins=digest))
 
 
 def verify_origins(path: Path, manifest: Manifest) -> None:
@@ -80,7 +83,32 @@ def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
         raise DataError(f"is invalid: {error}", file=path, remedy=_REMEDY) from error
     if origins.numbers.length != manifest.samples:
         raise DataError("does not have the dataset's number of samples", file=path, remedy=_REMEDY)
-    return origins
+    return add_grids(origins, manifest.grids or NO_GRIDS, manifest.fields)
+
+
+def add_grids(
+    origins: SampleOrigins, grids: StoredGrids, fields: Mapping[str, Field]
+) -> SampleOrigins:
+    """Return the origins with the dimensions of the dense fields, labels first."""
+    names = sorted(fields, key=lambda name: fields[name].role != "label")
+    return origins.with_grids(grids, {n: fields[n].shape for n in names if not fields[n].ragged})
+
+
+def list_grids(
+    origins: SampleOrigins, grids: StoredGrids, fields: Mapping[str, Field]
+) -> dict[str, FieldGrid]:
+    """Return the grid of each field that `grids` or else the origins describe."""
+    return origins.to_grids([name for name in fields if is_cut(fields[name])]) | grids.fields
+
+
+def find_grids(folder: Path, manifest: Manifest) -> StoredGrids:
+    """Return the grids of a dataset; for a release up to 0.8.0, what its origins have of them."""
+    if manifest.grids:
+        return manifest.grids
+    with suppress(MpidlError, OSError):
+        if origins := load_origins(folder, manifest):
+            return NO_GRIDS.with_fields(list_grids(origins, NO_GRIDS, manifest.fields))
+    return NO_GRIDS
 
 
 def find_origins(reader: Reader) -> SampleOrigins | None:

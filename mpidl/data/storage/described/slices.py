@@ -167,7 +167,11 @@ class SliceReader:
         has_many = self.blocks.groups is not None
         try:
             with file.open_array(path, self.stored, threads, has_many=has_many) as array:
-                for axis, positions in self.stored.picks:
+                picks = self.stored.picks
+                if alignment := self.stored.alignments.get(self.blocks.key(block)):
+                    array = array.transposed(alignment.order)
+                    picks = alignment.picks + picks
+                for axis, positions in picks:
                     array = array.picked(axis, positions.values)
                 yield array
         except (ValueError, IndexError, TypeError) as error:
@@ -216,10 +220,11 @@ class SliceReader:
             values = np.stack([values[name].astype(stored.dtype) for name in stored.members], -1)
         if stored.is_complex:
             values = np.stack([values.real, values.imag], axis=-1)
-        if stored.dtype != "text":
-            values = values.astype(stored.dtype, copy=False)  # wraps around for `_Unsigned`
         if stored.packing:
-            values = stored.packing[self.blocks.files.values[block]].load().decode(values)
+            packing = stored.packing[self.blocks.files.values[block]]
+            values = packing.load().decode(values.astype(packing.dtype, copy=False))
+        elif stored.dtype != "text":
+            values = values.astype(stored.dtype, copy=False)  # wraps around for `_Unsigned`
         is_valid = None
         if stored.coding == "one-hot":
             is_valid = are_one_hot(values)

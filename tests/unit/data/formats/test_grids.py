@@ -65,7 +65,7 @@ def test_netcdf_files_are_joined_and_decoded(tmp_path: Path, context: Any) -> No
     [
         ({"units": "degC"}, "'units'.*'degC'.*'K'"),
         ({"epsg": "EPSG:3857"}, "'epsg_code'.*'EPSG:3857'"),
-        ({"lat": [10.0, 20.0, 31.0]}, "grid 'lat'"),
+        ({"lat": [10.0, 20.0, 31.0]}, "'lat'"),
     ],
 )
 def test_netcdf_files_that_disagree(tmp_path: Path, changes: dict[str, Any], words: str) -> None:

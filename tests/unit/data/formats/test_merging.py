@@ -76,7 +76,7 @@ def test_variables_may_be_cut_into_different_periods_or_be_static(tmp_path):
     ("other", "what"),
     [
         ({"pr": PR, "start": 1}, "'time'"),
-        ({"pr": PR, "lat": (3, 2, 1, 0)}, "'lat'"),
+        ({"pr": PR, "lat": (4, 2, 1, 0)}, "'lat'"),
         ({"pr": PR[1:]}, "11"),
     ],
 )

@@ -6,6 +6,7 @@ import pytest
 from mpidl.data.records import index, reader
 from mpidl.data.records.files import RecordFiles
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 from tests.support.data.records import (
     FILES,
     count_read_bytes,
@@ -197,7 +198,7 @@ def test_doubtful_rows_get_a_warning(tmp_path, monkeypatch, content, release, co
     monkeypatch.setenv("MPIDL_COMPAT", release)
     (path := tmp_path / "a.csv").write_text(content)
     with RecordFiles([path]).scan() as files:
-        warnings = "".join(note for note in files.notes() if "warning: " in note)
+        warnings = "".join(note for note in files.notes() if isinstance(note, WarningText))
         assert len(files) == count and option in warnings and bool(option) == bool(warnings)
 
 

@@ -96,7 +96,6 @@ def test_windows_across_missing_steps_are_counted_or_dropped(name, capfd):
     command(f"{name} a.nc {FORECAST} --skip-gaps --out some")
     whole = [window for window in windows("all") if window[2] - window[0] == 2]
     assert windows("some") == whole and len(whole) == len(steps) - 6
-    assert [load_manifest(folder).version for folder in ("all", "some")] == [7, 8]
 
 
 @pytest.mark.parametrize(("holidays", "lost"), [([], 0), ([12], 2)])
@@ -163,7 +162,9 @@ def test_paired_files_may_use_one_name(name, suffix):
     np.testing.assert_array_equal(read("data")["u"], array)
     np.testing.assert_array_equal(read("data")["u_label"], -array[:, :, 1:])
     pairs = f"x1.{suffix} x0.{suffix} --label-files 'y*.{suffix}'"
-    command(f"{name} {pairs} --feature u --label u --out other", 1)
+    command(f"{name} {pairs} --feature u --label u --by-position --out other", 1)
+    command(f"{name} {pairs} --feature u --label u --out other")
+    np.testing.assert_array_equal(read("other")["u_label"], -read("other")["u"])
 
 
 def test_channels_are_selected_by_name():

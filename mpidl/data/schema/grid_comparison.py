@@ -1,0 +1,400 @@
+"""Compares two grids, wherever files, datasets and models meet.
+
+If a file has the levels (850, 500) and the expected grid (500, 850), the comparison gives the
+alignment that takes the positions (1, 0). The levels (50, 100) are a difference, and stay in place.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.description import block_key
+from mpidl.data.schema.grid import (
+    MAX_COORDINATE,
+    NO_GRID,
+    FieldGrid,
+    GridAlignment,
+    GridCoordinate,
+    StoredGrids,
+    is_longitude,
+)
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.schema.sequences import IntSequence
+from mpidl.errors import DataError
+from mpidl.log import WarningText
+
+BY_POSITION = "--by-position"
+TRAINING_DATA = "the training data"
+ROUNDING = 2 * float(np.finfo(np.float32).eps)  # relative to the largest value of a coordinate
+STEP_TOLERANCE = 0.11  # months differ by this fraction
+SHOWN = 6  # values in a message
+DIMENSIONS = "the dimensions"
+_NUMBERED = re.compile(r"(.*dim_?\d+)?")  # no name, or one that a library has made up
+Values = NDArray[Any]
+Sides = dict[str, tuple[str, str]]  # by quoted name, the actual and the expected values as text
+
+
+def are_same_values(actual: Values, expected: Values, *, is_cyclic: bool = False) -> bool:
+    """Return whether coordinates are equal within float32 rounding; modulo 360 if `is_cyclic`."""
+    kinds = {actual.dtype.kind, expected.dtype.kind}
+    if actual.shape != expected.shape or "S" in kinds or not ("f" in kinds or is_cyclic):
+        return np.array_equal(actual, expected)
+    is_known = np.isfinite(expected)
+    if not np.array_equal(np.isfinite(actual), is_known):
+        return False
+    values = expected[is_known].astype(np.float64)
+    distance = np.abs(actual[is_known] - values)
+    tolerance: Any = ROUNDING * np.abs(values).max(initial=0)
+    if is_cyclic:
+        distance = np.abs((distance + 180) % 360 - 180)
+        tolerance = ROUNDING * 360
+    steps = np.diff(values)
+    if expected.squeeze().ndim == 1 and ((steps > 0).all() or (steps < 0).all()) and len(steps):
+        # Far from zero, as with dates, neighbors may be closer than float32 resolves.
+        tolerance = np.minimum(tolerance, np.abs(np.append(steps, steps[-1])) / 4)
+    return bool((distance <= tolerance).all())
+
+
+def find_order(actual: Values, expected: Values, *, is_cyclic: bool = False) -> Indices | None:
+    """Return the positions in a vector `actual` that give `expected`; None for other values."""
+    if actual.shape != expected.shape:
+        return None
+    if are_same_values(actual, expected, is_cyclic=is_cyclic):
+        return np.arange(len(actual))
+    order = _match_ranks([_sort_key(actual, is_cyclic)], [_sort_key(expected, is_cyclic)])
+    return order if are_same_values(actual[order], expected, is_cyclic=is_cyclic) else None
+
+
+def _sort_key(values: Values, is_cyclic: bool) -> Values:
+    if is_cyclic:  # the offset keeps a rounded -0.00001 beside 0
+        return (values.astype(np.float64) + 1e-3) % 360
+    return values
+
+
+def _match_ranks(actual: list[Values], expected: list[Values]) -> Indices:
+    order = np.empty(len(actual[0]), np.int64)
+    order[np.lexsort(expected)] = np.lexsort(actual)
+    return order
+
+
+def is_reordered(order: Indices) -> bool:
+    return bool((np.diff(order) != 1).any())
+
+
+def write_coordinate(value: Any) -> str:
+    """Return a coordinate's value as --sel takes it."""
+    return value.decode(errors="replace") if isinstance(value, bytes) else f"{value:.10g}"
+
+
+def _show_sides(actual: Values, expected: Values) -> tuple[str, str]:
+    """Return the ends of two coordinates as text, with the place of their largest difference."""
+    middle = 1
+    if actual.shape == expected.shape:
+        if "S" in (actual.dtype.kind, expected.dtype.kind):
+            middle = int(np.argmax(actual != expected))
+        else:
+            middle = int(np.nan_to_num(np.abs(actual.astype(np.float64) - expected)).argmax())
+    return _show(actual.ravel(), middle), _show(expected.ravel(), middle)
+
+
+def _show(values: Values, middle: int) -> str:
+    if len(values) <= SHOWN:
+        return ", ".join(map(write_coordinate, values.tolist()))
+    places = sorted({0, 1, middle, len(values) - 1})
+    words = []
+    for place in places:
+        if place and place - 1 not in places:
+            words.append("...")
+        words.append(write_coordinate(values[place].item()))
+    return f"{', '.join(words)}; {len(values):,} values"
+
+
+def match_axes(actual: FieldGrid, expected: FieldGrid) -> dict[int, int]:
+    """Return the expected axis for the actual axes that share its name, or else its meaning."""
+    pairs = {}
+    for number, name in enumerate(actual.names):
+        if name and actual.names.count(name) == expected.names.count(name) == 1:
+            other = expected.names.index(name)
+            if other == number or not _NUMBERED.fullmatch(name):
+                pairs[number] = other
+    for meaning in ("y", "x", "channel", "time"):
+        ours = [n for n, axis in enumerate(actual.axes) if axis.meaning == meaning]
+        theirs = [n for n, axis in enumerate(expected.axes) if axis.meaning == meaning]
+        if len(ours) == len(theirs) == 1 and not (ours[0] in pairs or theirs[0] in pairs.values()):
+            pairs[ours[0]] = theirs[0]
+    return pairs
+
+
+@dataclass
+class GridComparison:
+    """The result of `compare_grids`.
+
+    Attributes:
+        reordered: What `alignment` corrects.
+        different: The coordinates with other values.
+        equal: The names of the expected coordinates that the aligned grid has too.
+    """
+
+    alignment: GridAlignment = field(default_factory=GridAlignment)
+    reordered: Sides = field(default_factory=dict)
+    different: Sides = field(default_factory=dict)
+    equal: set[str] = field(default_factory=set)
+
+    def include(self, other: GridComparison) -> None:
+        """Add the findings of another field, so that a common axis is reported once."""
+        self.reordered = other.reordered | self.reordered
+        self.different = other.different | self.different
+
+    def warnings(self, here: str, there: str, option: str = BY_POSITION) -> list[str]:
+        """Return a warning on what is aligned, and one on what differs."""
+        texts = []
+        if self.reordered:
+            sides = describe_sides(self.reordered, here, there)
+            texts.append(f"aligned the order of {sides}; {option} keeps the stored positions")
+        if self.different:
+            sides = describe_sides(self.different, here, there)
+            texts.append(f"matched by position despite a difference in {sides}")
+        return [WarningText(text) for text in texts]
+
+
+def describe_sides(sides: Sides, here: str, there: str) -> str:
+    return "; and ".join(
+        f"{name}: ({actual}) in {here}, but ({expected}) in {there}"
+        for name, (actual, expected) in sides.items()
+    )
+
+
+def compare_grids(
+    actual: FieldGrid,
+    expected: FieldGrid,
+    *,
+    aligns: bool = True,
+    transposes: bool = True,
+    ignored: Collection[int | None] = (),
+) -> GridComparison:
+    """Return how to align a grid with another one, and what still differs. Times may differ.
+
+    Args:
+        aligns: If false, another order counts as a difference.
+        transposes: If false, the axes keep their order, which is no difference.
+        ignored: The expected axes whose coordinates are not compared.
+    """
+    result = GridComparison()
+    pairs = match_axes(actual, expected)
+    order = list(range(len(actual.axes)))
+    if transposes and len(order) == len(expected.axes) and any(a != b for a, b in pairs.items()):
+        sides = ", ".join(actual.names), ", ".join(expected.names)
+        unmatched = [axis for axis in order if axis not in pairs]
+        vacant = [axis for axis in order if axis not in pairs.values()]
+        if aligns and (len(unmatched) < 2 or unmatched == vacant):
+            order.sort(key=(pairs | dict(zip(unmatched, vacant, strict=True))).__getitem__)
+            result.reordered[DIMENSIONS] = sides
+        else:
+            result.different[DIMENSIONS] = sides
+    # Restricted to their common axes, the grids have coordinates that can be compared as arrays.
+    common = [
+        axis
+        for axis, other in pairs.items()
+        if other not in ignored and expected.axes[other].meaning != "time"
+    ]
+    ours = actual.arranged(common)
+    theirs = expected.arranged([pairs[axis] for axis in common])
+    positions = _compare_coordinates(ours, theirs, result, aligns=aligns)
+    picks = ((order.index(common[n]), IntSequence.of(each)) for n, each in positions.items())
+    result.alignment = GridAlignment(tuple(order), tuple(picks))
+    return result
+
+
+def _pair_coordinates(actual: FieldGrid, expected: FieldGrid) -> dict[str, str]:
+    """Return the expected name of each comparable coordinate, for grids with the same axes."""
+    names = {}
+    for name, coordinate in actual.coordinates.items():
+        other = expected.coordinates.get(name)
+        # Other scalars than levels, such as a time or an ensemble member, describe the sample.
+        is_of_grid = coordinate.axes or coordinate.meaning == "channel"
+        has_same_axes = other and sorted(other.axes) == sorted(coordinate.axes)
+        if has_same_axes and is_of_grid and coordinate.meaning != "time":
+            names[name] = name
+    for axis, name in enumerate(actual.names):
+        if actual.along(axis) and expected.along(axis):
+            names[name] = expected.names[axis]
+    return names
+
+
+def _compare_coordinates(
+    actual: FieldGrid, expected: FieldGrid, result: GridComparison, *, aligns: bool
+) -> dict[int, Indices]:
+    """Record the findings in `result`, and return the positions that align some axes."""
+    names = _pair_coordinates(actual, expected)
+    cyclic = {
+        name
+        for name, other in names.items()
+        if is_longitude(name, actual.coordinates[name])
+        and is_longitude(other, expected.coordinates[other])
+    }
+
+    def is_equal(name: str, positions: Mapping[int, Indices]) -> bool:
+        if not positions and actual.coordinates[name] == expected.coordinates[names[name]]:
+            return True
+        values = actual.array(name)
+        for axis in positions.keys() & actual.coordinates[name].axes:
+            values = values.take(positions[axis], axis)
+        return are_same_values(values, expected.array(names[name]), is_cyclic=name in cyclic)
+
+    def list_deciding(axis: int) -> list[str]:
+        along = [name for name in names if axis in actual.coordinates[name].axes]
+        return [actual.names[axis]] if actual.names[axis] in along else along
+
+    positions = {}
+    for axis, size in enumerate(actual.shape):
+        deciding = list_deciding(axis)
+        fits = size == expected.shape[axis] <= MAX_COORDINATE
+        if aligns and fits and not all(is_equal(n, {}) for n in deciding):
+            ours = [_summarize(actual.array(n), axis, n in cyclic) for n in deciding]
+            theirs = [_summarize(expected.array(names[n]), axis, n in cyclic) for n in deciding]
+            positions[axis] = _match_ranks([*chain(*ours)], [*chain(*theirs)])
+    positions = {
+        axis: order
+        for axis, order in positions.items()
+        if is_reordered(order) and all(is_equal(n, positions) for n in list_deciding(axis))
+    }
+    for axis in positions:
+        name = list_deciding(axis)[0]
+        sides = _show_sides(actual.array(name), expected.array(names[name]))
+        result.reordered[repr(actual.names[axis])] = sides
+    for name, other in names.items():
+        if is_equal(name, positions):
+            result.equal.add(other)
+        else:
+            result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
+    return positions
+
+
+def _summarize(values: Values, axis: int, is_cyclic: bool) -> list[Values]:
+    """Return sort keys for the positions along an axis, whatever the order along other axes."""
+    rows = np.moveaxis(_sort_key(values, is_cyclic), axis, 0).reshape(values.shape[axis], -1)
+    rows = np.sort(rows, axis=1)
+    return [rows[:, 0], rows[:, -1], rows[:, rows.shape[1] // 2]]
+
+
+def compare_steps(actual: StoredGrids, expected: StoredGrids) -> Sides:
+    """Return both time steps if they are known and differ."""
+    if not (actual.step and expected.step) or actual.is_dated != expected.is_dated:
+        return {}
+    if is_same_step(actual.step, expected.step):
+        return {}
+    if actual.is_dated:
+        sides = f"{actual.step / 3600:g} hours", f"{expected.step / 3600:g} hours"
+    else:
+        sides = f"{actual.step:g}", f"{expected.step:g}"
+    return {"the time step": sides}
+
+
+def is_same_step(actual: float, expected: float) -> bool:
+    return abs(actual - expected) <= STEP_TOLERANCE * expected
+
+
+def check_all_follow(
+    moved: Mapping[str, int],
+    shapes: Mapping[str, tuple[int, ...]],
+    grids: Mapping[str, FieldGrid],
+    where: str,
+    option: str = BY_POSITION,
+) -> None:
+    """Reject an alignment that would turn some maps against one without dimension names.
+
+    Args:
+        moved: The length of each axis whose positions change, by name.
+        shapes: The shapes of the features and labels.
+    """
+    for name, shape in shapes.items():
+        if len(shape) < 2 or any(grids.get(name, NO_GRID).names):
+            continue
+        for axis, size in moved.items():
+            if size in shape:
+                raise DataError(
+                    f"{axis!r} is in another order, but cannot be aligned: {name!r} {shape} may "
+                    "have this axis too, and has no dimension names",
+                    file=where,
+                    column=name,
+                    remedy=f"attach the coordinates to {name!r}, or keep the stored positions by "
+                    f"repeating the command with {option}",
+                )
+
+
+class JoinedGrid(msgspec.Struct):
+    """The grids of one array in all its files or groups, which are aligned with the first.
+
+    Attributes:
+        first: The grid of the first array, with its sample axis.
+        origin: The place of the first array, for messages.
+        alignments: By `block_key`, of the arrays that need one.
+        others: By name and `block_key`, the scalars and vectors that differ from those in `first`.
+            These include the times.
+        varying: The coordinates that the aligned arrays do not have in common.
+        findings: By axis, the first place at which it is aligned; under "", the first difference.
+    """
+
+    first: FieldGrid
+    sample_axis: int | None
+    origin: str
+    by_position: bool = False
+    alignments: dict[str, GridAlignment] = {}
+    others: dict[str, dict[str, GridCoordinate | None]] = {}
+    varying: set[str] = set()
+    findings: dict[str, tuple[str, GridComparison]] = {}
+
+    def add(self, grid: FieldGrid, file: int, group: str, where: str) -> GridComparison:
+        """Compare a further array with the first."""
+        key = block_key(file, group)
+        first = self.first
+        result = compare_grids(grid, first, aligns=not self.by_position, ignored=[self.sample_axis])
+        grid = grid.arranged(result.alignment.order)
+        for name, expected in first.coordinates.items():
+            coordinate = grid.coordinates.get(name)
+            if name in first.names and len(grid.axes) == len(first.axes):
+                coordinate = grid.along(first.names.index(name))
+            if name in result.equal or coordinate == expected:
+                continue
+            self.varying.add(name)
+            if len(expected.axes) < 2:
+                self.others.setdefault(name, {})[key] = coordinate
+        if result.alignment:
+            self.alignments[key] = result.alignment
+        is_ragged = grid.without(self.sample_axis).shape != first.without(self.sample_axis).shape
+        for name, sides in result.reordered.items():
+            self.findings.setdefault(name, (where, GridComparison(reordered={name: sides})))
+        if result.different and not (is_ragged or self.by_position):
+            self.findings.setdefault("", (where, GridComparison(different=result.different)))
+        return result
+
+    def merge(self, later: JoinedGrid) -> None:
+        """Add the arrays that another rank has compared."""
+        self.alignments |= later.alignments
+        self.varying |= later.varying
+        self.findings |= {k: v for k, v in later.findings.items() if k not in self.findings}
+        for name, coordinates in later.others.items():
+            self.others.setdefault(name, {}).update(coordinates)
+
+    def coordinate(self, name: str, key: str) -> GridCoordinate | None:
+        """Return a scalar or vector of one of the arrays."""
+        return self.others.get(name, {}).get(key, self.first.coordinates.get(name))
+
+    @property
+    def common(self) -> FieldGrid:
+        """The grid that all samples share."""
+        names = [name for name in self.first.coordinates if name not in self.varying]
+        return self.first.keeping(names).without(self.sample_axis)
+
+    @property
+    def warnings(self) -> list[str]:
+        findings = self.findings.values()
+        return [text for where, result in findings for text in result.warnings(where, self.origin)]

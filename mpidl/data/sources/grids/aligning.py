@@ -1,0 +1,239 @@
+"""Aligns the fields of a source with each other, or with a dataset or a trained model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import product
+from typing import Any
+
+import numpy as np
+from msgspec import structs
+from numpy.typing import NDArray
+
+from mpidl.data.schema.description import FieldSlice
+from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAlignment, StoredGrids
+from mpidl.data.schema.grid_comparison import (
+    BY_POSITION,
+    TRAINING_DATA,
+    GridComparison,
+    check_all_follow,
+    compare_grids,
+    compare_steps,
+    describe_sides,
+    match_axes,
+)
+from mpidl.data.schema.plan import OPEN, AxisPick, ReadingPlan
+from mpidl.data.sources.grids.pairing import compare_rows
+from mpidl.data.sources.layout.picking import apply_picks
+from mpidl.data.sources.source import Source, name_files
+from mpidl.errors import DataError
+
+
+def describe_grids(source: Source) -> StoredGrids | None:
+    """Return the grids of a source's fields and its time step; None if it has neither."""
+    names = sorted(source.fields, key=lambda name: source.fields[name].role != "label")
+    grids = {name: grid for name in names if any((grid := source.grid(name)).names)}
+    step = 0.0
+    is_dated = False
+    if source.places and source.places.windows and not (source.plan or OPEN).columns:
+        step = source.places.windows.interval
+        is_dated = bool(source.places.calendar)
+    if not (grids or step):
+        return None
+    return StoredGrids(step=step, is_dated=is_dated).with_fields(grids)
+
+
+def report_joined(source: Source, where: str) -> Source:
+    """Return the source with the warnings on the files that its importer has concatenated."""
+    joined = [known["joined"] for known in source.metadata.values() if "joined" in known]
+    for each in joined:
+        for alignment in set(each.alignments.values()):
+            _check_followers(source, each.first, alignment, where)
+    return source.with_notes(text for each in joined for text in each.warnings)
+
+
+def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:
+    moved = {grid.names[axis]: positions.length for axis, positions in alignment.picks}
+    shapes = {name: field.shape for name, field in source.fields.items() if field.role != "other"}
+    check_all_follow(moved, shapes, {name: source.grid(name) for name in shapes}, where)
+
+
+def align_and_pick(
+    source: Source, plan: ReadingPlan, where: str, *, by_position: bool, is_new: bool
+) -> Source:
+    """Align the fields of separate files, apply --sel and --isel, and report what still differs.
+
+    Args:
+        is_new: False for the files of an earlier dataset or a model, which `align_source` orders.
+    """
+    if by_position or not is_new:
+        return apply_picks(source, plan, where, by_position=by_position)
+    source = apply_picks(_align_fields(source, plan.picks), plan, where, by_position=False)
+    return _report_fields(source, plan.picks)
+
+
+def _align_fields(source: Source, picks: Sequence[AxisPick]) -> Source:
+    """Give the fields of separate files the first feature's order along their common axes."""
+    for name, other in _list_pairs(source):
+        result = _compare_fields(source, name, other, picks, aligns=True)
+        result.different = {}  # a selection may still remove them
+        warnings = result.warnings(_locate(source, name), _locate(source, other))
+        source = _with_alignment(source, name, result.alignment).with_notes(warnings)
+    return source
+
+
+def _report_fields(
+    source: Source, picks: Sequence[AxisPick], *, compares_grids: bool = True
+) -> Source:
+    """Return the source with a warning for each way in which the fields of separate files differ.
+
+    Raises:
+        DataError: They differ, and the importer `requires_one_grid`.
+    """
+    reported: set[tuple[str, tuple[str, str]]] = set()
+    for name, other in _list_pairs(source):
+        result = GridComparison()
+        if compares_grids:
+            result = _compare_fields(source, name, other, picks, aligns=False)
+        here = _locate(source, name)
+        there = _locate(source, other)
+        axes = [axis for axis in source.grid(name).names if repr(axis) in result.different]
+        if axes and source.requires_one_grid:
+            raise DataError(
+                f"the grids differ in {describe_sides(result.different, here, there)}",
+                file=here,
+                column=axes[0],
+                remedy=f"give all variables on one grid; if this is intended, add {BY_POSITION}",
+            )
+        result.different |= compare_rows(source.metadata[name], source.metadata[other])
+        if not reported.issuperset(result.different.items()):
+            for axis, (actual, expected) in result.different.items():
+                reported |= {(axis, (actual, expected)), (axis, (expected, actual))}
+            source = source.with_notes(result.warnings(here, there))
+    return source
+
+
+def _list_pairs(source: Source) -> Iterator[tuple[str, str]]:
+    """Yield each field with each earlier one from other files; features come first."""
+    if not any("joined" in known for known in source.metadata.values()):
+        return
+    names = [
+        name
+        for role in ("feature", "label")
+        for name, field in source.fields.items()
+        if field.role == role and "joined" in source.metadata.get(name, {})
+    ]
+    # A static field, such as a land mask, follows the others.
+    names.sort(key=lambda name: source.metadata[name]["joined"].sample_axis is None)
+    files = {name: _locate(source, name) for name in names}
+    for number, name in enumerate(names):
+        yield from ((name, other) for other in names[:number] if files[other] != files[name])
+
+
+def _locate(source: Source, name: str) -> str:
+    blocks = source.metadata[name]["blocks"]
+    return name_files([blocks.paths[number] for number in np.unique(blocks.files.values)])
+
+
+def _compare_fields(
+    source: Source, name: str, other: str, picks: Sequence[AxisPick], *, aligns: bool
+) -> GridComparison:
+    """Compare the axes of equal length, unless the user has selected along them in one field."""
+    actual = source.grid(name)
+    expected = source.grid(other)
+    selected = {pick.dimension for pick in picks if pick.field in (name, other)}
+    ignored = []
+    for axis, partner in match_axes(actual, expected).items():
+        ours = actual.axes[axis]
+        theirs = expected.axes[partner]
+        if ours.size != theirs.size or selected & {ours.name, theirs.name, ours.meaning}:
+            ignored.append(partner)
+    # Variables have their own heights.
+    expected = expected.keeping(n for n, each in expected.coordinates.items() if each.axes)
+    aligns = aligns and name not in source.sizes
+    return compare_grids(actual, expected, aligns=aligns, transposes=False, ignored=ignored)
+
+
+def align_source(
+    source: Source, expected: Mapping[str, FieldGrid], where: str, there: str, *, aligns: bool
+) -> Source:
+    """Return the source in the order of a dataset's or a model's grids, with warnings.
+
+    Args:
+        expected: By the name of the source's field.
+        there: The owner of these grids, for messages.
+        aligns: If false, only warn.
+    """
+    findings = GridComparison()
+    for name in filter(expected.__contains__, source.fields):
+        grid = source.grid(name)
+        result = compare_grids(grid, expected[name], aligns=aligns and name not in source.sizes)
+        _check_followers(source, grid.arranged(result.alignment.order), result.alignment, where)
+        source = _with_alignment(source, name, result.alignment)
+        findings.include(result)
+    source = source.with_notes(findings.warnings(where, there))
+    if expected and aligns:  # the training decides whether the grids of fields may differ
+        return _report_fields(source, (), compares_grids=False)
+    return _report_fields(replace(source, requires_one_grid=False), (source.plan or OPEN).picks)
+
+
+def report_step(
+    source: Source, expected: StoredGrids | None, plan: ReadingPlan | None, where: str, there: str
+) -> Source:
+    """Return the windows with a warning if a dataset or a model has another time step."""
+    if (actual := describe_grids(source)) is None:
+        return source
+    if expected is None:  # releases up to 0.8.0 have stored the step only in the plan
+        step = plan.series.step if plan and plan.series else None
+        expected = StoredGrids(step=step or 0.0, is_dated=actual.is_dated)
+    result = GridComparison(different=compare_steps(actual, expected))
+    return source.with_notes(result.warnings(where, there))
+
+
+def align_with_model(
+    source: Source,
+    grids: StoredGrids | None,
+    plan: ReadingPlan | None,
+    where: str,
+    *,
+    aligns: bool = True,
+) -> Source:
+    """Return the samples of new files in the order of a model's training data, with warnings."""
+    source = align_source(source, (grids or NO_GRIDS).fields, where, TRAINING_DATA, aligns=aligns)
+    return report_step(source, grids, plan, where, TRAINING_DATA)
+
+
+def align_others(whole: Source, aligned: Source) -> Source:
+    """Return `whole` with the fields that `aligned` lacks in the order of those that it has."""
+    for name, other in product(whole.fields.keys() - aligned.fields.keys(), aligned.fields):
+        if aligned.grid(other).restoration:
+            result = _compare_fields(whole, name, other, (), aligns=True)
+            whole = _with_alignment(whole, name, result.alignment)
+    return whole
+
+
+def _with_alignment(source: Source, name: str, alignment: GridAlignment) -> Source:
+    if not alignment:
+        return source
+    known = source.metadata[name].copy()
+    known["grid"] = source.grid(name).aligned(alignment)
+    if axis_names := source.fields[name].axis_names:
+        known["axis_names"] = alignment.permute(axis_names)
+    if stored := known.get("slice"):
+        known["slice"] = _align_slice(stored, alignment)
+
+    def align(field: str, array: NDArray[Any], start: int) -> NDArray[Any]:
+        return alignment.apply(array) if field == name else array
+
+    return replace(source.with_arrays(align), metadata={**source.metadata, name: known})
+
+
+def _align_slice(stored: FieldSlice, alignment: GridAlignment) -> FieldSlice:
+    if alignment.transposes:
+        rank = len(alignment.order)
+        order = stored.order or tuple(range(rank + (stored.coding == "column")))
+        stored = structs.replace(stored, order=(*alignment.permute(order[:rank]), *order[rank:]))
+    for axis, positions in alignment.picks:
+        stored = stored.picked(axis, positions.values)
+    return stored

@@ -1,0 +1,167 @@
+"""Pairs the samples of files that hold different variables: by time, or else by file name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import takewhile
+from typing import NamedTuple
+
+import numpy as np
+
+from mpidl.data.schema.description import SampleBlocks
+from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.grid_comparison import (
+    GridComparison,
+    Sides,
+    are_same_values,
+    find_order,
+    is_reordered,
+)
+from mpidl.data.schema.ranges import Indices
+from mpidl.data.sources.layout.dates import Times, read_row_coordinate, write_time
+from mpidl.data.sources.selection import reordered
+from mpidl.data.sources.source import Source, name_files, read_values
+from mpidl.log import WarningText
+
+
+class _Rows(NamedTuple):
+    """The coordinate that identifies the samples of a field."""
+
+    name: str
+    times: Times
+
+
+def _read_rows(known: FieldMetadata) -> _Rows | None:
+    if "joined" not in known or known["blocks"].steps:
+        return None
+    grid = known["joined"].first
+    axis = known["joined"].sample_axis
+    if axis is not None:
+        names = [grid.names[axis]]
+    elif known["blocks"].rows.extent == (1, 1):  # each file is a sample, and may have a date
+        single = (name for name, each in grid.coordinates.items() if each.values.length == 1)
+        names = [name for name in single if grid.coordinates[name].meaning == "time"]
+    else:
+        return None
+    times = read_row_coordinate(known, names[0]) if len(names) == 1 else None
+    return None if times is None else _Rows(names[0], times)
+
+
+def compare_rows(actual: FieldMetadata, expected: FieldMetadata) -> Sides:
+    """Return both sides if the samples of two fields have different times or other coordinates."""
+    return _describe_difference(_read_rows(actual), _read_rows(expected))
+
+
+def _describe_difference(actual: _Rows | None, expected: _Rows | None) -> Sides:
+    if (
+        actual is None
+        or expected is None
+        or are_same_values(actual.times.values, expected.times.values)
+    ):
+        return {}
+    first = int(np.argmax(actual.times.values != expected.times.values))
+
+    def show(times: Times) -> str:
+        shown = times.values[sorted({0, first, len(times.values) - 1})]
+        return ", ..., ".join(write_time(value, times.calendar) for value in shown.tolist())
+
+    return {repr(actual.name): (show(actual.times), show(expected.times))}
+
+
+def _find_distinct_rows(source: Source) -> _Rows | None:
+    rows = next(filter(None, map(_read_rows, source.metadata.values())), None)
+    if rows is None or len(np.unique(rows.times.values)) != source.samples:
+        return None
+    return rows
+
+
+def have_same_rows(source: Source, partner: Source) -> bool:
+    """Return whether coordinates prove that two sources have the same samples, in one order."""
+    ours = _find_distinct_rows(source)
+    theirs = _find_distinct_rows(partner)
+    return bool(ours and theirs and are_same_values(ours.times.values, theirs.times.values))
+
+
+def pair_rows(source: Source, partner: Source) -> Source:
+    """Return `source` with its samples in the order of `partner`, and with notes on that."""
+    if source.samples != partner.samples or not (source.places and partner.places):
+        return source
+    blocks = source.places.blocks
+    others = partner.places.blocks
+    ours = _find_distinct_rows(source)
+    theirs = _find_distinct_rows(partner)
+    if ours is None or theirs is None:
+        return _pair_by_name(source, blocks, others.paths)
+    order = find_order(ours.times.values, theirs.times.values)
+    if order is None or not is_reordered(order):
+        return source
+    result = GridComparison(reordered=_describe_difference(ours, theirs))
+    warnings = result.warnings(name_files(blocks.paths), name_files(others.paths))
+    return _with_rows(source, order).with_notes(warnings)
+
+
+def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str]) -> Source:
+    paths = blocks.paths
+    if len(paths) != len(partners) or len(paths) < 2:
+        return source
+    ours = find_varying_parts(paths)
+    theirs = find_varying_parts(partners)
+    if ours == theirs:
+        return source.with_notes([_describe_pairs(partners, paths)])
+    first = next(number for number, key in enumerate(ours) if key != theirs[number])
+    mismatch = f"{partners[first]} and {paths[first]}"
+    if sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
+        text = f"the names of {mismatch} do not match; {_describe_pairs(partners, paths)}"
+        return source.with_notes([WarningText(text)])
+    places = {key: number for number, key in enumerate(theirs)}
+    ranks = np.array([places[key] for key in ours])
+    pairs = _describe_pairs(partners, [paths[number] for number in np.argsort(ranks)])
+    text = (
+        f"the given order would pair {mismatch}, so the names decide: {pairs}; --by-position "
+        "keeps the given order"
+    )
+    order = np.argsort(blocks.per_sample(ranks[blocks.files.values]), kind="stable")
+    return _with_rows(source, order).with_notes([WarningText(text)])
+
+
+def _describe_pairs(first: Sequence[str], second: Sequence[str]) -> str:
+    return f"paired {first[0]} with {second[0]}, ..., {first[-1]} with {second[-1]}"
+
+
+def find_varying_parts(paths: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return the words and numbers that distinguish paths: ("1",) for x_01.h5 beside x_02.h5."""
+    parts = [re.findall(r"[1-9][0-9]*|0(?![0-9])|[^\W\d_]+", path) for path in paths]
+    if len(set(map(len, parts))) == 1:
+        columns = [column for column in zip(*parts, strict=True) if len(set(column)) > 1]
+        distinct = dict.fromkeys(columns)  # a folder may repeat the number of its file
+        return list(zip(*distinct, strict=True)) or [()] * len(paths)
+    start = _count_common(parts)
+    end = _count_common([words[::-1] for words in parts])
+    return [tuple(words[start : len(words) - end]) for words in parts]
+
+
+def _count_common(parts: Sequence[Sequence[str]]) -> int:
+    """Return the number of words with which all lists begin."""
+    return len(list(takewhile(lambda words: len(set(words)) == 1, zip(*parts, strict=False))))
+
+
+def _with_rows(source: Source, order: Indices) -> Source:
+    """Return a source whose sample i is sample order[i], also in place."""
+    assert source.places is not None
+    places = replace(source.places, blocks=source.places.blocks.reordered(order))
+    if (column := places.column) is not None:
+        places = replace(places, column=lambda name: column(name)[order])
+    metadata: dict[str, FieldMetadata] = {}
+    for name, known in source.metadata.items():
+        metadata[name] = known.copy()
+        if "blocks" in known:
+            metadata[name]["blocks"] = known["blocks"].reordered(order)
+    return replace(
+        reordered(source, order, caches=False),
+        metadata=metadata,
+        places=places,
+        values=lambda name: read_values(source, name)[order],
+        sizes={name: sizes[order] for name, sizes in source.sizes.items()},
+    )

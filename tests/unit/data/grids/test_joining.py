@@ -1,0 +1,231 @@
+"""`index` and `shard` compare the coordinates and the names of the files that they join."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+xarray = pytest.importorskip("xarray")
+
+from mpidl.data import Reader  # noqa: E402
+from mpidl.data.schema.manifest import load_manifest  # noqa: E402
+from mpidl.data.storage.hdf5 import h5py  # noqa: E402
+from tests.support.data.gridded import (  # noqa: E402
+    assert_same,
+    command,
+    flipped,
+    in_temporary_folder,  # noqa: F401
+    list_warnings,
+    load,
+    read_labeled,
+    save,
+    weather,
+)
+
+FORECAST = "--feature t --label t --frames 2 --ahead 1"
+both = pytest.mark.parametrize("name", ["index", "shard"])
+
+
+def read(folder):
+    with Reader(folder) as reader:
+        return reader.read([(0, len(reader))])
+
+
+@both
+def test_reversed_levels_are_aligned_unless_by_position(name, capfd):
+    array = weather()
+    save("a.nc", t=array[:4], q=array[:4])
+    save("b.nc", t=flipped(array[4:], "level"), q=flipped(array[4:], "level"))
+    command(f"{name} a.nc b.nc --feature t --label q --sel level=500 --out data")
+    (warning,) = list_warnings(capfd)
+    assert all(word in warning for word in ("'level'", "850, 700, 500", "--by-position"))
+    assert_same(read_labeled("data", "t"), array.sel(level=500))
+    assert len(load_manifest("data").grids.coordinates) == 3  # for both fields
+    command(f"{name} a.nc b.nc --feature t --isel level=0 --by-position --out stored")
+    np.testing.assert_array_equal(read("stored")["t"][4:], array[4:, -1])
+    assert not list_warnings(capfd)
+
+
+def test_map_tiles_keep_their_positions(capfd):
+    array = weather()
+    for number in range(3):
+        save(f"{number}.nc", t=array.assign_coords(lat=array.lat + number))
+    command("index 0.nc 1.nc 2.nc --feature t --out data")
+    (warning,) = list_warnings(capfd)
+    assert "61.1" in warning and "60.1" in warning
+    assert "lat" not in load_manifest("data").grids.fields["t"].coordinates
+    command("shard 0.nc 1.nc 2.nc --feature t --out copy", 1)
+    assert "--by-position" in capfd.readouterr().err
+    command("shard 0.nc 1.nc 2.nc --feature t --by-position --channels-last --out copy")
+    np.testing.assert_array_equal(read("copy")["t"], read("data")["t"])
+
+
+def curvilinear(array):
+    positions = np.random.default_rng(1).uniform(0, 80, (2, *array.shape[-2:]))
+    return array.drop_vars(["lat", "lon"]).assign_coords(
+        nav_lat=(("lat", "lon"), positions[0], {"units": "degrees_north"}),
+        nav_lon=(("lat", "lon"), positions[1], {"units": "degrees_east"}),
+    )
+
+
+@both
+@pytest.mark.parametrize("kind", ["names", "curvilinear", "meridian"])
+def test_other_kinds_of_coordinates_are_aligned(name, kind):
+    array = weather(levels=("u10", "t2m", "msl"))
+    other = flipped(array, "level")
+    if kind == "curvilinear":
+        array = curvilinear(array)
+        other = flipped(array, "lat").roll(lon=2, roll_coords=True)
+    elif kind == "meridian":
+        other = array.assign_coords(lon=(array.lon + 180) % 360 - 180).sortby("lon")
+    save("a.nc", t=array[:4])
+    save("b.nc", t=other[4:])
+    command(f"{name} a.nc b.nc --feature t --channels-last --out data")
+    np.testing.assert_array_equal(read("data")["t"], array)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("suffix", ["zarr", "nc3"])
+def test_zarr_and_netcdf_3_are_aligned(suffix):
+    pytest.importorskip("zarr")
+    array = weather()
+    for name, part in {"a": array[:4], "b": flipped(array[4:], "lat").T}.items():
+        if suffix == "zarr":
+            part.to_dataset(name="t").to_zarr(f"{name}.zarr")
+        else:
+            part.to_dataset(name="t").to_netcdf(f"{name}.nc3", engine="scipy")
+    command(f"shard a.{suffix} b.{suffix} --feature t --out data")
+    assert_same(read_labeled("data", "t"), array)
+
+
+@both
+def test_files_that_are_samples_are_aligned(name):
+    array = weather(steps=3)
+    Path("maps").mkdir()
+    for number, part in enumerate([array[0], flipped(array[1], "lat"), array[2].T]):
+        save(f"maps/{number}.nc", t=part)
+    command(f"{name} maps --sample-per file --feature t --out data")
+    assert_same(read_labeled("data", "t"), array)
+
+
+@both
+def test_labels_are_paired_by_time(name, capfd):
+    array = weather()
+    save("t.nc", t=array)
+    save("q1.nc", q=flipped(array[5:], "time", "lat"))
+    save("q2.nc", q=array[:5])
+    command(f"{name} t.nc q1.nc q2.nc --feature t --label q --out data")
+    np.testing.assert_array_equal(read("data")["q"], read("data")["t"])
+    assert any("'time'" in warning for warning in list_warnings(capfd))
+
+
+def test_lagging_labels_and_a_chosen_order_stay(capfd):
+    array = weather()
+    save("t.nc", t=array[:-1])
+    save("q.nc", q=flipped(array[1:], "lat"))
+    command("index t.nc --label-files q.nc --feature t --label q --isel q:lat=::-1 --out data")
+    np.testing.assert_array_equal(read("data")["q"], array[1:])
+    (warning,) = list_warnings(capfd)
+    assert "2020-01-02T18:00" in warning and "2020-01-02T12:00" in warning
+
+
+def test_a_label_without_names_cannot_follow(capfd):
+    for name, array in {"a": weather(), "b": flipped(weather(), "lat")}.items():
+        save(f"{name}.h5", t=array)
+        with h5py.File(f"{name}.h5", "r+") as file:
+            file["q"] = array.values
+    command("index a.h5 b.h5 --feature t --label q --out data", 1)
+    assert "--by-position" in capfd.readouterr().err
+    command("index a.h5 b.h5 --feature t --label q --out data --by-position")
+
+
+def write_plain(path, name, value, rows=2):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    with h5py.File(path, "w") as file:
+        file[name] = np.full((rows, 4), value, "f4")
+
+
+@both
+def test_files_without_coordinates_are_paired_by_name(name, capfd):
+    for number in (1, 2, 10, 11):
+        write_plain(f"x_{number}.h5", "x", number, min(number, 3))
+        write_plain(f"y_{number:03}.h5", "y", number, min(number, 3))
+    options = "--feature x --label y --overwrite --out data"
+    command(f"{name} 'x_*.h5' --label-files 'y_*.h5' {options}")
+    printed = capfd.readouterr().err
+    assert "x_11.h5 with y_011.h5" in printed and "warning" not in printed
+    command(f"{name} x_1.h5 x_10.h5 x_11.h5 x_2.h5 --label-files 'y_*.h5' {options}")
+    np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
+    assert len(list_warnings(capfd)) == 1
+    command(f"{name} x_1.h5 x_10.h5 y_001.h5 y_011.h5 {options}")
+    assert "y_011.h5" in list_warnings(capfd)[0]
+
+
+def test_patterns_warn_of_decimals_and_hidden_folders(capfd):
+    for path in ("a/u_0.25.h5", "a/u_0.5.h5", ".old/u_0.5.h5"):
+        write_plain(path, "t", 1)
+    command(f"index a/u_0.25.h5 a/u_0.5.h5 {FORECAST} --out listed")
+    assert not list_warnings(capfd)
+    command(f"index 'a/u_*.h5' {FORECAST} --out matched")
+    assert "decimal" in list_warnings(capfd)[0]
+    command("index '*/u_0.5.h5' --out hidden")
+    assert ".old" in list_warnings(capfd)[0]
+    command("index '[!.]*/u_0.5.h5' --out visible")
+    assert not list_warnings(capfd)
+
+
+@both
+@pytest.mark.parametrize("layout", ["nc", "h5", "turned.nc"])
+@pytest.mark.parametrize("packed", ["a", "b"])
+def test_packed_and_plain_files_are_joined(name, layout, packed):
+    array = weather().T if "turned" in layout else weather()
+    parts = {"a": array.isel(time=slice(4)), "b": array.isel(time=slice(4, 8))}
+    parts[packed].encoding = {
+        "dtype": "i2",
+        "scale_factor": 0.01,
+        "add_offset": 9.0,
+        "_FillValue": -32767,
+    }
+    for file, part in parts.items():
+        save(f"{file}.{layout}", t=part)
+    command(f"{name} a.{layout} b.{layout} --feature t --out data")
+    expected = xarray.concat([load(f"{file}.{layout}").t for file in parts], "time")
+    assert_same(read_labeled("data", "t"), expected, 1e-5)
+
+
+@both
+def test_longitudes_cross_the_meridian(name, capfd):
+    array = weather(sizes=(2, 12))
+    save("a.nc", t=array)
+    command(f"{name} a.nc --feature t --sel lon=300:60 --out data")
+    assert read_labeled("data", "t").lon.values.tolist() == [300, 330, 0, 30, 60]
+    assert_same(read_labeled("data", "t"), array.sel(lon=[300, 330, 0, 30, 60]))
+    assert not list_warnings(capfd)
+    command(f"{name} a.nc --feature t --sel lon=-60:60 --out half")
+    assert read_labeled("half", "t").lon.values.tolist() == [0, 30, 60]
+    assert "lon=300:60" in list_warnings(capfd)[0]
+
+
+@pytest.mark.parametrize("text", ["-992.5560951,", "-992.5560951:-992.5560951"])
+def test_a_level_is_selected_as_printed(text):
+    save("a.nc", t=weather(levels=(-992.556095123291, -976.325407391414)))
+    command(f"index a.nc --feature t --sel level={text} --out data")
+    assert read_labeled("data", "t").level.values.tolist() == [-992.556095123291]
+
+
+@both
+def test_every_sixth_hour_forms_a_series(name, capfd):
+    array = weather(steps=72, hours=1)
+    save("a.nc", t=array[:20])
+    save("b.nc", t=array[20:])
+    command(f"{name} a.nc b.nc {FORECAST} --isel time=9::6 --split 2020-01-03 --out data")
+    assert_same(read_labeled("data/train", "t"), array[21:48:6])
+    assert_same(read_labeled("data/test", "t"), array[63::6])
+    assert load_manifest("data/train").grids.step == 6 * 3600
+    assert not list_warnings(capfd)
+
+
+def test_short_steps_are_counted(capfd):
+    save("a.nc", t=weather(steps=48, hours=1)[[0, 6, 12, 18, 23, 24, 30, 36, 42]])
+    command(f"index a.nc {FORECAST} --out data")
+    assert "2 of 7" in list_warnings(capfd)[0]
