@@ -281,7 +281,6 @@ def all_reduce(
         and type(buffer) is ndarray
         and buffer.ndim == 1
         and _fast_all_reduce is not None
-        and not mpi.is_finalized
     ):
         codes, op_code, words = FAST.get(op, _SLOW) if type(op) is str else _SLOW
         dtype = buffer.dtype
@@ -308,7 +307,7 @@ def all_reduce(
     if algorithm == "ring" and type(buffer) is ndarray and type(op) is str:
         repeat = group.rings.get((buffer.shape, buffer.dtype, op, name))
         is_observed = latest.journal is not None or journal.on_round or group.guard == "on"
-        if repeat and buffer.flags.carray and not (is_observed or mpi.is_finalized):
+        if repeat and buffer.flags.carray and not is_observed:
             before = group.in_progress
             group.count += 1
             group.in_progress = ("all_reduce", buffer, op, name)

@@ -15,7 +15,7 @@ from mpidl.accelerator.gpus import sees_gpus
 from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import losses, mpi, objects, watchdog
-from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue, watched
+from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue, activities, watched
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
@@ -135,6 +135,7 @@ class Group(Activity):
         mpi.initialize()
         watchdog.watch(cast("MPITypes.Intracomm", comm))
         super().__init__(comm, name)
+        self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         with self.during(CREATION):
             self._connect(comm)
         self.route: Route | None = None
@@ -149,7 +150,6 @@ class Group(Activity):
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
         self.scratch = Scratch()
-        self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         self.cleanups: list[Callable[[], None]] = []
         self.is_freed = False
 
@@ -270,6 +270,17 @@ class Group(Activity):
                 route.by_nccl.communicator.release()
         self.node_comm.Free()
         self.comm.Free()
+
+
+def _close_fast_paths() -> None:
+    """Send later collectives through the checks that the fast paths skip."""
+    for group in activities():
+        if isinstance(group, Group):
+            group.fast = None
+            group.rings.clear()
+
+
+mpi.after_finalize.append(_close_fast_paths)
 
 
 def _kind_of(array: Any) -> str:

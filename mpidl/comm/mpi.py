@@ -196,6 +196,7 @@ def neighbors() -> dict[int, bool]:
 # Process-wide as MPI is: a library that failed to load is not tried again, and MPI ends once.
 _failure: Exception | None = None
 _hooks: list[Callable[[], None]] = []
+after_finalize: list[Callable[[], None]] = []  # these make no MPI call
 _finalizes = True
 _initialized = False  # `initialize` was called
 is_finalized = False  # the program has called MPI_Finalize; faster to read than to ask MPI
@@ -296,6 +297,8 @@ def _on_finalize(*attribute: object) -> None:
         _run_hooks()
     finally:
         is_finalized = True
+        for callback in after_finalize:
+            callback()
 
 
 def before_finalize(hook: Callable[[], None], *, last: bool = False) -> None:

@@ -18,6 +18,7 @@ from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.layer import require_opt_in
 from mpidl.nn.rows import TableRows
+from mpidl.nn.storage import UpdateCount
 from mpidl.options import NotNegativeNumber, Place, Section
 
 Arrays = dict[str, NDArray[Any]]
@@ -210,7 +211,8 @@ class Optimizer(ABC):
     takes_control_array: ClassVar[bool] = True  # whether `lr` may be on a GPU; see `StepRate`
     capturable: ClassVar[bool] = True
     groups: Sequence[ParameterGroup] = ()
-    _count = 0
+    __count = 0  # mangled, so that it cannot collide with an attribute of a subclass
+    _model_updates: UpdateCount | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -227,7 +229,8 @@ class Optimizer(ABC):
     def bind(self, parameters: Parameters) -> None:
         """Attach to `parameters`, such as this rank's shard, and reset the state."""
         self.parameters = parameters
-        self._count = 0
+        self._model_updates = getattr(parameters, "_updates", None)
+        self.__count = 0
         self.missed: Counter[str] = Counter()
         self._skipped: Set[str] = frozenset()
         self.state: dict[str, Array] = {
@@ -238,14 +241,13 @@ class Optimizer(ABC):
     @property
     def count(self) -> int:
         """Steps taken so far. Restore it when you resume, since it also selects dropout masks."""
-        return self._count
+        return self.__count
 
     @count.setter
     def count(self, count: int) -> None:
-        # A subclass may set the count before it has parameters.
-        if (updates := getattr(vars(self).get("parameters"), "_updates", None)) is not None:
-            updates.steps += count - self._count
-        self._count = count
+        if self._model_updates is not None:
+            self._model_updates.steps += count - self.__count
+        self.__count = count
 
     @property
     def decay_rates(self) -> tuple[float, float]:

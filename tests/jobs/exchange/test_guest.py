@@ -27,7 +27,7 @@ def test_a_program_works_on_after_it_has_finalized(tmp_path):
 from mpidl import distributed as dist, fleet, nn, optim
 dist.init()
 dist.all_reduce(x, async_op=True)
-collectives.barrier(comm=world)
+collectives.all_reduce(x.copy(), comm=world, algorithm="ring")
 fleet.init("hogwild")
 model = nn.Model([nn.Dense(1)], (1,), fleet.create_ops("numpy"))
 optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)

@@ -138,6 +138,13 @@ def _read():
         reader.read([(0, 2)])
 
 
+def _write_shards():
+    with mpidl.Reader("data/train") as reader:
+        batch = reader.read([(0, len(reader))])
+    with mpidl.data.ShardWriter("written") as writer:
+        writer.append(batch)
+
+
 def _fleet_loop():
     from mpidl import fleet, nn, optim
 
@@ -190,6 +197,7 @@ ENTRY_POINTS = {
     "Trainer load_config Config": Use(_train),
     "Reader": Use(_read),
     "fleet": Use(_fleet_loop),
+    "ShardWriter": Use(_write_shards),
 }
 TORCH_ENTRY_POINTS = {
     "torch.State torch.Shards torch.save_model torch.elastic": Use(_torch_loop),
