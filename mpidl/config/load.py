@@ -187,6 +187,15 @@ class Config(Section, frozen=True):
         }
         return {name: int(value) for name, value in values.items() if value and value != AUTO}
 
+    @property
+    def automatic_transforms(self) -> list[str]:
+        """Return the dotted names of the fitted transforms that are "auto"."""
+        return [
+            f"{section}.{key}"
+            for section, key in TRANSFORM_KEYS
+            if getattr(getattr(self, section), key) == AUTO
+        ]
+
     def run_info(self, **known: Any) -> RunInfo:
         """Return the properties of the run that a synchronization strategy needs to know.
 

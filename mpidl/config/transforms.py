@@ -1,4 +1,4 @@
-"""Reads and replaces the value "auto" in the settings of fitted transforms."""
+"""Replaces the value "auto" in the settings of fitted transforms."""
 
 from __future__ import annotations
 
@@ -9,15 +9,6 @@ from msgspec.structs import replace
 from mpidl.config.load import Config
 from mpidl.task import AUTO
 from mpidl.task.transforms import TRANSFORM_KEYS
-
-
-def list_automatic(config: Config) -> list[str]:
-    """Return the dotted names of the transforms that are "auto"."""
-    return [
-        f"{section}.{key}"
-        for section, key in TRANSFORM_KEYS
-        if getattr(getattr(config, section), key) == AUTO
-    ]
 
 
 def settle_transforms(
@@ -31,7 +22,7 @@ def settle_transforms(
         written: The user's configuration, if `config` has been settled before.
     """
     written = written or config
-    if not list_automatic(written):
+    if not written.automatic_transforms:
         return config
     for section, key in TRANSFORM_KEYS:
         if getattr(getattr(written, section), key) not in (AUTO, None):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.config.transforms import list_automatic, settle_transforms
+from mpidl.config.transforms import settle_transforms
 from mpidl.data.admission import readers_of
 from mpidl.data.schema.axes import MAP_AXES, channel_shape
 from mpidl.data.schema.field import Field, Statistics
@@ -66,8 +66,6 @@ def settle_run_transforms(
     config: Config, manifest: Manifest, context: Context, *, has_step: bool
 ) -> Config:
     """Return `config` with a value for each transform that is "auto". Collective."""
-    if not list_automatic(config):
-        return config
     from mpidl.modeling.transforms.automatic import choose_transforms
 
     choose = partial(choose_transforms, config, manifest, has_step=has_step)

@@ -240,7 +240,8 @@ def assemble_on(
     context = data_ranks = replicas = data.context
     if division is not None:
         data_ranks, replicas = division.data_ranks, division.replicas
-    config = settle_run_transforms(config, data.train.manifest, context, has_step=has_step)
+    if config.automatic_transforms:
+        config = settle_run_transforms(config, data.train.manifest, context, has_step=has_step)
     # Each part needs the one before: the model decides the micro-batches, the feed the number of
     # steps, and the strategy which parameters the optimizer of this rank holds.
     if has_step:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
-from mpidl.config.transforms import list_automatic, settle_transforms
+from mpidl.config.transforms import settle_transforms
 from mpidl.data.schema.manifest import Manifest
 from mpidl.log import logger, route_messages
 from mpidl.modeling.inputs import choose_task, read_learned_spec
@@ -24,7 +24,7 @@ OWN_MODEL = "a custom model gets only the transforms that are set to true"
 
 def choose_transforms(config: Config, manifest: Manifest, *, has_step: bool) -> dict[str, int]:
     """Return the values for `settle_transforms`, and log one note on those that are off."""
-    automatic = list_automatic(config)
+    automatic = config.automatic_transforms
     if has_step:
         _note_off(dict.fromkeys(automatic, "the model has its own training_step"))
         return {}
@@ -55,7 +55,7 @@ def _choose_wanted(config: Config, task: Task, manifest: Manifest) -> tuple[dict
         return select_transferable(teacher, task.spec).settings, lacking.format("the teacher")
     if is_code(config.model.name):
         return {}, OWN_MODEL
-    wanted = dict.fromkeys(list_automatic(config), 1)
+    wanted = dict.fromkeys(config.automatic_transforms, 1)
     if RAMPS in wanted and not find_run_obstacle(RAMPS, config, task, manifest.fields):
         has_flags = not find_run_obstacle(FLAG_MISSING, config, task, manifest.fields)
         wanted[RAMPS] = count_ramps(task, manifest.samples, has_flags=has_flags)

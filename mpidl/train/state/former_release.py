@@ -16,7 +16,7 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.defaults import read_release
-from mpidl.config.transforms import list_automatic, settle_transforms
+from mpidl.config.transforms import settle_transforms
 from mpidl.data import LaneSampler
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
@@ -268,7 +268,7 @@ def read_resumed_transforms(
             return None
         return ckpt.read_input_spec(meta, config.train.output).fitted.settings
 
-    if not list_automatic(config):
+    if not config.automatic_transforms:
         return None
     return context.on_root(read, "looking for checkpoints", dict[str, int] | None)
 
