@@ -12,7 +12,7 @@ import hashlib
 import math
 import struct
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, Protocol, TypedDict
 
 import msgspec
 import numpy as np
@@ -21,14 +21,12 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.grid import FieldGrid
+from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
-
-if TYPE_CHECKING:
-    from mpidl.data.schema.grid_comparison import JoinedGrid
 
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
