@@ -285,6 +285,9 @@ class _Scan:
         targets = [name for name in labels if is_sampled and has_statistics(dense[name])]
         parts = [([name for name in labels if name not in targets], samples), (targets, count)]
         parts += [(features, count)] if self.options.statistics else []
+        is_small = samples * sum(field.sample_bytes for field in dense.values()) <= READ_BYTES
+        if is_small and count == samples:  # each pass would open all files again
+            parts = [([name for names, _ in parts for name in names], samples)]
         return [(names, rows) for names, rows in parts if names]
 
     def read_all(self) -> None:

@@ -46,7 +46,7 @@ def packing_attributes(dataset: Any) -> dict[str, Any]:
 
 def _read(item: Any, name: str, most: int) -> NDArray[Any] | str | None:
     """Return an attribute if it is a string or an array of at most `most` numbers, else None."""
-    if name not in item.attrs:
+    if not h5py.h5a.exists(item.id, name.encode()):  # several times as fast as `item.attrs`
         return None
     attribute = h5py.h5a.open(item.id, name.encode())
     kind, count = kind_of(attribute), attribute.get_space().get_simple_extent_npoints()
@@ -81,6 +81,9 @@ def is_placeholder(dataset: Any) -> bool:
 
 def dimension_names(dataset: Any) -> Iterable[str]:
     """Yield each axis's name, from its HDF5 dimension scale or label; "" if it has none."""
+    if not h5py.h5a.get_num_attrs(dataset.id):  # scales and labels are attributes
+        yield from [""] * dataset.ndim
+        return
     for axis in range(dataset.ndim):
         name = ""
         with suppress(*DAMAGED):
@@ -106,9 +109,11 @@ def describe_dimensions(dataset: Any) -> tuple[tuple[str, ...], ArrayPlan]:
 
 def reference_system(dataset: Any) -> dict[str, float | str]:
     """Return the attributes that define an HDF5 dataset's coordinate reference system (CF 5.6)."""
-    whole = read_attributes(dataset.file["/"], OF_FILE)
+    whole = read_attributes(h5py.Group(h5py.h5g.open(dataset.id, b"/")), OF_FILE)
     reference = {f"{name} of the file": value for name, value in whole.items()}
     mapping = str(read_attribute(dataset, "grid_mapping") or "").partition(":")[0]
+    if not mapping:
+        return reference
     group = dataset.parent
     if mapping in group and isinstance(group.get(mapping, getlink=True), h5py.HardLink):
         variable = group[mapping]

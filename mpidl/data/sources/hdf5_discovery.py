@@ -177,17 +177,16 @@ def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
         DataError: The file is unreadable, lacks a wanted HDF5 dataset, or has mismatched lengths.
     """
     path = absolute_path(path)
-    with reading(path):
-        usable, left_out = list_variables(path)
+    with reading(path), open_file(path) as file:
+        usable, left_out = _list_members(file, path, ())
         usual = [name for name, var in usable.items() if not (var.coordinate or var.is_map)]
         chosen = choose_datasets(usable, left_out, wanted or usual, path)
         maps = {n: var for n, var in usable.items() if var.is_map and not var.coordinate}
         left_out |= {} if wanted else dict.fromkeys(maps, "a map without time")
         _check_lengths(chosen, maps, path)
-        with open_file(path) as file:
-            datasets = {name: trusted_dataset(file, name, path) for name in chosen}
-            unwritten = {name: find_unwritten(item, path) for name, item in datasets.items()}
-            grids = {name: read_hdf5_grid(item, path) for name, item in datasets.items()}
+        datasets = {name: trusted_dataset(file, name, path) for name in chosen}
+        unwritten = {name: find_unwritten(item, path) for name, item in datasets.items()}
+        grids = {name: read_hdf5_grid(item, path) for name, item in datasets.items()}
     names = field_names(chosen)
     rows = next(iter(chosen.values())).samples
     return ExaminedFile(
@@ -225,7 +224,13 @@ def list_variables(
         DataError: The file cannot be read.
     """
     with reading(path), open_file(path) as file:
-        known = dict(_walk(file[group] if group else file, path, skipped))
+        return _list_members(file[group] if group else file, path, skipped)
+
+
+def _list_members(
+    group: h5py.Group, path: Path, skipped: Collection[str]
+) -> tuple[dict[str, Hdf5Variable], dict[str, str]]:
+    known = dict(_walk(group, path, skipped))
     return (
         {name: entry for name, entry in known.items() if isinstance(entry, Hdf5Variable)},
         {name: entry for name, entry in known.items() if isinstance(entry, str)},
