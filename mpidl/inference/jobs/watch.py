@@ -26,6 +26,7 @@ from mpidl.errors import (
     MpidlError,
     UnreadableError,
     as_unicode,
+    outage_code,
 )
 from mpidl.files import partial_path, reading, sharedfs, writing
 from mpidl.files.decoding import decode_json
@@ -234,8 +235,8 @@ class Watch:
             except OtherPrediction:  # the file has changed after an interruption
                 result = self.job.run([file.path], out, stop, restart=True)
         except (DataError, ConfigError) as error:
-            if not error.agreed or str(out) in error.where:
-                raise  # not the fault of this file: the results cannot be written
+            if not error.agreed or str(out) in error.where or outage_code(error):
+                raise  # not the fault of this file
             self._fail(file, out, error)
             return None
         if result.complete:

@@ -22,6 +22,7 @@ from mpidl.comm.activity import numbers_in_world
 from mpidl.comm.context import Context, clock_offset
 from mpidl.errors import ConfigError
 from mpidl.files import write_file
+from mpidl.files.outages import retry_io
 from mpidl.log import logger
 from mpidl.observe.perfetto import Slice, encode_trace
 from mpidl.train.observers.events import Observer, RunResult, RunStart, StepRecord
@@ -155,7 +156,11 @@ class TraceObserver(Observer):
         encoded = encode_trace(rank + 1, f"rank {rank}", self._slices())
         self._phases, self._journals, self._spans, self._rounds = [], [], [], []
         if parts := objects.gather_to_root(self._context.comm, encoded, bytes):
-            write_file(self._path, b"".join(parts))
+            try:
+                retry_io(lambda: write_file(self._path, b"".join(parts)), is_brief=True)
+            except OSError as error:
+                logger.warning(f"the trace {self._path} cannot be written: {error.strerror}")
+                return
             logger.status(f"trace: {self._path} (open it at ui.perfetto.dev)")
 
     def _slices(self) -> list[Slice]:
