@@ -66,7 +66,7 @@ class DataConfig(Section, frozen=True):
         std: Standard deviation for input normalization, in the forms of data.mean.
         robust: Robust scaling of a table's numeric columns: subtract the median, divide by the
             interquartile range, and limit the result smoothly to 3. All fitted transforms also
-            accept ["auto"](../reference/models.md#fitted-transforms).
+            accept "auto" (docs/reference/models.md#fitted-transforms).
         ramps: Numeric embeddings: add up to this many inputs for each numeric column of a table,
             each of which rises between two quantiles.
         flag_missing: Add a missing-value indicator for each column of a table that has gaps.

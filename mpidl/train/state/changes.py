@@ -57,7 +57,7 @@ def _flatten(tree: Mapping[str, Any]) -> dict[str, Any]:
     return dict(full_names(msgspec.json.decode(msgspec.json.encode(tree))))
 
 
-def describe_changes(meta: Meta, config: Config) -> list[SettingChange]:
+def list_changed_values(meta: Meta, config: Config) -> list[SettingChange]:
     """Return the changes that the user has made to the settings of a checkpoint."""
     before, now = map(_flatten, (meta.config, settings_to_store(config)))
     names = changed_settings(meta.config, config) - {ACCEPT, "train.output"}
@@ -78,7 +78,7 @@ def record_changes(meta: Meta, config: Config) -> list[SettingChange]:
         earlier = list_changes(dict(full_names(tree)))
     # The resume discards all later steps, and with them the changes that applied only to these.
     kept = [change for change in earlier if change.step < meta.step]
-    return kept + describe_changes(meta, config)
+    return kept + list_changed_values(meta, config)
 
 
 def changed_settings(stored: Mapping[str, Any], config: Config) -> set[str]:

@@ -64,7 +64,7 @@ from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.optimization.build import Rates
-from mpidl.train.state.changes import describe_changes, record_changes, settings_to_store
+from mpidl.train.state.changes import list_changed_values, record_changes, settings_to_store
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
@@ -313,7 +313,7 @@ class Saver:
         forget_initial_values(self.model)
         snapshots, origin = self.restorer.load(file)
         at, state = self.restore_snapshots(snapshots, origin)
-        for change in describe_changes(snapshots[0].meta, self.config):
+        for change in list_changed_values(snapshots[0].meta, self.config):
             logger.status(f"changed at step {at.step}: {change.describe()}")
         if origin is not None:
             self._current = (at.step, at.evaluated)
