@@ -213,7 +213,9 @@ class _Planner:
             return source
         grids = find_grids(find_earlier(like), self._earlier).fields
         steps = self.as_steps(source)
-        return align_source(steps, grids, self.where, str(like), aligns=bool(self._earlier.grids))
+        aligns = bool(self._earlier.grids)  # a dataset of an earlier release gives only warnings
+        picks = self._choice.plan.picks
+        return align_source(steps, grids, self.where, str(like), aligns=aligns, picks=picks)
 
     def as_steps(self, source: Source) -> Source:
         """Return the source with a sample for each time step, if windows are cut within samples."""

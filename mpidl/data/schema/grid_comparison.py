@@ -179,6 +179,7 @@ def compare_grids(
     aligns: bool = True,
     transposes: bool = True,
     ignored: Collection[int | None] = (),
+    fixed: Collection[str] = (),
 ) -> GridComparison:
     """Return how to align a grid with another one, and what still differs. Times may differ.
 
@@ -186,6 +187,7 @@ def compare_grids(
         aligns: If false, another order counts as a difference.
         transposes: If false, the axes keep their order, which is no difference.
         ignored: The expected axes whose coordinates are not compared.
+        fixed: The names or meanings of the axes whose positions the user has ordered.
     """
     result = GridComparison()
     pairs = match_axes(actual, expected)
@@ -205,12 +207,28 @@ def compare_grids(
         for axis, other in pairs.items()
         if other not in ignored and expected.axes[other].meaning != "time"
     ]
+    for axis, other in pairs.items():
+        if axis not in common and other not in ignored:
+            result.different |= _compare_times(actual, axis, expected.along(other))
     ours = actual.arranged(common)
     theirs = expected.arranged([pairs[axis] for axis in common])
-    positions = _compare_coordinates(ours, theirs, result, aligns=aligns)
+    free = [n for n, axis in enumerate(ours.axes) if {axis.name, axis.meaning}.isdisjoint(fixed)]
+    positions = _compare_coordinates(ours, theirs, result, free if aligns else [])
     picks = ((order.index(common[n]), IntSequence.of(each)) for n, each in positions.items())
     result.alignment = GridAlignment(tuple(order), tuple(picks))
     return result
+
+
+def _compare_times(grid: FieldGrid, axis: int, expected: GridCoordinate | None) -> Sides:
+    """Return both sides if only one of two trajectories has its times in ascending order."""
+    actual = grid.along(axis)
+    if actual is None or expected is None:
+        return {}
+    ours = actual.values.values
+    theirs = expected.values.values
+    if (ours[1:] >= ours[:-1]).all() == (theirs[1:] >= theirs[:-1]).all():
+        return {}
+    return {repr(grid.names[axis]): _show_sides(ours, theirs)}
 
 
 def _pair_coordinates(actual: FieldGrid, expected: FieldGrid) -> dict[str, str]:
@@ -230,9 +248,9 @@ def _pair_coordinates(actual: FieldGrid, expected: FieldGrid) -> dict[str, str]:
 
 
 def _compare_coordinates(
-    actual: FieldGrid, expected: FieldGrid, result: GridComparison, *, aligns: bool
+    actual: FieldGrid, expected: FieldGrid, result: GridComparison, free: list[int]
 ) -> dict[int, Indices]:
-    """Record the findings in `result`, and return the positions that align some axes."""
+    """Record the findings in `result`, and return the positions that align the axes `free`."""
     names = _pair_coordinates(actual, expected)
     cyclic = {
         name
@@ -254,10 +272,10 @@ def _compare_coordinates(
         return [actual.names[axis]] if actual.names[axis] in along else along
 
     positions = {}
-    for axis, size in enumerate(actual.shape):
+    for axis in free:
         deciding = list_deciding(axis)
-        fits = size == expected.shape[axis] <= MAX_COORDINATE
-        if aligns and fits and not all(is_equal(n, {}) for n in deciding):
+        fits = actual.shape[axis] == expected.shape[axis] <= MAX_COORDINATE
+        if fits and not all(is_equal(n, {}) for n in deciding):
             ours = [_summarize(actual.array(n), axis, n in cyclic) for n in deciding]
             theirs = [_summarize(expected.array(names[n]), axis, n in cyclic) for n in deciding]
             positions[axis] = _match_ranks([*chain(*ours)], [*chain(*theirs)])

@@ -11,6 +11,7 @@ import numpy as np
 from msgspec import structs
 from numpy.typing import NDArray
 
+from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import FieldSlice
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
@@ -156,7 +157,13 @@ def _compare_fields(
 
 
 def align_source(
-    source: Source, expected: Mapping[str, FieldGrid], where: str, there: str, *, aligns: bool
+    source: Source,
+    expected: Mapping[str, FieldGrid],
+    where: str,
+    there: str,
+    *,
+    aligns: bool,
+    picks: Sequence[AxisPick] = (),
 ) -> Source:
     """Return the source in the order of a dataset's or a model's grids, with warnings.
 
@@ -164,11 +171,15 @@ def align_source(
         expected: By the name of the source's field.
         there: The owner of these grids, for messages.
         aligns: If false, only warn.
+        picks: The user's new selections, whose order stays.
     """
     findings = GridComparison()
     for name in filter(expected.__contains__, source.fields):
         grid = source.grid(name)
-        result = compare_grids(grid, expected[name], aligns=aligns and name not in source.sizes)
+        origin = (source.fields[name].reference or {}).get(PAST, name)
+        fixed = [pick.dimension for pick in picks if pick.field in ("", origin)]
+        is_free = aligns and name not in source.sizes
+        result = compare_grids(grid, expected[name], aligns=is_free, fixed=fixed)
         _check_followers(source, grid.arranged(result.alignment.order), result.alignment, where)
         source = _with_alignment(source, name, result.alignment)
         findings.include(result)

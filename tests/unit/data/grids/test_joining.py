@@ -229,3 +229,27 @@ def test_short_steps_are_counted(capfd):
     save("a.nc", t=weather(steps=48, hours=1)[[0, 6, 12, 18, 23, 24, 30, 36, 42]])
     command(f"index a.nc {FORECAST} --out data")
     assert "2 of 7" in list_warnings(capfd)[0]
+
+
+def test_an_order_given_with_like_stays(capfd):
+    save("a.nc", t=weather())
+    command(f"index a.nc {FORECAST} --out data")
+    command("index a.nc --like data --isel t:level=::-1 --out other")
+    np.testing.assert_array_equal(read("other")["t_past"], read("data")["t_past"][:, :, ::-1])
+    assert "'level'" in list_warnings(capfd)[0]
+
+
+@both
+def test_trajectories_are_aligned_within_their_steps(name, capfd):
+    array = xarray.concat([weather(seed=seed) for seed in range(2)], "member")
+    save("a.nc", t=array)
+    save("b.nc", t=flipped(array, "lat").transpose("member", "lon", "time", ...))
+    save("c.nc", t=flipped(array, "time"))
+    command(f"{name} a.nc b.nc {FORECAST} --out data")
+    command(f"{name} b.nc --like data --split 0.5,0.5 --out other")
+    first, second = np.split(read("data")["t_past"], 2)
+    np.testing.assert_array_equal(first, second)
+    assert any(np.array_equal(read("other/train")["t_past"], part) for part in np.split(first, 2))
+    capfd.readouterr()
+    command("index a.nc c.nc --feature t --out backward")
+    assert "'time'" in list_warnings(capfd)[0]
