@@ -25,7 +25,15 @@ from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
 from mpidl.data.storage.staged_copy import ArrivingFile, arriving
 from mpidl.data.storage.written_file import WrittenFile
-from mpidl.errors import DataError, SecurityError, errno_of, os_remedy, strerror, unreadable
+from mpidl.errors import (
+    DataError,
+    SecurityError,
+    errno_of,
+    os_remedy,
+    outage_code,
+    strerror,
+    unreadable,
+)
 from mpidl.extras import pip_install
 from mpidl.files import COPY, read_error, reading
 from mpidl.files.sharedfs import PAGE
@@ -462,6 +470,8 @@ def follow_hard_links(file: Any, name: str, path: Path | str) -> Any:
         try:
             place = place[step]
         except KeyError as error:  # HDF5 2.0 rejects a damaged object header here
+            if outage_code(error):
+                raise read_error(error, path) from error
             raise _refused(path, name, f"{name!r} is damaged: {error}", COPY) from None
     return place
 

@@ -6,6 +6,8 @@ import ctypes
 import mmap
 import os
 import subprocess
+import sys
+import tempfile
 from pathlib import Path
 
 
@@ -30,12 +32,16 @@ class Plan(ctypes.Structure):
 PLAN = Plan.from_buffer(mmap.mmap(-1, ctypes.sizeof(Plan)))  # forked processes share it
 
 
-def compile_injector(folder):
-    """Return the environment of a process that can call `arm`."""
-    library = Path(folder, "inject.so")
+def call_with_injector(module, call):
+    """Evaluate a call in a new process and folder that can use `arm`; return its exit status."""
     source = Path(__file__).with_name("inject.c")
-    subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    return os.environ | {"LD_PRELOAD": str(library)}
+    code = f"from tests.jobs.outages import {module}; raise SystemExit({module}.{call})"
+    with tempfile.TemporaryDirectory() as folder:
+        library = f"{folder}/inject.so"
+        subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+        environment = os.environ | {"LD_PRELOAD": library, "OMP_NUM_THREADS": "1"}
+        environment["PYTHONPATH"] = str(source.parents[3])
+        return subprocess.call([sys.executable, "-c", code], env=environment, cwd=folder)
 
 
 def set_plan(root, **fields):

@@ -16,14 +16,12 @@ import os
 import random
 import re
 import shutil
-import subprocess
 import sys
-import tempfile
 from collections import Counter
 from importlib import import_module
 from pathlib import Path
 
-from tests.jobs.outages.injector import PLAN, compile_injector, set_plan
+from tests.jobs.outages.injector import PLAN, call_with_injector, set_plan
 
 JOBS = ("train", "state", "predict")
 NEEDS_SPACE = ("create", "write", "sync", "resize", "mkdir", "close")
@@ -223,12 +221,7 @@ def sweep(seeds, jobs):
 
 def start(first, stop, *jobs):
     """Run the sweep in a process that has the injector, and return its exit status."""
-    with tempfile.TemporaryDirectory() as folder:
-        environment = compile_injector(folder)
-        environment |= {"PYTHONPATH": str(Path(__file__).parents[3]), "OMP_NUM_THREADS": "1"}
-        call = f"sweep(range({first}, {stop}), {jobs or JOBS})"
-        code = f"from tests.jobs.outages.sweep import sweep; raise SystemExit({call})"
-        return subprocess.call([sys.executable, "-c", code], env=environment, cwd=folder)
+    return call_with_injector("sweep", f"sweep(range({first}, {stop}), {jobs or JOBS})")
 
 
 if __name__ == "__main__":

@@ -6,12 +6,17 @@ import shutil
 
 import pytest
 
+from tests.jobs.outages.injector import call_with_injector
 from tests.jobs.outages.sweep import start
+
+pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+
+
+def test_no_failed_read_looks_like_damage():
+    assert call_with_injector("reads", "fail_each_read()") == 0
 
 
 def test_jobs_outlast_failed_file_calls():
     pytest.importorskip("torch")
     pytest.importorskip("tensorboardX")
-    if not shutil.which("cc"):
-        pytest.skip("needs a C compiler")
     assert start(0, 12) == 0
