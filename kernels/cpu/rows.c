@@ -6,6 +6,7 @@
 #define _GNU_SOURCE
 #include "mpidl.h"
 #include <errno.h>
+#include <stdlib.h>
 #include <sys/uio.h>
 #include <unistd.h>
 
@@ -108,4 +109,88 @@ int64_t mpidl_place_rows(int64_t file, const int64_t *ranges, const int64_t *off
         }
     }
     return failed;
+}
+
+typedef uint32_t (*crc_function)(uint32_t, const void *, size_t); /* libdeflate_crc32 */
+enum { BLOCK = 4096, WINDOW = 128 * BLOCK }; /* bytes; a window stays in the cache */
+
+/* A file and its CRC table; see mpidl.data.storage.arrays.block_crcs. */
+struct checked_file {
+    int64_t file, bytes, table_file, table_offset, salt;
+};
+
+/* Write the CRC-32 of each block of `data` to `crcs`; the last block may be shorter. */
+int64_t mpidl_crc_blocks(const void *functions, const uint8_t *data, uint8_t *crcs, int64_t bytes) {
+    const crc_function crc32 = *(const crc_function *)functions;
+    for (int64_t at = 0; at < bytes; at += BLOCK, crcs += 4) {
+        uint32_t crc = crc32(0, data + at, bytes - at < BLOCK ? bytes - at : BLOCK);
+        memcpy(crcs, &crc, 4);
+    }
+    return 0;
+}
+
+/* Read whole blocks. Return 0, -errno, or a positive number if they do not match their CRCs. */
+static int64_t read_window(const void *functions, const struct checked_file *source, char *window,
+                           int64_t start, int64_t bytes) {
+    uint32_t stored[WINDOW / BLOCK], actual[WINDOW / BLOCK];
+    int64_t blocks = (bytes + BLOCK - 1) / BLOCK, entry = source->table_offset + start / BLOCK * 4;
+    int64_t status = read_all((int)source->file, window, bytes, start);
+    if (!status)
+        status = read_all((int)source->table_file, (char *)stored, 4 * blocks, entry);
+    if (status)
+        return status;
+    mpidl_crc_blocks(functions, (const uint8_t *)window, (uint8_t *)actual, bytes);
+    for (int64_t i = 0; i < blocks; i++)
+        if ((actual[i] ^ source->salt) != stored[i])
+            return 1;
+    return 0;
+}
+
+/* Copy n bytes to the rows `place`, from byte `at` of the concatenated rows on. */
+static void scatter(const char *in, int64_t n, int64_t at, int64_t width, const int64_t *place,
+                    uint8_t *out) {
+    if (!place) {
+        memcpy(out + at, in, n);
+        return;
+    }
+    for (int64_t row = at / width, column = at % width; n > 0; row++, column = 0) {
+        int64_t bytes = n < width - column ? n : width - column;
+        memcpy(out + place[row] * width + column, in, bytes);
+        in += bytes, n -= bytes;
+    }
+}
+
+/* Read bytes [low, high) of the concatenated (offset, size) extents, check their blocks, and copy
+ * them to the rows `place`. Return as read_window does. The caller checks the bounds of `out`. */
+int64_t mpidl_read_checked(const void *functions, const int64_t *file, const int64_t *extents,
+                           const int64_t *place, uint8_t *out, int64_t count, int64_t row_bytes,
+                           int64_t low, int64_t high) {
+    const struct checked_file *source = (const struct checked_file *)file;
+    char *window = malloc(WINDOW);
+    int64_t status = window ? 0 : -ENOMEM, start = 0, stop = 0; /* the window's range in the file */
+    for (int64_t e = 0, first = 0; e < count && first < high && !status; e++) {
+        int64_t offset = extents[2 * e], size = extents[2 * e + 1];
+        if (offset < 0 || offset > source->bytes - size) {
+            status = 1;
+            break;
+        }
+        int64_t at = offset + (low > first ? low - first : 0);
+        int64_t end = offset + (high < first + size ? high - first : size);
+        while (at < end) {
+            if (at < start || at >= stop) {
+                start = at - at % BLOCK;
+                stop = end - start < WINDOW ? (end + BLOCK - 1) / BLOCK * BLOCK : start + WINDOW;
+                if (stop > source->bytes)
+                    stop = source->bytes;
+                if ((status = read_window(functions, source, window, start, stop - start)))
+                    break;
+            }
+            int64_t n = (end < stop ? end : stop) - at;
+            scatter(window + (at - start), n, first + at - offset, row_bytes, place, out);
+            at += n;
+        }
+        first += size;
+    }
+    free(window);
+    return status;
 }

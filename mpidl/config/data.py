@@ -111,7 +111,7 @@ class DataConfig(Section, frozen=True):
         driver: I/O driver. With "posix", each rank opens the files it needs. With "mpio" or
             "mpio-collective", all ranks read one shared file through MPI-IO (parallel h5py),
             independently or together. "auto" is "posix", which needs the least CPU time.
-        verify: Verify the SHA-256 of each block of a dataset before its first use in a job.
+        verify: Verify the checksum of each block of a dataset before its first use in a job.
             Indexed files are verified only if `mpidl index --checksum` stored checksums.
         train_args: Keyword arguments of the class or function that data.train names.
         validation_args: Keyword arguments of the class or function that data.validation names.

@@ -190,18 +190,27 @@ def open_training(
     driver: str,
     verify: bool,
     verification: ChecksumPolicy | None = None,
+    signed: bool = False,
     align: Callable[[list[Reader]], list[Reader]] = list,
 ) -> Reader | Mixture:
     """Open one or several datasets for training. Collective.
 
     Args:
+        signed: Whether signatures are required; see `Reader`.
         align: Gives the datasets one order of coordinates, before they are mixed.
 
     Raises:
         DataError: On every rank, if a dataset is unusable or the datasets do not match.
     """
     readers = [
-        Reader(folder, context=context, driver=driver, verify=verify, verification=verification)
+        Reader(
+            folder,
+            context=context,
+            driver=driver,
+            verify=verify,
+            verification=verification,
+            signed=signed,
+        )
         for folder in folders
     ]
     for reader in readers:

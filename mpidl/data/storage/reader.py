@@ -44,7 +44,7 @@ from mpidl.files.outages import (
     retrying,
 )
 from mpidl.log import logger
-from mpidl.storage import current_operation
+from mpidl.storage import MAGIC, current_operation
 
 if TYPE_CHECKING:
     from mpidl.data.storage.described.slices import SliceReader
@@ -68,13 +68,15 @@ class Reader:
         driver: "posix" (each rank opens the files it needs), "mpio" (all ranks open the shared file
             together and read independently), "mpio-collective" (all ranks must call `read` equally
             often), or "auto" (posix).
-        verify: Check the SHA-256 of each block when it is first read. Datasets up to 64 MiB, and
+        verify: Verify each block's checksum when it is first read. Datasets up to 64 MiB, and
             those from before 0.6.0, are checked at once, with the work split among the ranks.
             The size of every file is checked at once.
         fields: Names of the fields to read; None for all.
         verification: Lets a training run defer the checksums of a large dataset, or skip those
             that an earlier job has verified. With more than 32 files per rank, most files are
             then checked when they are first read.
+        signed: Verify blocks by SHA-256 instead of CRC-32, because the caller has verified a
+            signature of the manifest. Encrypted datasets always use SHA-256.
 
     Attributes:
         digest: The SHA-256 of the manifest, which has the checksums of all files.
@@ -96,6 +98,7 @@ class Reader:
 
     _deferred: ShardVerifier | None = None  # verifies each shard when it is first opened
     _verifies_blocks = False
+    _trusts_crcs = False
     _varies = False  # see `VolumeReader`
     _checks_on_open = False  # whether `_check_shards` has left out files
     _avoids_mpio = False  # after a read through MPI-IO has failed
@@ -110,6 +113,7 @@ class Reader:
         verify: bool = True,
         fields: Sequence[str] | None = None,
         verification: ChecksumPolicy | None = None,
+        signed: bool = False,
     ) -> None:
         self.folder = Path(folder)
         self.copy = find_copy(self.folder)
@@ -129,6 +133,7 @@ class Reader:
             if source != str(self.folder) or self.copy is not None or not self.folder.exists():
                 stored = self._read_manifest()
             self._open(stored, driver, fields)
+            self._trusts_crcs = not (signed or stored.startswith(MAGIC))
             self._check_shards(stored, verify, verification)
             if verify and verification is None:
                 is_small = sum(shard.bytes for shard in self.manifest.shards) <= EAGER_BYTES
@@ -618,7 +623,13 @@ class Reader:
             checksums = self.folder / index_file_name(index) if self.manifest.in_place else path
         staged = None if self.copy is None else arriving(path)
         return ShardFile(
-            path, shard, self._view.stored, memory, checksums=checksums, arriving=staged
+            path,
+            shard,
+            self._view.stored,
+            memory,
+            checksums=checksums,
+            trusts_crcs=self._trusts_crcs,
+            arriving=staged,
         )
 
     @property

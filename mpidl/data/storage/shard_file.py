@@ -22,6 +22,7 @@ from mpidl.data.schema.manifest import Shard
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.arrays.block_crcs import CrcTable
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream
 from mpidl.data.storage.arrays.hash_tree import VerifiedBytes
@@ -154,6 +155,7 @@ class ShardFile:
         shard: The file's manifest entry.
         fields: All fields, as they are stored.
         checksums: The file with the block checksums, which may be `path`; None verifies nothing.
+        trusts_crcs: Whether a matching CRC is enough for a block of an unencrypted file.
         arriving: The staging state, if the file is still being copied.
     """
 
@@ -165,6 +167,7 @@ class ShardFile:
         memory: ShardMemory,
         *,
         checksums: Path | None = None,
+        trusts_crcs: bool = False,
         arriving: ArrivingFile | None = None,
     ) -> None:
         self.path = path
@@ -187,7 +190,7 @@ class ShardFile:
         self.stamp = memory.stamps.get(shard.file) or self._take_stamp()
         try:
             self._file = FileBytes(path, arriving)
-            self._read_index(checksums)
+            self._read_index(checksums, trusts_crcs)
         except OSError as error:
             raise self._explain(error) from error
         self._bytes: ByteSource = self._verifier or self._file
@@ -200,7 +203,7 @@ class ShardFile:
             return verify_shard(self.path, self.shard, checksum=False)
         return self._stat()
 
-    def _read_index(self, checksums: Path | None) -> None:
+    def _read_index(self, checksums: Path | None, trusts_crcs: bool) -> None:
         shard = self.shard
         if not shard.index:
             return
@@ -218,8 +221,12 @@ class ShardFile:
         self._headers = index.arrays
         tree = self._index_file or self._file
         bounds = self._memory.verified.setdefault(shard.file, [])
+        crcs = None
+        if trusts_crcs and index.has_crcs and not (self._file.is_sealed or tree.is_sealed):
+            offset = shard.index.offset + shard.index.bytes
+            crcs = CrcTable(self._file, index.size, tree, offset, index.root)
         self._verifier = VerifiedBytes(
-            self._file, index.size, tree, shard.index.offset, index.root, bounds
+            self._file, index.size, tree, shard.index.offset, index.root, bounds, crcs
         )
 
     def verify_metadata(self) -> None:

@@ -109,6 +109,7 @@ class DataSets:
             driver=data.driver,
             verify=data.verify,
             verification=self._verification,
+            signed=any(signed),
             align=self._align_training,
         )
         check_opened(reader, signed, context)
@@ -198,7 +199,12 @@ class DataSets:
         # Every evaluation reads all shards, so nothing is gained by deferring their checksums
         at_once = self._verification and self._verification._replace(on_first_read=False)
         reader = Reader(
-            folder, context=context, driver="posix", verify=data.verify, verification=at_once
+            folder,
+            context=context,
+            driver="posix",
+            verify=data.verify,
+            verification=at_once,
+            signed=any(signed),
         )
         self.held_out[split] = reader
         with context.fail_together(f"checking the dataset {place}"):

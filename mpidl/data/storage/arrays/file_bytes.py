@@ -38,23 +38,23 @@ class FileBytes:
 
     def __init__(self, path: Path, arriving: ArrivingFile | None = None) -> None:
         self._arriving = arriving
-        self._descriptor = _open_descriptor(path)
+        self.descriptor = _open_descriptor(path)
         # A finalizer, so that a reader that is never closed does not leak the descriptor
-        self._finalizer = weakref.finalize(self, os.close, self._descriptor)
+        self._finalizer = weakref.finalize(self, os.close, self.descriptor)
         self._finalizer.atexit = False  # a daemon thread may still be reading at exit
-        self.read_rows: RowReader = partial(read_rows, self._descriptor)
+        self.read_rows: RowReader = partial(read_rows, self.descriptor)
         if arriving is not None:
             arriving.wait(0, len(MAGIC))
-            self.read_rows = partial(read_arriving_rows, self._descriptor, arriving)
-        self.is_sealed = os.pread(self._descriptor, len(MAGIC), 0) == MAGIC
+            self.read_rows = partial(read_arriving_rows, self.descriptor, arriving)
+        self.is_sealed = os.pread(self.descriptor, len(MAGIC), 0) == MAGIC
         if not self.is_sealed:
             refuse_plain(path)
-            self.size = os.lseek(self._descriptor, 0, os.SEEK_END)
+            self.size = os.lseek(self.descriptor, 0, os.SEEK_END)
             return
         if arriving is not None:
             arriving.wait_done()
         self._finalizer.detach()
-        self._sealed = open_encrypted(path, self._descriptor)
+        self._sealed = open_encrypted(path, self.descriptor)
         self.size = self._sealed.size
         self.read_rows = SealedRows(self._sealed).read_rows
 
@@ -66,7 +66,7 @@ class FileBytes:
         data = np.empty(size, np.uint8)
         if self._arriving is not None:
             self._arriving.wait(offset, offset + size)
-        read_exactly(self._descriptor, data.data, offset)
+        read_exactly(self.descriptor, data.data, offset)
         return data
 
     def read_ranges(self, starts: Indices, stops: Indices) -> Bytes:

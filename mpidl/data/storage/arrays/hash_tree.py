@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from threading import Lock
@@ -19,12 +19,12 @@ from numpy.lib.stride_tricks import sliding_window_view
 from mpidl.backend.signature import C, Kernel
 from mpidl.comm import phases
 from mpidl.data.schema.ranges import Indices, expand_ranges, merge_ranges
+from mpidl.data.storage.arrays.block_crcs import BLOCK, CrcTable
 from mpidl.data.storage.arrays.file_bytes import FileBytes, check_extent
 from mpidl.data.storage.arrays.tasks import ReadTask, choose_task_bytes, run_tasks
 from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.native import LibraryKernel, fitting_rows, runs
 
-BLOCK = 4096
 DIGEST = 32
 SMALL_READ = 64 << 10  # many reads below this size are verified together
 MANY_READS = 16
@@ -71,9 +71,10 @@ class VerifiedBytes:
         root: The trusted digest.
         bounds: Ascending starts and stops of the byte ranges verified so far. Updated in place, so
             that the record outlives the open file.
+        crcs: Blocks that match these CRCs are accepted without their SHA-256.
 
     Attributes:
-        hashed_reads: Grows whenever a read has to be hashed.
+        hashed_reads: Grows whenever a read has to be verified.
     """
 
     def __init__(
@@ -84,12 +85,14 @@ class VerifiedBytes:
         tree_end: int,
         root: bytes,
         bounds: list[int],
+        crcs: CrcTable | None = None,
     ) -> None:
         self.size = size
         self.hashed_reads = 0
         self._file = file
         self._tree = tree
         self._root = root
+        self._crcs = crcs
         self._bounds = bounds
         self._lock = Lock()
         self._sizes = list_level_sizes(size)
@@ -116,7 +119,7 @@ class VerifiedBytes:
             return self._file.read(offset, size)
         check_extent(offset, size, self.size)
         data = self._read_level(0, offset, size)
-        self._record(*self._align(0, offset, size))
+        self._record([(offset, size)])
         phases.note_progress()
         return data
 
@@ -129,7 +132,7 @@ class VerifiedBytes:
         end, read = offset + len(data), self._file.read
         head, tail = read(start, offset - start), read(end, stop - end)
         self._compare(0, start, np.concatenate([head, data, tail]))
-        self._record(start, stop)
+        self._record([(offset, len(data))])
         phases.note_progress()
 
     def _align(self, level: int, offset: int, size: int) -> tuple[int, int]:
@@ -150,6 +153,8 @@ class VerifiedBytes:
 
     def _compare(self, level: int, start: int, blocks: Bytes) -> None:
         """Raise `OSError` unless whole blocks of one level match their digests."""
+        if level == 0 and self._crcs is not None and self._crcs.matches(start, blocks):
+            return
         digests = hash_blocks(blocks)
         expected = self._root
         if level + 1 < len(self._sizes):
@@ -158,13 +163,17 @@ class VerifiedBytes:
         if digests != expected:
             raise _mismatch(level, start, start + len(blocks))
 
-    def _record(self, start: int, stop: int) -> None:
+    def _record(self, extents: Iterable[tuple[int, int]]) -> None:
+        """Record that the blocks of (offset, size) byte ranges are verified."""
+        bounds = self._bounds
         with self._lock:
             self.hashed_reads += 1
-            low = bisect_left(self._bounds, start)
-            high = bisect_right(self._bounds, stop)
-            if low < high or len(self._bounds) < MAX_BOUNDS:
-                self._bounds[low:high] = [start] * (low % 2 == 0) + [stop] * (high % 2 == 0)
+            for offset, size in extents:
+                start, stop = self._align(0, offset, size)
+                low = bisect_left(bounds, start)
+                high = bisect_right(bounds, stop)
+                if size and (low < high or len(bounds) < MAX_BOUNDS):
+                    bounds[low:high] = [start] * (low % 2 == 0) + [stop] * (high % 2 == 0)
 
     def read_rows(
         self,
@@ -189,10 +198,13 @@ class VerifiedBytes:
             )
             return
         total = fitting_rows(ranges, len(offsets) * chunk_rows, out, place)
+        if self._crcs is not None and self._crcs.try_read(extents, out, place, threads):
+            self._record(extents)
+            return
         targets = np.arange(total) if place is None else place
         limit = choose_task_bytes(total * width, threads)
         is_scattered = len(extents) >= MANY_READS and max(n for _, n in extents) < SMALL_READ
-        plan = self._join_reads if is_scattered else self._split_reads
+        plan = self._join_reads if is_scattered and self._crcs is None else self._split_reads
         run_tasks(plan(extents, out, targets, limit), threads if total * width > limit else 1)
 
     def _split_reads(
@@ -231,9 +243,7 @@ class VerifiedBytes:
         counts = sizes // width
         positions = positions.repeat(counts) + width * expand_ranges(0 * counts, counts)
         out[rows] = sliding_window_view(data, width)[positions]
-        for extent in zip(offsets.tolist(), sizes.tolist(), strict=True):
-            if extent[1]:
-                self._record(*self._align(0, *extent))
+        self._record(zip(offsets.tolist(), sizes.tolist(), strict=True))
         phases.note_progress()
 
     def _read_many(self, level: int, offsets: Indices, sizes: Indices) -> tuple[Bytes, Indices]:

@@ -1,4 +1,4 @@
-"""Writes and reads a shard's index: its hash tree, followed by the headers of its HDF5 datasets.
+"""Writes and reads a shard's index: its hash tree, the headers of its HDF5 datasets, its CRCs.
 
 The index of a shard follows the end of its HDF5 data, where HDF5 ignores it. A file that is used in
 place gets a separate index file. The manifest has the SHA-256 of the `ShardIndex`, which has the
@@ -19,6 +19,7 @@ import msgspec
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import IndexLocation, Shard
 from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
+from mpidl.data.storage.arrays.block_crcs import crc_blocks, salt_crcs
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream, ReadBytes
 from mpidl.data.storage.arrays.hash_tree import hash_blocks, list_level_sizes
 from mpidl.data.storage.hdf5 import h5py
@@ -39,11 +40,13 @@ class ShardIndex(msgspec.Struct, frozen=True):
         size: Bytes of HDF5 data, all of which the hash tree covers.
         root: Root digest of the hash tree.
         arrays: Headers by HDF5 path; empty if the file has a group for each of several samples.
+        has_crcs: Whether a `CrcTable` follows this record. Releases before 0.9.0 ignore both.
     """
 
     size: Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
     root: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
     arrays: dict[str, ArrayHeader]
+    has_crcs: bool = False
 
 
 def index_file_name(number: int) -> str:
@@ -113,6 +116,7 @@ def _write_index(
     with h5py.File(OffsetStream(read, size), "r") as file:
         arrays = {path: describe_array(file[path], read) for path in paths}
     start = 0
+    crcs = []  # 1 MB for each GB of data
     levels = list_level_sizes(size)
     for level, level_bytes in enumerate(levels):
         following = target.seek(target.size)
@@ -121,11 +125,14 @@ def _write_index(
             digests = hash_blocks(data)
             if not level:
                 on_data(data.data)
+                crcs.append(crc_blocks(data))
             if level + 1 < len(levels):
                 target.write(digests)
         start = following
-    encoded = msgspec.json.encode(ShardIndex(size, digests, arrays))
+    encoded = msgspec.json.encode(ShardIndex(size, digests, arrays, has_crcs=True))
     target.write(encoded)
+    for part in crcs:
+        target.write(salt_crcs(part, digests))
     return IndexLocation(start, len(encoded), hashlib.sha256(encoded).hexdigest())
 
 

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import os
+import pickle
+import zlib
 
 import numpy as np
 import pytest
 
 from mpidl.data import Reader
+from mpidl.data.admission import DataAccess, manifest_digest, open_signed
 from mpidl.data.prepare.index import IndexOptions, index_files
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.data.storage import reader as reader_module
 from mpidl.data.storage import shard_file
-from mpidl.data.storage.arrays import hash_tree
+from mpidl.data.storage.arrays import block_crcs, hash_tree
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.raising import raises
@@ -52,8 +55,8 @@ def write(tmp_path, context, monkeypatch, request):
     return run
 
 
-def read_all(folder):
-    with Reader(folder) as reader:
+def read_all(folder, **options):
+    with Reader(folder, **options) as reader:
         assert reader.verifies_on_read
         return reader.read([(0, len(reader))], threads=2)["x"]
 
@@ -64,7 +67,8 @@ def flip(path, offset):
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_no_flipped_bit_reaches_a_sample(write, variant):
+@pytest.mark.parametrize("signed", [False, True])
+def test_no_flipped_bit_reaches_a_sample(write, variant, signed):
     folder = write(variant)
     assert (read_all(folder) == VALUES).all()
     path = Reader(folder).path(0)
@@ -74,7 +78,7 @@ def test_no_flipped_bit_reaches_a_sample(write, variant):
     for offset in [*range(0, 3000, 500), *inside, *range(size - 1, size - 3000, -499)]:
         flip(path, offset + 20_000 * ("encrypted" in variant and offset < 20_000))
         try:
-            assert (read_all(folder) == VALUES).all()  # the bit is in a block that is never read
+            assert (read_all(folder, signed=signed) == VALUES).all()  # the bit is never used
         except DataError as error:
             assert error.file == str(path)
             failures += 1
@@ -88,7 +92,7 @@ def test_only_the_blocks_read_are_hashed_and_only_once(write, monkeypatch):
     compute = hash_tree.hash_blocks
     monkeypatch.setattr(hash_tree, "hash_blocks", lambda b: hashed.append(len(b)) or compute(b))
     monkeypatch.delattr(shard_file, "trusted_dataset")  # opening needs no HDF5
-    with Reader(folder) as reader:
+    with Reader(folder, signed=True) as reader:
         assert not hashed
         reader.read([(100, 500)])
         assert 200_000 < sum(hashed) < 220_000
@@ -147,6 +151,63 @@ def test_a_block_with_a_recomputed_digest_is_rejected(write):
     path.write_bytes(raw.replace(old, old[::-1]).replace(*digests))
     with raises(DataError, file=path, match="block checksums"):
         read_all(folder)
+
+
+@pytest.mark.parametrize("has_kernels", [True, False])
+@pytest.mark.parametrize("variant", ["plain", "shared", "gzip", "lzf", "indexed"])
+def test_intact_blocks_need_no_sha256_in_any_process(write, variant, has_kernels, monkeypatch):
+    folder = write(variant)
+    monkeypatch.delattr(hash_tree, "hash_blocks")
+    if not has_kernels:
+        monkeypatch.setattr(block_crcs, "_has_kernels", lambda: False)
+    with pickle.loads(pickle.dumps(Reader(folder))) as reader:
+        assert (reader.read([(n, n + 1) for n in range(0, 2400, 30)])["x"] == VALUES[::30]).all()
+        assert (reader.read([(0, 2400)], threads=3)["x"] == VALUES).all()
+
+
+@pytest.mark.parametrize("width", [1, 8, 4096, 4099, 600_001])
+def test_generated_reads_match_numpy(write, width):
+    rng = np.random.default_rng(width)
+    values = rng.integers(255, size=(min(6_000_000 // width, 30_000), width), dtype=np.uint8)
+    folder = write(values=values)
+    for threads in (1, 2, 3, 7):
+        ranges = np.sort(rng.integers(len(values) + 1, size=2 * threads**2)).reshape(-1, 2)
+        expected = np.concatenate([values[start:stop] for start, stop in ranges])
+        place = rng.permutation(len(expected))
+        with Reader(folder) as reader:
+            rows = reader.read(ranges.tolist(), None, place, threads=threads)["x"]
+        assert (rows[place] == expected).all()
+
+
+def test_a_flipped_bit_in_each_block_is_found(write):
+    folder = write()
+    path = folder / "shard-00000.h5"
+    first = path.read_bytes().index(VALUES[0].tobytes())
+    for offset in [*range(first, first + 600_000, 4095), first + 599_999]:
+        flip(path, offset)
+        with raises(DataError, file=path):
+            read_all(folder)
+        flip(path, offset)
+
+
+def test_a_change_that_keeps_the_crc_does_not_pass_a_signature(write, monkeypatch):
+    folder = write()
+    path = folder / "shard-00000.h5"
+    raw = np.fromfile(path, np.uint8)
+    before = zlib.crc32(raw[8192:12288])
+    raw[9000:9005] ^= np.frombuffer((0x1DB710641).to_bytes(5, "little"), np.uint8)  # the polynomial
+    assert zlib.crc32(raw[8192:12288]) == before
+    raw.tofile(path)
+    monkeypatch.setattr(DataAccess, "data_set", lambda *_: manifest_digest(folder))
+    signed = open_signed(folder, None)
+    for reader in (signed, signed.reopen(["x"]), pickle.loads(pickle.dumps(signed))):
+        with reader, raises(DataError, file=path, match="SHA-256"):
+            reader.read([(0, 100)])
+
+
+def test_encrypted_datasets_do_not_rely_on_crcs(write, monkeypatch):
+    monkeypatch.delattr(shard_file, "CrcTable")
+    assert (read_all(write("encrypted")) == VALUES).all()
 
 
 def test_another_shard_of_the_same_size_is_rejected(write):
