@@ -186,6 +186,7 @@ class ShardFile:
         self._keeps_hdf5 = False
         self._index_file: FileBytes | None = None
         self._verifier: VerifiedBytes | None = None
+        self._crcs: CrcTable | None = None
         self._decoded_reads = 0
         self.stamp = memory.stamps.get(shard.file) or self._take_stamp()
         try:
@@ -221,12 +222,11 @@ class ShardFile:
         self._headers = index.arrays
         tree = self._index_file or self._file
         bounds = self._memory.verified.setdefault(shard.file, [])
-        crcs = None
         if trusts_crcs and index.has_crcs and not (self._file.is_sealed or tree.is_sealed):
             offset = shard.index.offset + shard.index.bytes
-            crcs = CrcTable(self._file, index.size, tree, offset, index.root)
+            self._crcs = CrcTable(self._file, index.size, tree, offset, index.root)
         self._verifier = VerifiedBytes(
-            self._file, index.size, tree, shard.index.offset, index.root, bounds, crcs
+            self._file, index.size, tree, shard.index.offset, index.root, bounds, self._crcs
         )
 
     def verify_metadata(self) -> None:
@@ -357,6 +357,8 @@ class ShardFile:
         """
         first = self.shard.first
         rows = [(start + first, stop + first) for start, stop in ranges] if first else ranges
+        if place is not None and self._try_small_read(name, rows, out, place):
+            return
         with self._reading():
             if not self.shard.groups:
                 path = self.shard.dataset(name)
@@ -365,6 +367,18 @@ class ShardFile:
             arrays = self._locate_groups(name, ranges)
             places = range(len(arrays)) if place is None else place.tolist()
             self._read_groups(arrays, [out[row : row + 1] for row in places], threads, part)
+
+    def _try_small_read(self, name: str, rows: Ranges, out: NDArray[Any], place: Indices) -> bool:
+        """Read the few rows that a shuffled batch takes from a file in one call, if possible."""
+        if self._crcs is None or self._mpio is not None or self.shard.groups:
+            return False
+        extents = self._arrays[self.shard.dataset(name)].plan_small_read(rows, out, place)
+        if not extents:
+            return False
+        try:
+            return self._crcs.try_read(extents, out.reshape(len(out), -1).view(np.uint8), place, 1)
+        except OSError as error:
+            raise self._explain(error) from error
 
     def read_ragged(
         self, name: str, ranges: Ranges, *, collective: bool = False, threads: int = 1

@@ -23,6 +23,7 @@ from mpidl.data.storage.row_readers import RowReader
 from mpidl.files.sharedfs import PAGE
 
 _Slab = tuple[tuple[int, ...], tuple[int, ...]]  # origin and shape within a row
+SMALL_READ_BYTES = 512 << 10  # their CRCs cost less than planning and recording a general read
 OBJECT_BYTES = 1024  # approximate memory of a `StoredArray` without its chunk table
 
 
@@ -116,6 +117,31 @@ class StoredArray:
             out.byteswap(inplace=True)
         else:
             out[place] = out[place].byteswap(inplace=True)
+
+    def plan_small_read(
+        self, ranges: Ranges, out: NDArray[Any], place: Indices
+    ) -> list[tuple[int, int]]:
+        """Return the (offset, size) extents of a few rows that need no conversion, else nothing.
+
+        Arguments that `read` would reject give no extents either.
+        """
+        is_plain = self.header.access == "contiguous" and self.dtype.isnative
+        if not is_plain or out.shape[1:] != self.shape[1:] or out.itemsize != self.dtype.itemsize:
+            return []
+        width = out.itemsize * math.prod(out.shape[1:])
+        if not 0 < len(place) * (width + PAGE) <= SMALL_READ_BYTES:
+            return []
+        extents = []
+        rows = 0
+        for start, stop in ranges:
+            if not 0 <= start <= stop <= self.shape[0]:
+                return []
+            extents.append((self.header.address + start * width, (stop - start) * width))
+            rows += stop - start
+        places = place.tolist()
+        if rows != len(places) or min(places) < 0 or max(places) >= len(out):
+            return []
+        return extents
 
     def read_box(self, file: ByteSource, box: Sequence[range], threads: int = 1) -> NDArray[Any]:
         """Return a non-empty hyperslab, given as one range per axis, in native byte order."""

@@ -83,7 +83,7 @@ def test_no_flipped_bit_reaches_a_sample(write, variant, signed):
             assert error.file == str(path)
             failures += 1
         flip(path, offset + 20_000 * ("encrypted" in variant and offset < 20_000))
-    assert failures >= 12
+    assert failures >= (10 if signed else 6)  # a reader uses either the tree or the CRCs
 
 
 def test_only_the_blocks_read_are_hashed_and_only_once(write, monkeypatch):
@@ -187,6 +187,9 @@ def test_a_flipped_bit_in_each_block_is_found(write):
         flip(path, offset)
         with raises(DataError, file=path):
             read_all(folder)
+        row = (offset - first) // 500
+        with Reader(folder) as reader, raises(DataError, file=path):
+            reader.read([(row, row + 1)], place=np.array([0]))
         flip(path, offset)
 
 
