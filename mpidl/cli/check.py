@@ -108,8 +108,10 @@ class CheckCommand(Command, frozen=True):
         from mpidl.check.findings import format_table
         from mpidl.check.job import check_job
         from mpidl.config import load_on_root
+        from mpidl.config.early_import import import_torch_together
 
         context = init()
+        import_torch_together(context, self.config, self.overrides)
         with print_messages(enabled=context.is_root), failing_quickly():
             config, context = load_on_root(context, self.config, self.overrides, note=logger.info)
             report = check_job(config, context, steps=self.steps or 4, scratch=self.scratch)

@@ -57,8 +57,10 @@ class TrainCommand(Command, frozen=True):
         from msgspec.structs import replace
 
         from mpidl.config import load_on_root
+        from mpidl.config.early_import import import_torch_together
 
         context = init()
+        import_torch_together(context, self.config, self.overrides)
         run = _Run(self, context)
         with route_messages(run.write):
             config, context = load_on_root(context, self.config, self.overrides, note=logger.info)

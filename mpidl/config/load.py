@@ -240,6 +240,16 @@ def load_config(
         >>> mpidl.load_config("run.toml", ["optim.lr=0.01"]).optim.lr
         0.01
     """
+    tree, given = read_tree(path, overrides or [], note)
+    _apply_weight_options(tree, note)
+    _apply_patch_defaults(tree)
+    return build_config(tree, str(path), given, note=note)
+
+
+def read_tree(
+    path: Path | str, overrides: Sequence[str], note: Note
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the unvalidated settings with resolved paths, and the overrides by setting."""
     tree = _read(Path(path))
     if legacy := _former_names(tree):
         from mpidl.migrations import settings_1
@@ -248,11 +258,8 @@ def load_config(
         tree = settings_1.migrate(tree)
     if (Path(path).parent / "checkpoints").is_dir():  # the run.toml of a run, which may have moved
         tree = follow_run_settings(tree, Path(path).parent)
-    given = {override(tree, text): text for text in overrides or []}
-    tree = find_beside(expand_settings(_rename_former(tree), EXPANDED), Path(path), note)
-    _apply_weight_options(tree, note)
-    _apply_patch_defaults(tree)
-    return build_config(tree, str(path), given, note=note)
+    given = {override(tree, text): text for text in overrides}
+    return find_beside(expand_settings(_rename_former(tree), EXPANDED), Path(path), note), given
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -351,12 +358,12 @@ def check_inputs(config: Config, path: Path | str) -> None:
     check_input_paths(config.data, config.model.weights or "", config.task.distill.run, path)
 
 
-def _find_code_files(tree: Any) -> list[str]:
-    """Return the values of all settings that name code in a file, as in "net.py:Net"."""
+def list_strings(tree: object) -> list[str]:
+    """Return all strings among the values of nested settings."""
     if isinstance(tree, dict | list | tuple):
         values = tree.values() if isinstance(tree, dict) else tree
-        return [name for value in values for name in _find_code_files(value)]
-    return [tree] if isinstance(tree, str) and ".py:" in tree else []
+        return [name for value in values for name in list_strings(value)]
+    return [tree] if isinstance(tree, str) else []
 
 
 def load_on_root(
@@ -374,7 +381,7 @@ def load_on_root(
         return loaded.within(site_security()).to_tree()
 
     tree = context.on_root(load, "reading the configuration", dict[str, Any])
-    confirm_inputs(context, _find_code_files(tree))
+    confirm_inputs(context, [value for value in list_strings(tree) if ".py:" in value])
     with context.fail_together("reading the configuration"), agreed():
         config = build_config(tree, str(path))
     # The configuration was sent unprotected, so the handshake checks that nobody altered it.

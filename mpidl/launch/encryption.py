@@ -14,8 +14,8 @@ from mpidl.comm.nodes.encryption import has_traffic, requested_scope
 from mpidl.environment import CHANNEL, SECURITY
 from mpidl.errors import SecurityError
 from mpidl.launch.settings import ScriptLaunch
-from mpidl.launch.steps import after_import
 from mpidl.log import logger
+from mpidl.patches.imports import after_import
 from mpidl.patches.replace import INIT_RPC, MESH_INIT, NEW_GROUP
 from mpidl_autoload import BACKEND, ENCRYPTED_RANK
 

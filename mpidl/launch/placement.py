@@ -27,10 +27,10 @@ from mpidl.launch.identity import find_script_code, identify_process, report_que
 from mpidl.launch.meeting import meet, name_job
 from mpidl.launch.observer import begin_job, count_jobs
 from mpidl.launch.settings import RUNS, ScriptLaunch
-from mpidl.launch.steps import after_import
 from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.supervisor.request import SupervisedRank
 from mpidl.log import logger
+from mpidl.patches.imports import after_import
 
 
 class JobPlan(msgspec.Struct, frozen=True):

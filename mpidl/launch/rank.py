@@ -44,11 +44,11 @@ from mpidl.launch.process.lifeline import attach_to_launcher, delay_death, share
 from mpidl.launch.process.logs import RankLogs
 from mpidl.launch.process.signals import PreemptionWatch, ignore_warning, keep_ignoring_warning
 from mpidl.launch.settings import RUNS, ScriptLaunch
-from mpidl.launch.steps import after_import
 from mpidl.launch.supervisor.loop import shell_status
 from mpidl.launch.supervisor.notes import JobNotes, note_outage
 from mpidl.launch.verify.script import active_verification, verify_restarts
 from mpidl.log import logger
+from mpidl.patches.imports import after_import
 from mpidl.patches.workers import shield_workers
 
 ECHO_DELAY = 3.0  # seconds in which the cause of a lost connection can be reported first

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import Any
@@ -22,29 +22,33 @@ torch_verify_batch_size = replace.VERIFY_BATCH_SIZE.current()
 
 
 @contextmanager
-def wrapped_batch_norm(batch_norm: Any, verify_batch_size: Any, helper: Any) -> Iterator[None]:
-    """Replace `torch.batch_norm` and PyTorch's batch size check in a `with` block.
+def wrapped_batch_norm(batch_norm: Any, verify_batch_size: Any) -> Iterator[None]:
+    """Replace `torch.batch_norm` and PyTorch's batch size check in a `with` block."""
+    private.register_script_operator(batch_norm, "aten::batch_norm")
+    vars(verify_batch_size)["__prepare_scriptable__"] = lambda: torch_verify_batch_size
+    with (
+        replace.BATCH_NORM.replaced(batch_norm),
+        replace.VERIFY_BATCH_SIZE.replaced(verify_batch_size),
+    ):
+        yield
 
-    Dynamo inlines the two replacements and their `helper`, but never compiles them on their own.
-    """
+
+@contextmanager
+def traced_batch_norm(*wrappers: Callable[..., object]) -> Iterator[None]:
+    """Make Dynamo inline the wrappers in a `with` block, but never compile them on their own."""
     rules = "torch._dynamo.trace_rules"
     clear_rules = find_name(f"{rules}.get_torch_obj_rule_map.cache_clear", _PURPOSE)
     tables = [_without_batch_norm(table) for table in replace.DYNAMO_RULES.current()]
     skip_code = find_name("torch._dynamo.eval_frame.skip_code", _PURPOSE)
-    for function in (batch_norm, verify_batch_size, helper):
+    for function in wrappers:
         skip_code(function.__code__)
-    find_name("torch.jit._builtins._register_builtin", _PURPOSE)(batch_norm, "aten::batch_norm")
-    vars(verify_batch_size)["__prepare_scriptable__"] = lambda: torch_verify_batch_size
     with ExitStack() as patches:
         patches.callback(clear_rules)
         patches.enter_context(replace.DYNAMO_RULES.replaced(tables))
-        patches.enter_context(replace.BATCH_NORM.replaced(batch_norm))
-        patches.enter_context(replace.VERIFY_BATCH_SIZE.replaced(verify_batch_size))
         if not torch_at_least("2.5"):  # Dynamo would not trace the code of PyTorch's own layers
             private.BatchNormBase.torchdynamo_force_dynamic = True
             patches.callback(delattr, private.BatchNormBase, "torchdynamo_force_dynamic")
         clear_rules()
-        torch.compiler.reset()  # graphs compiled so far contain the local operation
         yield
 
 

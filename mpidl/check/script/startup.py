@@ -10,7 +10,7 @@ from mpidl.check.script.records import TrialPlan
 from mpidl.environment import TRIAL
 from mpidl.files.decoding import decode_json
 from mpidl.launch.files.access import observe_native_files
-from mpidl.launch.steps import after_import
+from mpidl.patches.imports import after_import
 
 
 def enter_trial() -> None:

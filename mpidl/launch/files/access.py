@@ -11,7 +11,7 @@ from functools import wraps
 from types import ModuleType
 from typing import Any
 
-from mpidl.launch.steps import after_import
+from mpidl.patches.imports import after_import
 from mpidl.patches.replace import JIT_SAVE, OPEN_HDF5, WRITE_TENSORS, ZIP_WRITER, AttributePatch
 
 CHECKPOINT_SUFFIXES = {

@@ -22,7 +22,7 @@ from mpidl.launch.files.record import SCRATCH_PREFIX, FileEvent, append_event
 from mpidl.launch.files.resuming import SelfResumption
 from mpidl.launch.observer import ScriptObserver
 from mpidl.launch.settings import ScriptLaunch
-from mpidl.launch.steps import after_import
+from mpidl.patches.imports import after_import
 from mpidl.patches.replace import FILE_TESTS, READ_TENSORS, TORCH_SAVES, AttributePatch
 from mpidl.patches.untraced import untraced
 

@@ -23,9 +23,10 @@ from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.files import partial_path
 from mpidl.files.decoding import decode_json
 from mpidl.launch.observer import count_jobs, note_verified_step, report_finding
-from mpidl.launch.steps import after_import, count_callers
+from mpidl.launch.steps import count_callers
 from mpidl.launch.verify.history import CheckpointFingerprint, FingerprintHistory
 from mpidl.migrations.stamps import add_version, read_versioned
+from mpidl.patches.imports import after_import
 from mpidl.patches.loaders import LoaderBatch, observe_loaders
 from mpidl.patches.replace import SAVE_OBJECT, SAVE_TENSORS, AttributePatch
 

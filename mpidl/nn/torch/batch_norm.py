@@ -12,6 +12,7 @@ module and would prevent scripting it.
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -30,11 +31,14 @@ from mpidl.patches.batch_norm import (
     is_exporting,
     torch_batch_norm,
     torch_verify_batch_size,
+    traced_batch_norm,
     traced_modules,
     wrapped_batch_norm,
 )
 from mpidl.patches.devices import has_fused_batch_norm
+from mpidl.patches.imports import after_import
 from mpidl.patches.replace import BATCH_NORM
+from mpidl.patches.untraced import COMPILER_PACKAGE
 
 Reduce = Callable[[Any], Any]
 
@@ -383,8 +387,12 @@ def synchronize_batch_norm(module: Any, reduction: NormReduction) -> None:
         _reductions.add(reduction)
         weakref.finalize(reduction, _remove_unused_wrappers).atexit = False
     if not BATCH_NORM.is_applied:
-        _prepare_for_compiler()
-        _wrappers.enter_context(wrapped_batch_norm(batch_norm, _check_batch_size, _stays_in_graph))
+        _wrappers.enter_context(wrapped_batch_norm(batch_norm, _check_batch_size))
+        if COMPILER_PACKAGE in sys.modules:
+            _patch_compiler()
+            torch.compiler.reset()  # graphs compiled so far contain the local operation
+        else:
+            _await_compiler()
     for part in module.modules():
         _register(part, reduction)
         vars(part)[COPY_MARK] = True
@@ -471,8 +479,20 @@ def _script_of(module: Any) -> str:
 
 
 @cache
+def _await_compiler() -> None:
+    """Patch the compiler if the program ever imports it. The import takes seconds."""
+    after_import(COMPILER_PACKAGE, lambda _: _patch_compiler())
+
+
+def _patch_compiler() -> None:
+    if BATCH_NORM.is_applied:
+        _prepare_for_compiler()
+        _wrappers.enter_context(traced_batch_norm(batch_norm, _check_batch_size, _stays_in_graph))
+
+
+@cache
 def _prepare_for_compiler() -> None:
-    """Tell `torch.compile` how to treat the helpers below. This imports it, which takes seconds."""
+    """Tell `torch.compile` how to treat the helpers below."""
     global _train, _is_synchronized
     # Collectives and the search of the stack must run eagerly.
     _train = torch.compiler.disable(_train)

@@ -26,6 +26,7 @@ from mpidl.nn.torch.tensors import Arguments
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
+from mpidl.patches.dispatch import counting_flops
 from mpidl.patches.private import buffer_table
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
@@ -286,7 +287,7 @@ class _Trial:
         counter.mod_tracker = _NoTracker()
         hooks = torch.autograd.graph.saved_tensors_hooks(pack, unpack_saved)
         try:
-            with counter, hooks:
+            with counting_flops(counter), hooks:
                 y = self._pass(0, True).detach()
         except Exception:
             return trial

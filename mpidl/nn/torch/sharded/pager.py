@@ -24,6 +24,8 @@ from torch.nn import Parameter
 from mpidl.errors import ConfigError
 from mpidl.nn.torch.sharded.requests import STAGE_2, ShardingProtocol
 from mpidl.patches import private
+from mpidl.patches.dispatch import EagerDispatchMode
+from mpidl.patches.untraced import untraced
 
 RESIDENT_BUCKETS = 2  # in memory besides what the current operation needs
 SMALL = 64  # a tensor below this fraction of a bucket stays in memory
@@ -115,11 +117,12 @@ def host_bytes(storage: Any) -> NDArray[np.uint8]:
     return np.frombuffer(memory, np.uint8)
 
 
-class _Interception(private.TorchDispatchMode):  # type: ignore[misc]
+class _Interception(EagerDispatchMode):
     def __init__(self, pager: Pager) -> None:
         super().__init__()
         self._pager = pager
 
+    @untraced
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if any(kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__ for kind in types):
             return NotImplemented  # a tensor subclass first, whose inner operations return here
