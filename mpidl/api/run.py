@@ -126,6 +126,9 @@ class Run:
         "verdict" is "beats", "ties" or "loses", and "warning" is True if the model has not learned.
         "best" names the best baseline by "metric". "model" has the model's metrics, and "scores"
         the metrics of each baseline. Empty if the run has not finished, or has no baselines.
+
+        "result" has the verdict to publish: on the test set if there is one, against all kinds of
+        baselines, and with intervals (docs/how-to/not-learning.md#baselines).
         """
         return self._comparison.record() if self._comparison else {}
 

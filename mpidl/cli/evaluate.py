@@ -101,7 +101,7 @@ def _evaluate(args: EvaluateCommand, predictor: Predictor, context: Context) -> 
         split=choice.split,
     )
     job, name = PredictionJob(predictor, settings, context), choice.name
-    assessment = Assessment(predictor, context, draws=args.plot is not None)
+    assessment = Assessment(predictor, context, name, draws=args.plot is not None)
     job.on_open = assessment.follow
     outcome, summary = run_job(args, job, [Path(name)], "evaluating")
     if (result := outcome.evaluation) is None:

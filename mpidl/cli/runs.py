@@ -6,7 +6,6 @@ Only reads the run folders, and needs no MPI. To train and compare strategies, u
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -114,16 +113,12 @@ def _plot(runs: Sequence[TrainingRun], differing: Sequence[dict[str, Any]], path
     """Draw the curves of all runs, the best ones first."""
     from mpidl.observe.plot import plot_charts
     from mpidl.report.charts import comparison_charts
-    from mpidl.report.facts import RunFacts
-    from mpidl.task import is_larger_better
+    from mpidl.report.facts import RunFacts, rank_runs
 
-    metric = runs[0].metric
-    sign = -1 if is_larger_better(metric) else 1
-    pairs = list(zip(runs, differing, strict=True))
-    pairs.sort(key=lambda pair: sign * float(pair[0].best.get(metric, math.inf * sign)))
-    facts = [RunFacts(r.folder, {}, r.records, metric=metric, best=r.best) for r, _ in pairs]
-    labels = [_name(run, settings) for run, settings in pairs]
-    plot_charts(list(comparison_charts(facts, labels)), path, "")
+    facts = [RunFacts(r.folder, r.settings, r.records, metric=r.metric, best=r.best) for r in runs]
+    order = rank_runs(facts)
+    labels = [_name(runs[index], differing[index]) for index in order]
+    plot_charts(list(comparison_charts([facts[index] for index in order], labels)), path, "")
 
 
 def _row(
@@ -138,7 +133,7 @@ def _row(
         epochs = str(run.best.get("epoch"))
     rest = {"best epoch": epochs, "seconds": f"{run.seconds:,.0f}", "settings": _settings(settings)}
     if comparison.baselines:
-        rest["baseline"] = printable(comparison.describe_briefly(), TEXT)
+        rest["baseline"] = printable(comparison.final.describe_briefly(), TEXT)
     return {"run": str(run.folder)} | metrics | rest
 
 

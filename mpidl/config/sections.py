@@ -290,7 +290,7 @@ class TrainConfig(Section, frozen=True):
         round_micro_batches: If the ranks do not divide micro_batches, true rounds it up to a
             multiple, and false runs one pass per rank. By default true if micro_batches is set; a
             resumed run keeps its value unless micro_batches changes.
-        baselines: Compare the finished model with simple baselines on the validation set, and warn
+        baselines: Compare the finished model with simple baselines on held-out data, and warn
             if it does not beat them (docs/how-to/not-learning.md).
         report_samples: Show predictions and targets of validation samples in report.html. Runs with
             encryption or differential privacy never show them.

@@ -65,7 +65,8 @@ FORMATS = {
     "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
     "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),
     "run outcome": Format(
-        "`comparison.bin`, `baselines.bin`, `pictures.bin` and `ranges.bin` of a run", {1: "0.8.0"}
+        "`comparison.bin`, `baselines.bin`, `pictures.bin`, `ranges.bin`, `errors.bin` of a run",
+        {1: "0.8.0"},
     ),
     "flight record": Format("the record of one rank in `*.flight`", {2: "0.2.0"}),
     "flight file": Format("`node-*.flight`, with the records of a node", {1: "0.4.0"}),

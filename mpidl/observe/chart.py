@@ -61,6 +61,7 @@ class Chart:
         lines: The series, in drawing order.
         log: Prefer a logarithmic y axis, if all values are positive.
         mark: A point that the report highlights.
+        has_dates: Whether x counts days since 1970.
     """
 
     y_label: str
@@ -68,6 +69,21 @@ class Chart:
     x_label: str = "step"
     log: bool = False
     mark: Mark | None = None
+    has_dates: bool = False
+
+    def choose_date_ticks(self) -> dict[float, str]:
+        """Return a few labels, such as "2020-03", by their position on an axis of dates."""
+        days = np.concatenate([line.x for line in self.lines])
+        first, last = (np.datetime64(round(86400 * day), "s") for day in (days.min(), days.max()))
+        for unit in ("Y", "M", "D", "m", "s"):
+            dates = np.arange(first, last, dtype=f"M8[{unit}]") + 1
+            if len(dates) >= 2:
+                break
+        dates = dates[:: -(-len(dates) // 3) or 1]
+        seconds = dates.astype("M8[s]").astype(np.int64)
+        return {
+            s / 86400: str(date).replace("T", " ") for s, date in zip(seconds, dates, strict=True)
+        }
 
 
 @dataclass(frozen=True)

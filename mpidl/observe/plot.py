@@ -94,6 +94,9 @@ def _draw_chart(axis: Any, chart: Chart, *, has_legend: bool) -> None:
             marker="o" if has_markers else "",
             markersize=4 if line.is_joined else 2,
         )
+    if chart.has_dates:
+        ticks = chart.choose_date_ticks()
+        axis.set_xticks(list(ticks), list(ticks.values()))
     axis.set_xlabel(chart.x_label, parse_math=False)
     axis.set_ylabel(chart.y_label, parse_math=False)
     axis.grid(alpha=0.3)

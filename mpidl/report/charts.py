@@ -10,7 +10,13 @@ from pathlib import Path
 from mpidl.observe.chart import Chart, Line, Mark
 from mpidl.observe.metrics import metric_series
 from mpidl.observe.plot import plot_charts
-from mpidl.report.facts import Record, RunFacts, is_plain_number, training_speeds
+from mpidl.report.facts import (
+    Record,
+    RunFacts,
+    choose_ranking_metric,
+    is_plain_number,
+    training_speeds,
+)
 from mpidl.task import format_metric, is_share
 
 FAR = 100.0  # values above this multiple of the median of the lines' minima are not drawn
@@ -73,8 +79,10 @@ def comparison_charts(runs: Sequence[RunFacts], labels: Sequence[str]) -> Iterat
         runs: The runs, best first. Only the first `MAX_RUNS` get a color and a label.
         labels: The legend label of each run.
     """
-    metric = next((run.metric for run in runs if run.best is not None), "loss")
-    for name in dict.fromkeys(("loss", metric)):
+    metric = choose_ranking_metric(runs)
+    rescaling = ("task.linear_path", "task.predict_change")
+    is_rescaled = metric == "rmse" and any(run.settings.get(k) for run in runs for k in rescaling)
+    for name in dict.fromkeys((metric,) if is_rescaled else ("loss", metric)):
         lines = []
         for number, (run, label) in enumerate(zip(runs, labels, strict=True)):
             tests = run.of_kind("evaluation", name)

@@ -1,25 +1,54 @@
-"""Compares a model with its baselines, and puts the verdict into words."""
+"""The record of a run's result, and its verdict in words. Commands and reports only display it."""
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
-from mpidl.modeling.baselines.scoring import LINEAR, Baseline
+from mpidl.modeling.baselines.scoring import (
+    LATER_KINDS,
+    LINEAR,
+    PAST_CLASS,
+    SEASON,
+    START,
+    Baseline,
+)
+from mpidl.modeling.baselines.user_metrics import isolate_metrics
+from mpidl.modeling.history.leaks import Leak
 from mpidl.task import Evaluation, Task, format_metric, is_larger_better
 from mpidl.task.classification import Classification
 from mpidl.task.variables import Quantity, list_quantities
 
-Verdict = Literal["beats", "ties", "loses"]
+Verdict = Literal["beats", "ties", "loses", "undecided"]
 MARGIN = 0.02  # errors that differ by less than this fraction are a tie
-STANDARD_ERRORS = 2  # scores of classes that differ by fewer are a tie too
+OPEN_GAIN = 0.1  # if an interval allows a gain of this fraction, and none, more samples must decide
+STANDARD_ERRORS = 2  # without an interval, scores that differ by fewer are a tie too
+LEARNED = (LINEAR, START)  # a tie with these baselines is no failure
 MAX_LISTED = 8  # quantities in a line of text
 POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantities together
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
+
+
+def choose_metric(task: Task, loss: str, best: str) -> str:
+    """Return the metric that decides: `best` if baselines have it, or else a usual one.
+
+    Args:
+        loss: The name of the run's loss.
+        best: The metric that selects the best checkpoint.
+    """
+    return _choose_among(isolate_metrics(task).metric_names, best, loss)
+
+
+def _choose_among(known: Collection[str], best: str, loss: str = "") -> str:
+    wanted = [best, *_DEFAULT_METRICS]
+    if loss in POOLED:
+        wanted.insert(1, loss)
+    return next((name for name in wanted if name in known), best)
 
 
 class BaselineComparison(msgspec.Struct, frozen=True):
@@ -33,6 +62,9 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         is_sampled: Whether the metric counts correct samples, and so has a known sampling error.
         reason: Why all or some baselines are missing.
         source: A digest of the datasets and settings that the baselines depend on.
+        further: The baselines of `LATER_KINDS`. `whole` has them in `baselines`.
+        test: The same comparison on the test set, if the run has one besides this split.
+        leaks: None if the data were not searched.
     """
 
     split: str = ""
@@ -45,27 +77,34 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     is_sampled: bool = False
     reason: str = ""
     source: str = ""
+    further: list[Baseline] = []
+    test: BaselineComparison | None = None
+    leaks: list[Leak] | None = None
 
     @staticmethod
     def of(
-        task: Task, result: Evaluation, baselines: list[Baseline], loss: str, best: str
+        task: Task, result: Evaluation, baselines: list[Baseline], metric: str
     ) -> BaselineComparison:
-        """Compare by the metric `best` if the baselines have it, or else by a usual one.
-
-        Args:
-            loss: The name of the run's loss.
-            best: The metric that selects the best checkpoint.
-        """
-        wanted = [best, *[loss] * (loss in POOLED), *_DEFAULT_METRICS]
-        known = [name for name in wanted if any(name in each.metrics for each in baselines)]
+        """Compare by `metric` if the baselines have it, or else by a usual one."""
         return BaselineComparison(
             samples=result.samples,
             model=Baseline.of("", result.metrics).metrics,
-            baselines=baselines,
-            metric=known[0] if known else best,
+            baselines=[baseline for baseline in baselines if baseline.name not in LATER_KINDS],
+            further=[baseline for baseline in baselines if baseline.name in LATER_KINDS],
+            metric=_choose_among({name for each in baselines for name in each.metrics}, metric),
             quantities=list_quantities(task.locate_variables(), task.spec.plan),
             is_sampled=isinstance(task, Classification),
         )
+
+    @property
+    def whole(self) -> BaselineComparison:
+        """The comparison on this split with all kinds of baselines."""
+        return replace(self, baselines=[*self.baselines, *self.further], further=[], test=None)
+
+    @property
+    def final(self) -> BaselineComparison:
+        """The comparison that gives the verdict: on the test set, if there is one."""
+        return (self.test or self).whole
 
     @property
     def compared(self) -> list[Quantity]:
@@ -94,11 +133,21 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def judge(self, baseline: Baseline) -> Verdict:
         """Return how the model compares with one baseline."""
         ours, theirs = self.error(self.model), self.error(baseline.metrics)
-        if (ours == 0 and theirs > 0) or (math.isinf(theirs) and not math.isinf(ours)):
-            return "beats"
+        if math.isinf(ours) or math.isinf(theirs):
+            return "beats" if ours < theirs else "loses"
         margin = MARGIN * theirs
+        if interval := baseline.interval:
+            if interval.high < 0 and ours < theirs - margin:
+                return "beats"
+            if interval.low > 0 and ours > theirs + margin:
+                return "loses"
+            return "undecided" if interval.low < -OPEN_GAIN * interval.scale else "ties"
+        if ours == 0 and theirs > 0:
+            return "beats"
         if self.is_sampled and self.samples and 0 <= theirs <= 1:
             margin = max(margin, STANDARD_ERRORS * math.sqrt(theirs * (1 - theirs) / self.samples))
+        elif baseline.name == "held_out_mean":  # the R2 that a correlation reaches by chance
+            margin = max(margin, STANDARD_ERRORS**2 / max(self.samples, 1))
         if abs(ours - theirs) <= margin:
             return "ties"
         return "beats" if ours < theirs else "loses"
@@ -110,28 +159,52 @@ class BaselineComparison(msgspec.Struct, frozen=True):
 
     @property
     def rival(self) -> Baseline:
-        """The baseline that the verdict names: the best, unless the model ties a naive one too."""
-        best = self.ranked[0]
-        if self.judge(best) == "loses":
-            return best
-        naive = (baseline for baseline in self.ranked if baseline.name != LINEAR)
-        return next((baseline for baseline in naive if self.judge(baseline) != "beats"), best)
+        """The baseline that the verdict names: the best of those with the worst outcome."""
+
+        def severity(baseline: Baseline) -> int:
+            verdict = self.judge(baseline)
+            if verdict in ("ties", "undecided") and baseline.name in LEARNED:
+                return 1
+            return {"beats": 0, "undecided": 2, "ties": 3, "loses": 4}[verdict]
+
+        return max(self.ranked, key=severity)
+
+    @property
+    def verdict(self) -> Verdict:
+        """The outcome against `rival`; "beats" only if the model beats every baseline."""
+        return self.judge(self.rival)
 
     @property
     def has_failed(self) -> bool:
         """Whether the model loses to a baseline, or only ties a naive one."""
         if not self.baselines:
             return False
-        verdict = self.judge(self.rival)
-        return verdict == "loses" or (verdict == "ties" and self.rival.name != LINEAR)
+        return self.verdict == "loses" or (
+            self.verdict == "ties" and self.rival.name not in LEARNED
+        )
+
+    @property
+    def at_chance(self) -> list[str]:
+        """The quantities that are no better than the training mean, if others are."""
+        indices = [index for baseline in self.baselines for index in baseline.unbeaten]
+        if len(indices) >= len(self.quantities):
+            return []
+        return [self.quantities[index].name for index in indices]
 
     def record(self) -> dict[str, Any]:
-        """Return the comparison for --json and `Run.baselines`; empty if there are no baselines."""
+        """Return the comparison for --json and `Run.baselines`; empty if there are no baselines.
+
+        All keys but "result" are those of 0.8.0, which knew no test set and no "undecided".
+        """
         if not self.baselines:
             return {}
+        is_undecided = self.verdict == "undecided"
+        splits = {each.split: each.whole._record_split() for each in (self, self.test) if each}
+        leaks = [leak.what for leak in self.leaks or ()]
         return {
-            "verdict": self.judge(self.rival),
-            "warning": self.has_failed,
+            "result": splits[self.final.split] | {"splits": splits, "leaks": leaks},
+            "verdict": "ties" if is_undecided else self.verdict,
+            "warning": self.has_failed or (is_undecided and self.rival.name != LINEAR),
             "best": self.ranked[0].name,
             "metric": self.metric,
             "split": self.split,
@@ -141,12 +214,46 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             "scores": {baseline.name: dict(baseline.metrics) for baseline in self.ranked},
         }
 
+    def _record_split(self) -> dict[str, object]:
+        baselines: dict[str, dict[str, object]] = {}
+        for each in self.ranked:
+            baselines[each.name] = {"metrics": dict(each.metrics), "verdict": self.judge(each)}
+            if each.interval and math.isfinite(each.interval.low):
+                baselines[each.name]["error"] = each.interval.error
+                baselines[each.name]["interval"] = [each.interval.low, each.interval.high]
+        return {
+            "verdict": self.verdict,
+            "warning": self.has_failed,
+            "against": self.rival.name,
+            "split": self.split,
+            "samples": self.samples,
+            "model": dict(self.model),
+            "baselines": baselines,
+            "at_chance": self.at_chance,
+        }
+
     def describe(self) -> str:
         """Return a sentence such as "the model beats persistence: validation rmse 0.5 K ..."."""
+        text = self._describe_scores()
+        if (interval := self.rival.interval) and math.isfinite(interval.low):
+            limits = f"{interval.low:.3g} to {interval.high:.3g}"
+            text += f"; difference in {interval.error} {limits} (95 % interval)"
+        if self.verdict == "ties" and self.rival.name == START:
+            text += "; the network did not help"
+        if self.at_chance:
+            text += f"; no better than the mean for {_list_some(self.at_chance)}"
+        return text
+
+    def _describe_scores(self) -> str:
         rival = self.rival
-        verb = {"beats": "beats", "ties": "only ties", "loses": "loses to"}[self.judge(rival)]
-        role = "the best baseline" if rival == self.ranked[0] else "a naive baseline"
-        text = f"the model {verb} {role}, {rival.title}: {self.split} ".rstrip()
+        start = {
+            "beats": "the model beats",
+            "ties": "the model only ties",
+            "loses": "the model loses to",
+            "undecided": f"{self.samples:,} samples are too few to tell the model from",
+        }[self.verdict]
+        role = "the best baseline" if rival == self.ranked[0] else "a baseline"
+        text = f"{start} {role}, {rival.title}: {self.split} ".rstrip()
         if not (compared := self.compared):
             score, other = self.format_score(self.model), self.format_score(rival.metrics)
             text += f" {self.metric.replace('_', ' ')} {score} against {other}"
@@ -174,29 +281,52 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def describe_briefly(self) -> str:
         """Return the verdict for a table cell, such as "beats persistence (rmse 0.84)"."""
         rival = self.rival
-        verb = {"beats": "beats", "ties": "ties", "loses": "LOSES to"}[self.judge(rival)]
+        verb = {"loses": "LOSES to", "undecided": "undecided against"}.get(
+            self.verdict, self.verdict
+        )
         if self.compared:
             ratio = self.error(self.model) / self.error(rival.metrics)
-            return f"{verb} {rival.name} ({ratio:.3g} times its rmse)"
+            return f"{verb} {rival.name} ({ratio:.3g} times its {self.split} rmse)"
         metric = self.metric.replace("_", " ")
-        return f"{verb} {rival.name} ({metric} {self.format_score(rival.metrics)})"
+        return f"{verb} {rival.name} ({self.split} {metric} {self.format_score(rival.metrics)})"
+
+    def advise(self, causes: str) -> str:
+        """Return what to do about the verdict, or "". `causes` are those of a failed training."""
+        if not self.baselines:
+            return ""
+        best = self.ranked[0]
+        is_behind = self.error(self.model) > (1 + OPEN_GAIN) * self.error(best.metrics)
+        if best.name == SEASON and (is_behind or self.judge(best) == "loses"):
+            return "shard with a longer window (--frames), which covers a whole season"
+        if best.name == PAST_CLASS and self.judge(best) == "loses":
+            return "give the model the past class: add a copy of the label's column as a feature"
+        if self.has_failed:
+            return causes
+        if self.verdict == "undecided" and self.rival.name not in LEARNED:
+            return "hold out more samples (--split), or use cross-validation"
+        if self.at_chance:
+            return f"check whether the inputs can determine {_list_some(self.at_chance)}"
+        return ""
 
     def list_lines(self, causes: str = "") -> list[str]:
-        """Return the lines that end a command: the errors by name, and then the verdict."""
+        """Return the lines that end a command: the errors by name, the verdict, and the leaks."""
+        final = self.final
         lines = []
-        if len(self.quantities) > 1:
-            errors = [
-                f"{quantity.name} {self.model[quantity.key]:.4g} {quantity.units}".rstrip()
-                for quantity in self.quantities
-                if quantity.key in self.model
-            ]
-            lines += [f"rmse by target: {_list_some(errors)}"] * bool(errors)
-        if self.has_failed:
-            lines.append(f"warning: {self.describe()}" + f"\n  what to do: {causes}" * bool(causes))
-        elif self.baselines and self.judge(self.rival) == "ties":
-            lines.append(f"note: {self.describe()}")
-        elif self.baselines:
-            lines.append(f"baseline: {self.describe()}")
+        errors = [
+            f"{quantity.name} {final.model[quantity.key]:.4g} {quantity.units}".rstrip()
+            for quantity in final.quantities
+            if quantity.key in final.model
+        ]
+        if len(final.quantities) > 1 and errors:
+            lines.append(f"{'test ' if self.test else ''}rmse by target: {_list_some(errors)}")
+        if final.baselines:
+            label = "baseline" if final.verdict == "beats" else "note"
+            lines.append(f"{'warning' if final.has_failed else label}: {final.describe()}")
+            if remedy := final.advise(causes):
+                lines[-1] += f"\n  what to do: {remedy}"
+        for leak in self.leaks or ():
+            if leak.split in ("", final.split):
+                lines.append(f"warning: {leak.what}\n  what to do: {leak.remedy}")
         return [_printable(line) for line in lines]
 
 

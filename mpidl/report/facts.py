@@ -172,6 +172,31 @@ def differences(runs: Sequence[TrainingRun | RunFacts]) -> list[dict[str, Any]]:
     return [{name: each[name] for name in differing if name in each} for each in trained]
 
 
+def choose_ranking_metric(runs: Sequence[TrainingRun | RunFacts]) -> str:
+    """Return one validation metric for all runs. A loss may have another scale in each run."""
+    results = [run.best for run in runs if run.best]
+    selecting = [run.metric for run in runs if run.best]
+    for name in (*sorted(selecting), "rmse"):
+        if name != "loss" and results and all(name in result for result in results):
+            return name
+    return next(iter(selecting), "loss")
+
+
+def rank_runs(runs: Sequence[RunFacts]) -> list[int]:
+    """Return the indices of the runs, the best on its validation set first."""
+    shared = choose_ranking_metric(runs)
+
+    def key(index: int) -> tuple[bool, bool, str, float]:
+        run = runs[index]
+        if run.best is None:
+            return True, True, "", 0.0
+        metric = shared if shared in run.best else run.metric
+        value = float(run.best[metric])
+        return False, metric != shared, metric, -value if run.is_larger_better(metric) else value
+
+    return sorted(range(len(runs)), key=key)
+
+
 def _find_result_step(run: TrainingRun | RunFacts) -> int:
     records = [run.best] if run.best else run.records
     return int(max((_numbers(record).get("step", 0) for record in records), default=0))

@@ -16,6 +16,8 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 import mpidl
 from mpidl.config import build_config
 from mpidl.config.load import WRITER
@@ -36,9 +38,11 @@ from mpidl.report.facts import (
     STEP,
     Rank,
     RunFacts,
+    choose_ranking_metric,
     describe_history,
     differences,
     newest_speed,
+    rank_runs,
     settings_of_result,
     total_seconds,
 )
@@ -295,12 +299,12 @@ def _sentence(text: str) -> str:
 
 def _figures(facts: RunFacts) -> Iterator[str]:
     """Yield the headline numbers."""
-    metric = facts.metric.replace("_", " ")
+    name = choose_ranking_metric([facts])
+    metric = name.replace("_", " ")
     if facts.best is not None:
-        value = format_metric(facts.metric, facts.best[facts.metric])
-        yield _figure(value, f"best {facts.split} {metric}")
-    if facts.final_test is not None:
-        value = format_metric(facts.metric, facts.final_test[facts.metric])
+        yield _figure(format_metric(name, facts.best[name]), f"best {facts.split} {metric}")
+    if facts.final_test is not None and name in facts.final_test:
+        value = format_metric(name, facts.final_test[name])
         yield _figure(value, f"test {metric} of the best checkpoint")
     yield _figure(f"{facts.last_step:,}", "steps")
     speed = newest_speed(facts.records)
@@ -333,8 +337,11 @@ def _confusion(facts: RunFacts) -> str:
     if (confusion := read_confusion(facts.folder, facts.records)) is None:
         return ""
     names = [escape(shorten(name)) for name in facts.class_names(len(confusion.counts))]
+    matrix = np.array(confusion.counts)
+    shown = np.flatnonzero(matrix.sum(axis=0) + matrix.sum(axis=1))  # grades may start at 3
+    names = [names[index] for index in shown]
     rows = ["<th>true \\ predicted</th>" + "".join(f"<th>{name}</th>" for name in names)]
-    for name, counts in zip(names, confusion.counts, strict=True):
+    for name, counts in zip(names, matrix[np.ix_(shown, shown)].tolist(), strict=True):
         shades = (f"#3f6fb5{160 * count // max(sum(counts), 1):02x}" for count in counts)
         cells = (
             f'<td style="background:{shade}">{count:,}</td>'
@@ -411,14 +418,18 @@ def _environment(facts: RunFacts) -> str:
 
 def _comparison(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) -> Iterator[str]:
     """Yield the combined charts, the results table, and a collapsible report for each run."""
-    order = sorted(range(len(runs)), key=lambda number: _sort_key(runs[number]))
+    order = rank_runs(runs)
     runs, advice = [runs[number] for number in order], [advice[number] for number in order]
     names = [f"{number}: {name}" for number, name in enumerate(_short_names(runs), 1)]
     yield f"<header><h1>{len(runs)} runs</h1></header><main>"
     charts = comparison_charts(runs, [name[: 28 if len(runs) <= 4 else 16] for name in names])
     yield f'<section class="charts">{"".join(map(draw_chart, charts))}</section>'
     rows = [
-        {"run": name, **_result(run), **{key: plain_value(value) for key, value in details.items()}}
+        {
+            "run": name,
+            **_result(run, choose_ranking_metric(runs)),
+            **{key: plain_value(value) for key, value in details.items()},
+        }
         for name, run, details in zip(names, runs, differences(runs), strict=True)
     ]
     yield _card("Results (best first) and differing settings", columns(rows))
@@ -429,14 +440,6 @@ def _comparison(runs: Sequence[RunFacts], advice: Sequence[Sequence[Advice]]) ->
     yield "</main>"
 
 
-def _sort_key(facts: RunFacts) -> tuple[bool, str, float]:
-    """Return a key that sorts the best run first and runs without a result last."""
-    if facts.best is None:
-        return True, "", 0.0
-    value = float(facts.best[facts.metric])
-    return False, facts.metric, -value if facts.is_larger_better(facts.metric) else value
-
-
 def _short_names(runs: Sequence[RunFacts]) -> list[str]:
     """Return the run directories relative to their common parent."""
     folders = [run.folder.absolute() for run in runs]
@@ -444,13 +447,13 @@ def _short_names(runs: Sequence[RunFacts]) -> list[str]:
     return [str(folder.relative_to(common)) for folder in folders]
 
 
-def _result(facts: RunFacts) -> dict[str, str]:
+def _result(facts: RunFacts, metric: str) -> dict[str, str]:
     """Return the best validation metrics of a run."""
     best = facts.best or {}
-    names = dict.fromkeys((facts.metric, "loss"))
+    names = dict.fromkeys((metric, facts.metric, "loss"))
     cells = {name: format_metric(name, best[name]) if name in best else "-" for name in names}
     if facts.comparison is not None and facts.comparison.baselines:
-        cells["baseline"] = facts.comparison.describe_briefly()
+        cells["baseline"] = facts.comparison.final.describe_briefly()
     return cells
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from html import escape
 
 from mpidl.report.comparison import BaselineComparison
@@ -23,31 +23,44 @@ def describe_result(facts: RunFacts) -> str:
     if comparison is None:
         return "<p>There is no baseline yet: they are computed when a run finishes.</p>"
     text = ""
-    if comparison.baselines:
-        style = "bad" if comparison.has_failed else "good"
-        if not comparison.has_failed and comparison.judge(comparison.rival) == "ties":
-            style = "wait"
-        text = f'<p class="verdict {style}">T{escape(comparison.describe()[1:])}.</p>'
+    final = comparison.final
+    leaks = [leak for leak in comparison.leaks or () if leak.split in ("", final.split)]
+    if final.baselines:
+        style = "good" if final.verdict == "beats" and not leaks else "wait"
+        text = _highlight(final.describe(), "bad" if final.has_failed else style)
+    text += "".join(_highlight(leak.what, "bad") for leak in leaks)
     if comparison.model:
+        splits = [each.whole for each in (comparison.test, comparison) if each is not None]
+        sizes = " and ".join(f"{each.samples:,} {escape(each.split)}" for each in splits)
         text += (
-            f'<div class="scroll"><table class="scores">{"".join(_list_rows(comparison))}</table>'
-            f"</div><p><small>On {comparison.samples:,} {escape(comparison.split)} samples, after "
-            f"step {comparison.step:,}. The best value of each row is bold.</small></p>"
+            f'<div class="scroll"><table class="scores">{"".join(_list_rows(splits))}</table>'
+            f"</div><p><small>On {sizes} samples, after step {comparison.step:,}. The best value "
+            "of each split is bold.</small></p>"
         )
+        if comparison.step == 0 and facts.settings.get("task.linear_path"):
+            text += "<p>The best checkpoint is the linear model (task.linear_path).</p>"
     if comparison.reason:
         start = "Some baselines are missing" if comparison.baselines else "There is no baseline"
         text += f"<p>{start}: {escape(comparison.reason)}.</p>"
     return text
 
 
-def _list_rows(comparison: BaselineComparison) -> Iterator[str]:
-    baselines = comparison.ranked
-    names = ["metric", "model", *(baseline.title for baseline in baselines)]
+def _highlight(sentence: str, style: str) -> str:
+    return f'<p class="verdict {style}">{escape(sentence[:1].upper() + sentence[1:])}.</p>'
+
+
+def _list_rows(splits: Sequence[BaselineComparison]) -> Iterator[str]:
+    """Yield a table with a group of columns for each split: the model, then its baselines."""
+    groups = (f'<th colspan="{1 + len(s.baselines)}">{escape(s.split)}</th>' for s in splits)
+    yield f'<tr class="splits"><th></th>{"".join(groups)}</tr>'
+    names = ["metric"]
+    for split in splits:
+        names += ["model", *(baseline.title for baseline in split.ranked)]
     yield f"<tr>{''.join(f'<th>{escape(name)}</th>' for name in names)}</tr>"
-    columns = [comparison.model, *(baseline.metrics for baseline in baselines)]
-    for key, label in _label_metrics(comparison).items():
-        if key in comparison.model:
-            yield f"<tr><th>{escape(label[:MAX_NAME])}</th>{_format_cells(key, columns)}</tr>"
+    for key, label in _label_metrics(splits[0]).items():
+        if all(key in split.model for split in splits):
+            cells = (_format_cells(key, [s.model, *(b.metrics for b in s.ranked)]) for s in splits)
+            yield f"<tr><th>{escape(label[:MAX_NAME])}</th>{''.join(cells)}</tr>"
 
 
 def _label_metrics(comparison: BaselineComparison) -> dict[str, str]:

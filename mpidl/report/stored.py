@@ -14,6 +14,7 @@ from mpidl.errors import MpidlError
 from mpidl.files.outages import (
     try_twice,
 )
+from mpidl.modeling.baselines.evidence import StoredErrors
 from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.modeling.history.ranges import ColumnRanges
 from mpidl.observe.chart import Pictures
@@ -57,4 +58,5 @@ COMPARISON = RunFile("comparison.bin", BaselineComparison)
 FITTED = RunFile("baselines.bin", FittedBaselines)
 PICTURES = RunFile("pictures.bin", Pictures)
 RANGES = RunFile("ranges.bin", ColumnRanges)
-RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name, RANGES.name)
+ERRORS = RunFile("errors.bin", StoredErrors)
+RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name, RANGES.name, ERRORS.name)

@@ -82,7 +82,12 @@ def draw_chart(chart: Chart) -> str:
     if mark is not None:
         bottom, top = (bottom - ROOM, top) if mark.below else (bottom, top + ROOM)
     up = _Scale(low, high, bottom, top, log=chart.log and low > 0 and high > 8 * low)
-    parts = [*_draw_axes(across, up, chart.x_label, is_whole=bool((steps % 1 == 0).all()))]
+    if chart.has_dates:
+        ticks = chart.choose_date_ticks()
+    else:
+        is_whole = (steps % 1 == 0).all()
+        ticks = {x: shorten_label(x) for x in across.ticks() if x == round(x) or not is_whole}
+    parts = [*_draw_axes(across, up, chart.x_label, ticks)]
     for line in lines:
         parts += _draw_line(line, across, up)
     if mark is not None:
@@ -97,19 +102,18 @@ def draw_chart(chart: Chart) -> str:
     )
 
 
-def _draw_axes(across: _Scale, up: _Scale, label: str, *, is_whole: bool) -> Iterator[str]:
+def _draw_axes(across: _Scale, up: _Scale, label: str, ticks: dict[float, str]) -> Iterator[str]:
     bottom = HEIGHT - BOTTOM
     for number in up.ticks():
         y = f"{float(up(number)):.1f}"
         yield f'<path class="grid" d="M{LEFT} {y}H{WIDTH - RIGHT}"/>'
         tick = shorten_label(number)
         yield f'<text x="{LEFT - 6}" y="{y}" dy=".35em" text-anchor="end">{tick}</text>'
-    for number in across.ticks():
-        if number == round(number) or not is_whole:
-            x = float(across(number))
-            anchor = "end" if x > WIDTH - RIGHT - 14 else "middle"
-            place = f'x="{x:.1f}" y="{bottom + 15}" text-anchor="{anchor}"'
-            yield f"<text {place}>{shorten_label(number)}</text>"
+    for number, tick in ticks.items():
+        x = float(across(number))
+        anchor = "end" if x > WIDTH - RIGHT - max(14, 3 * len(tick)) else "middle"
+        place = f'x="{x:.1f}" y="{bottom + 15}" text-anchor="{anchor}"'
+        yield f"<text {place}>{tick}</text>"
     yield f'<path class="axis" d="M{LEFT} {bottom}H{WIDTH - RIGHT}"/>'
     place = f'x="{(LEFT + WIDTH) // 2}" y="{HEIGHT - 3}" text-anchor="middle"'
     yield f"<text {place}>{escape(label)}</text>"

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,35 +20,42 @@ from mpidl.data.admission import readers_of
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.errors import DataError, MpidlError
 from mpidl.log import logger
+from mpidl.modeling.baselines.evidence import ModelErrors, PairedTest, StoredErrors
 from mpidl.modeling.baselines.fitting import FittedBaselines, fit_baselines, has_baselines
 from mpidl.modeling.baselines.scoring import (
     Baseline,
     BaselineScorer,
     derive_baselines,
     failing_together,
+    share_timeline,
+    with_evidence,
 )
+from mpidl.modeling.baselines.timeline import NO_TIMELINE, Floats, count_steps_ahead, read_timeline
 from mpidl.modeling.evaluate import CheckedReader
+from mpidl.modeling.history.leaks import Leak, list_leaks
 from mpidl.observe.chart import Pictures
 from mpidl.observe.metrics import read_metrics
-from mpidl.report.comparison import BaselineComparison, list_likely_causes
+from mpidl.report.comparison import BaselineComparison, choose_metric, list_likely_causes
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
-from mpidl.report.stored import COMPARISON, FITTED, PICTURES
+from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
 from mpidl.storage import current_operation
-from mpidl.task import Evaluation, Task
+from mpidl.task import Evaluation, Scored, Task
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
+from mpidl.train.evaluator import Evaluator
 from mpidl.train.final_test import find_best
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 
 
 class _Evaluated(NamedTuple):
-    """An evaluation of this job, with the values that this rank has kept for pictures."""
+    """An evaluation of this job, with the values that this rank has kept."""
 
     step: int
     result: Evaluation
     rows: list[KeptRows]
+    errors: Floats | None
 
 
 class OutcomeObserver(Observer):
@@ -59,6 +67,7 @@ class OutcomeObserver(Observer):
     def __init__(self, context: Context) -> None:
         self._context = context
         self._keeper: SampleKeeper | None = None
+        self._errors: dict[str, ModelErrors] = {}  # by split
         self._omission = ""  # why the pictures show no samples
         self._unsaved: list[_Evaluated] = []  # checkpoints are written in the background
         self._best: _Evaluated | None = None
@@ -82,17 +91,63 @@ class OutcomeObserver(Observer):
             self._omission = "no rank has a whole sample"
         else:
             self._keeper = SampleKeeper(evaluator.inputs.task, len(evaluator.reader))
-            evaluator.on_batch = self._keeper.add
+        if self._keeper is not None or config.train.baselines:
+            evaluator.on_batch = self._add
+        if config.train.baselines:
+            self._metric = choose_metric(parts.task, config.loss.name, parts.task.best)
+            self._follow_errors(self._split, evaluator)
+            if evaluator.final_test is not None:
+                self._follow_errors("test", evaluator.final_test)
+                evaluator.final_test.on_batch = self._errors["test"].add
+
+    @property
+    def _split(self) -> str:
+        return self._config.data.selection_split
+
+    def _follow_errors(self, split: str, evaluator: Evaluator) -> None:
+        task = self._parts.task if evaluator.inputs.rows is not None else evaluator.inputs.task
+        timeline = NO_TIMELINE
+        if count_steps_ahead(task) and split not in self._config.data.custom_splits:
+            timeline = share_timeline(partial(read_timeline, task, evaluator.reader), self._context)
+        test = PairedTest(task, self._metric, len(evaluator.reader), timeline)
+        self._errors[split] = ModelErrors(test)
+
+    def _add(self, start: int, scored: Scored) -> None:
+        if self._keeper is not None:
+            self._keeper.add(start, scored)
+        if self._errors:
+            self._errors[self._split].add(start, scored)
 
     def evaluated(self, record: EvaluationRecord) -> None:
         rows = self._keeper.take() if self._keeper else []
-        self._latest = _Evaluated(record.step, record.result, rows)
+        errors = None
+        if summed := self._errors.get(self._split):
+            errors = summed.test.combine(summed.take(), self._context)
+        self._latest = _Evaluated(record.step, record.result, rows, errors)
         self._unsaved.append(self._latest)
 
     def saved(self, record: SavedRecord) -> None:
         if record.best:
             self._best = next((e for e in self._unsaved if e.step == record.step), self._best)
+            self._store_errors()
         self._unsaved = [each for each in self._unsaved if each.step > record.step]
+
+    def _store_errors(self) -> None:
+        """Keep the errors of the best evaluation, in case another job finishes the run."""
+        best = self._best
+        may_store = self._config.train.report_samples and not self._config.privacy.is_on
+        if self._context.is_root and may_store and best is not None and best.errors is not None:
+            with suppress(Exception):  # that job then has no intervals for the validation set
+                ERRORS.write(self._folder, StoredErrors(best.step, self._identify(""), best.errors))
+
+    def _find_errors(self, step: int) -> Floats | None:
+        for evaluated in (self._latest, self._best):
+            if evaluated is not None and evaluated.step == step:
+                return evaluated.errors
+        stored = ERRORS.read(self._folder)
+        if stored is not None and (stored.step, stored.source) == (step, self._identify("")):
+            return stored.sums
+        return None
 
     def judge(
         self, result: RunResult, should_stop: Callable[[], bool]
@@ -149,53 +204,51 @@ class OutcomeObserver(Observer):
             reason = "differential privacy rules out those that read training data"
         elif "train" in data.custom_splits:
             reason = "the training data come from your code, which gets no extra call"
-        source = ""
-        if data.selection_split in data.custom_splits:
+        if self._split in data.custom_splits:
             reason = "the held-out data come from your code, which gets no extra call"
-            baselines = []
-        else:
-            source = self._identify(reason)
-            baselines = self._score(source, should_stop, reads_training=not reason)
+        step, quality = result.steps, result.quality
+        stored = fitted = errors = None
+        with failing_together(context, "fitting the baselines"):
+            if context.is_root:
+                step, quality = self._find_best(result)
+                errors = self._find_errors(step)
+                stored = COMPARISON.read(self._folder)
+                fitted = self._fit(stored, reason)
+        (fitted,) = context.bcast_object((fitted,), tuple[FittedBaselines | None])
+        assert self._parts.evaluator is not None
+        baselines = self._score(self._split, self._parts.evaluator, fitted, errors, should_stop)
+        test = None
+        if result.test is not None and (evaluator := self._parts.evaluator.final_test):
+            summed = self._errors["test"]
+            tested = summed.test.combine(summed.take(), context)
+            scores = self._score("test", evaluator, fitted, tested, should_stop)
+            scores = scores or self._derive("test", result.test.quality, tested)
+            test = self._describe("test", step, result.test.quality, scores) if scores else None
         comparison = None
         with failing_together(context, "comparing the model with the baselines"):
             if context.is_root:
-                comparison = self._describe(result, baselines, reason)
-                comparison = msgspec.structs.replace(comparison, source=source)
+                if not baselines and self._latest is not None:
+                    baselines = self._derive(self._split, self._latest.result, errors)
+                elif not baselines and stored:  # this job had nothing left to do
+                    baselines = stored.baselines
+                comparison = msgspec.structs.replace(
+                    self._describe(self._split, step, quality, baselines),
+                    reason=reason,
+                    source=self._identify(reason) if fitted else "",
+                    test=test,
+                    leaks=[] if reason else self._list_leaks(),
+                )
         return context.bcast_object(comparison, BaselineComparison)
 
     def _identify(self, reason: str) -> str:
         assert self._parts.evaluator is not None
         readers = (*readers_of(self._parts.data.train), self._parts.evaluator.reader)
-        about = [[reader.digest for reader in readers], self._task.spec, self._task.options, reason]
+        digests = [reader.digest for reader in readers]
+        about = [digests, self._task.spec, self._task.options, self._metric, reason]
         return hashlib.sha256(msgspec.json.encode(about)).hexdigest()
 
-    def _score(
-        self, source: str, should_stop: Callable[[], bool], *, reads_training: bool
-    ) -> list[Baseline]:
-        """Return the scores of the baselines, which an earlier job of the run may have stored."""
-        context, task = self._context, self._task
-        stored = COMPARISON.read(self._folder) if context.is_root else None
-        known = stored.baselines if stored and stored.source == source else []
-        if known := context.bcast_object(known, list[Baseline]):
-            return known
-        fitted = FittedBaselines()
-        with failing_together(context, "fitting the baselines"):
-            if context.is_root:
-                if reads_training:
-                    fitted = fit_baselines(self._parts.task, self._parts.data.train)
-                FITTED.write(self._folder, fitted)
-        fitted = context.bcast_object(fitted, FittedBaselines)
-        assert self._parts.evaluator is not None
-        held_out, scorer = self._parts.evaluator.reader, BaselineScorer(task, fitted)
-        with scorer.noting_failure(), closing(held_out.reopen(task.spec.field_names)) as reader:
-            samples = CheckedReader(reader, task.missing_in(reader.fields), context)
-            scorer.add_all(samples, context, should_stop)
-        return scorer.finish(context, len(held_out))
-
-    def _describe(
-        self, result: RunResult, baselines: list[Baseline], reason: str
-    ) -> BaselineComparison:
-        """Put the scores of the checkpoint that `mpidl predict` loads beside the baselines."""
+    def _find_best(self, result: RunResult) -> tuple[int, Evaluation]:
+        """Return the step and the scores of the checkpoint that `mpidl predict` loads."""
         step, quality = result.steps, result.quality
         with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
             best = find_best(Path(result.checkpoint or ""), step)[1]
@@ -203,17 +256,59 @@ class OutcomeObserver(Observer):
                 if record["kind"] == "evaluation" and record["step"] == best != result.steps:
                     metrics = {name: record.get(name, math.nan) for name in quality.metrics}
                     step, quality = best, replace(quality, metrics=metrics)
-        task = self._task
-        if not (baselines or self._config.privacy.is_on):
-            if self._latest is not None:
-                baselines = derive_baselines(task, self._latest.result)
-            elif stored := COMPARISON.read(self._folder):  # this job had nothing left to do
-                baselines = stored.baselines
-        comparison = BaselineComparison.of(
-            task, quality, baselines, self._config.loss.name, result.metric
-        )
-        split = self._config.data.selection_split
-        return msgspec.structs.replace(comparison, split=split, step=step, reason=reason)
+        return step, quality
+
+    def _fit(self, stored: BaselineComparison | None, reason: str) -> FittedBaselines | None:
+        """Return the fitted baselines, which an earlier job of the run may have stored."""
+        if self._split in self._config.data.custom_splits:
+            return None
+        is_current = stored is not None and stored.source == self._identify(reason)
+        if is_current and (fitted := FITTED.read(self._folder)):
+            return fitted
+        fitted = FittedBaselines()
+        if not reason:
+            fitted = fit_baselines(self._parts.task, self._parts.data.train)
+        FITTED.write(self._folder, fitted)
+        return fitted
+
+    def _score(
+        self,
+        split: str,
+        evaluator: Evaluator,
+        fitted: FittedBaselines | None,
+        errors: Floats | None,
+        should_stop: Callable[[], bool],
+    ) -> list[Baseline]:
+        """Return the scores of the baselines on a split. Collective."""
+        if fitted is None or split in self._config.data.custom_splits:
+            return []
+        test = self._errors[split].test
+        scorer = BaselineScorer(test, fitted)
+        names = test.task.spec.field_names
+        with scorer.noting_failure(), closing(evaluator.reader.reopen(names)) as reader:
+            samples = CheckedReader(reader, test.task.missing_in(reader.fields), self._context)
+            scorer.add_all(samples, self._context, should_stop)
+        return scorer.finish(self._context, len(evaluator.reader), errors)
+
+    def _derive(self, split: str, result: Evaluation, errors: Floats | None) -> list[Baseline]:
+        if self._config.privacy.is_on:
+            return []
+        test = self._errors[split].test
+        return [with_evidence(each, test, errors) for each in derive_baselines(test.task, result)]
+
+    def _describe(
+        self, split: str, step: int, quality: Evaluation, baselines: list[Baseline]
+    ) -> BaselineComparison:
+        task = self._errors[split].test.task
+        comparison = BaselineComparison.of(task, quality, baselines, self._metric)
+        return msgspec.structs.replace(comparison, split=split, step=step)
+
+    def _list_leaks(self) -> list[Leak]:
+        data = self._config.data
+        if len(data.folders) > 1:
+            return []
+        held_out = {str(split): place for split, place in data.held_out.items()}
+        return list_leaks(Path(data.folders[0]), held_out, self._task.spec.field_names)
 
     def _store_pictures(self, comparison: BaselineComparison) -> None:
         """Write the pictures of this job's best evaluation. Collective."""

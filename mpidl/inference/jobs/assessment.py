@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 
 import msgspec
 
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.data.schema.manifest import NAME
+from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError, MpidlError
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.work import ChunkWork
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
+from mpidl.modeling.baselines.evidence import ModelErrors, PairedTest
 from mpidl.modeling.baselines.fitting import FittedBaselines
-from mpidl.modeling.baselines.scoring import BaselineScorer
+from mpidl.modeling.baselines.scoring import BaselineScorer, share_timeline
+from mpidl.modeling.baselines.timeline import (
+    NO_TIMELINE,
+    Timeline,
+    count_steps_ahead,
+    read_timeline,
+)
 from mpidl.observe.chart import Pictures
-from mpidl.report.comparison import BaselineComparison
+from mpidl.report.comparison import BaselineComparison, choose_metric
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
-from mpidl.report.stored import FITTED
+from mpidl.report.stored import COMPARISON, FITTED
 from mpidl.task import Evaluation, Scored
 
 
@@ -27,10 +38,14 @@ class Assessment:
     """Follows the batches of one evaluation job. All methods are collective.
 
     Args:
+        data: The name of the evaluated data.
         draws: Whether `draw` will be called.
     """
 
-    def __init__(self, predictor: Predictor, context: Context, *, draws: bool) -> None:
+    def __init__(self, predictor: Predictor, context: Context, data: str, *, draws: bool) -> None:
+        self._data = Path(data)
+        self._errors: ModelErrors | None = None
+        self._stored = BaselineComparison()
         self._predictor = predictor
         self._context = context
         self._draws = draws
@@ -44,8 +59,14 @@ class Assessment:
             return
         context, task = self._context, self._predictor.task
         fitted = context.on_root(self._read_fit, "reading the baselines", FittedBaselines | None)
+        read = partial(COMPARISON.read_beside, self._predictor.path)
+        stored = context.on_root(read, "reading the result", BaselineComparison | None)
+        self._stored = stored or self._stored
         if fitted is not None:
-            self._scorer = BaselineScorer(task, fitted)
+            timeline = share_timeline(self._read_timeline, context)
+            test = PairedTest(task, self._metric, work.layout.samples, timeline)
+            self._errors = ModelErrors(test)
+            self._scorer = BaselineScorer(test, fitted)
         if self._draws:
             self._keeper = SampleKeeper(task, work.layout.samples)
         self._work = work
@@ -54,9 +75,30 @@ class Assessment:
     def _read_fit(self) -> FittedBaselines | None:
         return FITTED.read_beside(self._predictor.path)
 
+    @property
+    def _metric(self) -> str:
+        """The metric of the run's own verdict."""
+        if self._stored.baselines:
+            return self._stored.metric
+        config = self._predictor.config
+        return choose_metric(self._predictor.task, config.loss.name, config.task.best)
+
+    def _read_timeline(self) -> Timeline:
+        task = self._predictor.task
+        if not (count_steps_ahead(task) and (self._data / NAME).is_file()):
+            return NO_TIMELINE
+        with Reader(self._data, verify=False) as reader:
+            return read_timeline(task, reader)
+
+    def _name_split(self) -> str:
+        """Return the run's name for the evaluated data, or "" for other data."""
+        splits = self._predictor.config.data.held_out.items()
+        return next((name for name, at in splits if Path(at).resolve() == self._data.resolve()), "")
+
     def _add(self, start: int, scored: Scored) -> None:
-        if self._scorer is not None:
-            self._scorer.add(scored.arrays)
+        if self._scorer is not None and self._errors is not None:
+            self._errors.add(start, scored)
+            self._scorer.add(start, scored.arrays)
         if self._keeper is not None:
             self._keeper.add(start, scored)
 
@@ -66,17 +108,18 @@ class Assessment:
         if self._work is None:
             return BaselineComparison()
         try:
-            if self._scorer is not None:
-                baselines = self._scorer.finish(self._context, result.samples)
+            if self._scorer is not None and self._errors is not None:
+                errors = self._errors.test.combine(self._errors.take(), self._context)
+                baselines = self._scorer.finish(self._context, result.samples, errors)
         except DataError as error:
             if self._context.is_root:
                 logger.notice(f"there is no baseline: {error.what}")
-        config = predictor.config
-        best = predictor.task.best if config.task.best == "auto" else config.task.best
-        comparison = BaselineComparison.of(
-            predictor.task, result, baselines, config.loss.name, best
-        )
-        return msgspec.structs.replace(comparison, step=predictor.meta.step)
+        comparison = BaselineComparison.of(predictor.task, result, baselines, self._metric)
+        splits = ("", self._name_split())
+        leaks = [
+            leak._replace(split="") for leak in self._stored.leaks or () if leak.split in splits
+        ]
+        return msgspec.structs.replace(comparison, step=predictor.meta.step, leaks=leaks)
 
     def draw(self, result: Evaluation, comparison: BaselineComparison) -> Pictures:
         """Return the pictures on rank 0."""

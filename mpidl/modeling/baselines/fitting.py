@@ -11,11 +11,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.loading.validate import check_values
+from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
+from mpidl.data.schema.ranges import Ranges, list_indices
+from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.modeling.baselines.logistic import fit_linear_classifier
 from mpidl.modeling.baselines.ridge import LinearModel, fit_ridge, group_by_mask
+from mpidl.modeling.baselines.timeline import (
+    SeasonalMeans,
+    count_steps_ahead,
+    fit_season,
+    read_label_times,
+)
 from mpidl.modeling.fields.survey import read_survey
 from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
@@ -37,11 +47,13 @@ class FittedBaselines(msgspec.Struct, frozen=True):
         constant: The frequency of each class or label, or the mean target at each point.
         linear: None if the samples or the targets are neither small vectors nor fields on one grid.
         is_pointwise: Whether `linear` maps the channels of each point of a field.
+        season: None unless the samples are forecasts with dates, which cover a whole cycle.
     """
 
     constant: np.ndarray | None = None
     linear: LinearModel | None = None
     is_pointwise: bool = False
+    season: SeasonalMeans | None = None
 
 
 def has_baselines(task: Task) -> bool:
@@ -60,8 +72,13 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     total: Any = 0.0
     count: Any = 0.0
     rows = []
-    for arrays in read_training_sample(task, training, names):
+    origins = _find_dates(task, training)
+    dated = []
+    for pieces, arrays in _read_checked(task, training, names):
         targets = task._metric_targets(arrays)
+        if origins is not None:
+            times = read_label_times(origins, list_indices(pieces))
+            dated.append((times, linear_targets(task, targets)))
         batch_total, batch_count = _sum_targets(task, targets)
         total += batch_total
         count += batch_count
@@ -70,23 +87,47 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
         elif is_pointwise:
             rows.append(_thin_out(task, list_points(task, arrays), targets))
     constant = _average(task, total, count)
+    season = None
+    if origins is not None:
+        seconds, values = (np.concatenate(parts) for parts in zip(*dated, strict=True))
+        if np.isfinite(seconds).all():
+            season = fit_season(seconds, origins.calendar, values)
     if not rows:
-        return FittedBaselines(constant)
+        return FittedBaselines(constant, season=season)
     x, y = (np.concatenate(parts) for parts in zip(*rows, strict=True))
     # Targets with different gaps need a decomposition each.
     if len(group_by_mask(y)) * x.shape[1] > MAX_LINEAR_INPUTS:
-        return FittedBaselines(constant)
-    model = fit_ridge(x, y, shares_penalty=not isinstance(task, Regression))
-    return FittedBaselines(constant, model, is_pointwise)
+        return FittedBaselines(constant, season=season)
+    if isinstance(task, Regression):
+        model = fit_ridge(x, y, shares_penalty=False)
+    else:
+        scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), 1.0)
+        x /= scale
+        scaled = fit_linear_classifier(x, y, is_multilabel=isinstance(task, Multilabel))
+        model = LinearModel(scaled.center * scale, scaled.weights / scale[:, None], scaled.bias)
+    return FittedBaselines(constant, model, is_pointwise, season)
+
+
+def _find_dates(task: Task, training: Reader | Mixture) -> SampleOrigins | None:
+    """Return the origins of forecasts that have dates, if enough of their targets fit in memory."""
+    if not (isinstance(task, Regression | Classification) and isinstance(training, Reader)):
+        return None
+    if not count_steps_ahead(task) or math.prod(task.spec.target.shape) * MIN_FRAMES > MAX_VALUES:
+        return None
+    origins = find_origins(training)
+    return origins if origins and origins.times and origins.calendar else None
 
 
 def has_common_grid(task: Task) -> bool:
     """Return whether a regression has few inputs and targets at each point of one grid."""
     if not isinstance(task, Regression) or task.spec.apart or len(task.input_shape) < 3:
         return False
-    *space, channels = task.input_shape
-    is_on_grid = squeeze((*space, task.channels)) == squeeze(task.shape)
-    return is_on_grid and max(channels, task.channels) <= MAX_LINEAR_OUTPUTS
+    return is_on_input_grid(task) and max(task.input_shape[-1], task.channels) <= MAX_LINEAR_OUTPUTS
+
+
+def is_on_input_grid(task: Regression) -> bool:
+    """Return whether the targets differ from the inputs only in their channels."""
+    return squeeze((*task.input_shape[:-1], task.channels)) == squeeze(task.shape)
 
 
 def list_points(task: Task, arrays: Arrays) -> NDArray[Any]:
@@ -126,11 +167,17 @@ def read_training_sample(
     task: Task, training: Reader | Mixture, names: list[str]
 ) -> Iterator[Arrays]:
     """Yield checked batches of these fields, which together have a bounded size."""
+    return (arrays for _, arrays in _read_checked(task, training, names))
+
+
+def _read_checked(
+    task: Task, training: Reader | Mixture, names: list[str]
+) -> Iterator[tuple[Ranges, Arrays]]:
     frames = task.ahead if isinstance(task, Rollout) else 1
     fewest = max(2, MIN_FRAMES // frames)
     for reader, pieces, arrays in read_survey(training, names, MAX_VALUES, fewest):
         check_values(reader, arrays, pieces, missing=task.missing_in(reader.fields))
-        yield arrays
+        yield pieces, arrays
 
 
 def _sum_targets(task: Task, targets: NDArray[Any]) -> tuple[Any, Any]:

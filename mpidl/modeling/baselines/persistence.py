@@ -14,6 +14,7 @@ from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import ClassTask
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
+from mpidl.task.transforms import fill_forward, find_imputed
 from mpidl.task.variables import find_past
 
 Forecast = Callable[[Arrays], NDArray[Any]]
@@ -46,8 +47,6 @@ def _last_known(
 ) -> NDArray[Any]:
     windows = arrays[feature.name]
     last = windows[:, -1]
-    if feature.missing:  # the reader has replaced the gaps by these values
-        fill = np.broadcast_to(np.array(feature.fill_values, windows.dtype), feature.shape)[-1]
-        for step in reversed(range(windows.shape[1] - 1)):
-            last = np.where(last == fill, windows[:, step], last)
+    if feature.missing:
+        last = fill_forward(windows, find_imputed(windows, feature.fill_values))[:, -1]
     return np.asarray(last[..., columns]).reshape(len(last), *label.shape)

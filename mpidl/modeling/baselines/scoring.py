@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.schema.field import Arrays
-from mpidl.errors import DataError, wrap
+from mpidl.errors import DataError, MpidlError, wrap
+from mpidl.modeling.baselines.evidence import PairedInterval, PairedTest
 from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
 from mpidl.modeling.baselines.persistence import Forecast, find_persistence
 from mpidl.modeling.baselines.ridge import LinearModel
+from mpidl.modeling.baselines.timeline import Floats, Timeline
 from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.evaluate import CheckedSamples, read_pieces
+from mpidl.modeling.transforms.skip import LINEAR_PATH, predict_with_skip
 from mpidl.nn import LossResult
 from mpidl.task import Evaluation, Scored, Task, regrid
 from mpidl.task.classification import Classification, ClassTask, Multilabel
@@ -31,8 +35,16 @@ from mpidl.task.rollout import Rollout
 BATCH_VALUES = 1 << 19
 CERTAIN = 100.0  # a logit beyond any `task.threshold`
 DIGITS = 10  # the order of sums, and thus the number of ranks, changes later digits
+AT_CHANCE = 0.9  # of the error of the mean
 LINEAR = "linear"
+START = "linear_path"
+SEASON = "season"
+PAST_CLASS = "past_class"
+LATER_KINDS = (START, SEASON, PAST_CLASS)  # which the JSON keys of 0.8.0 do not include
 TITLES = {
+    START: "its own linear path (step 0)",
+    SEASON: "the seasonal mean",
+    PAST_CLASS: "persistence of the class",
     "majority": "the majority class",
     "random": "random guessing",
     "mean": "the training mean",
@@ -49,11 +61,15 @@ class Baseline(msgspec.Struct, frozen=True):
     Attributes:
         name: A key of `TITLES`.
         curves: For a rollout, the errors by lead time.
+        interval: How the model differs from it. None in results of 0.8.0.
+        unbeaten: Of several quantities, the indices of those where the model shows no gain.
     """
 
     name: str
     metrics: dict[str, float]
     curves: dict[str, list[float]] = {}
+    interval: PairedInterval | None = None
+    unbeaten: tuple[int, ...] = ()
 
     @staticmethod
     def of(name: str, metrics: Mapping[str, float], details: Mapping[str, Any] = {}) -> Baseline:
@@ -83,6 +99,15 @@ def failing_together(context: Context, activity: str) -> Iterator[None]:
             raise DataError(cause.what, where=cause.where, file=cause.file) from None
 
 
+def share_timeline(read: Callable[[], Timeline], context: Context) -> Timeline:
+    """Return the timeline that rank 0 reads, or an empty one if that fails. Collective."""
+    timeline = Timeline()
+    if context.is_root:
+        with suppress(MpidlError, OSError):  # the evaluation reports unreadable data
+            timeline = read()
+    return context.bcast_object(timeline, Timeline)
+
+
 class BaselineScorer:
     """Accumulates the metrics of all baselines over this rank's batches.
 
@@ -90,14 +115,18 @@ class BaselineScorer:
         problem: The first failure, which only `finish` raises.
     """
 
-    def __init__(self, task: Task, fitted: FittedBaselines) -> None:
-        self._task = task = isolate_metrics(task)
+    def __init__(self, test: PairedTest, fitted: FittedBaselines) -> None:
+        self._task = task = isolate_metrics(test.task)
+        self._test = test
         self._fitted = fitted
         self._predictors: dict[str, Forecast] = {}
+        self._dated: dict[str, Callable[[slice], NDArray[Any]]] = {}
         self.problem: Exception | None = None
         with self.noting_failure():
             self._predictors = _list_predictors(task, fitted)
-        self._sums = np.zeros((len(self._predictors), task.sums))
+            self._dated = _list_dated(task, fitted, test.timeline)
+        self._terms = {name: test.create_sums() for name in (*self._predictors, *self._dated)}
+        self._sums = np.zeros((len(self._terms), task.sums))
 
     @contextmanager
     def noting_failure(self) -> Iterator[None]:
@@ -108,10 +137,10 @@ class BaselineScorer:
         except Exception as error:
             self.problem = self.problem or error
 
-    def add(self, arrays: Arrays) -> None:
-        """Add a batch."""
+    def add(self, start: int, arrays: Arrays) -> None:
+        """Add a batch that begins with the sample `start`."""
         task = self._task
-        if self.problem or not self._predictors:
+        if self.problem or not self._terms:
             return
         with self.noting_failure():
             predictors = self._predictors
@@ -120,8 +149,14 @@ class BaselineScorer:
                 task = isolate_metrics(regrid(task, shapes))
                 predictors = _list_predictors(task, self._fitted)
             targets = task._metric_targets(arrays)
-            for sums, predict in zip(self._sums, predictors.values(), strict=True):
-                task.add(sums, _pair(task, predict(arrays), targets, arrays))
+            for sums, (name, terms) in zip(self._sums, self._terms.items(), strict=True):
+                if name in predictors:
+                    outputs = predictors[name](arrays)
+                else:
+                    outputs = self._dated[name](slice(start, start + len(targets)))
+                scored = _pair(task, outputs, targets, arrays)
+                task.add(sums, scored)
+                self._test.add(terms, start, scored)
 
     def add_all(
         self, samples: CheckedSamples, context: Context, should_stop: Callable[[], bool]
@@ -134,15 +169,19 @@ class BaselineScorer:
         batch = 1 if spec.tiles else max(1, BATCH_VALUES // size)
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         with self.noting_failure():
-            for arrays in read_pieces(samples, pieces if self._predictors else []):
+            pieces = pieces if self._terms else []
+            for (start, _), arrays in zip(pieces, read_pieces(samples, pieces), strict=True):
                 if should_stop():
                     raise DataError("the job was asked to stop")
-                self.add(arrays)
+                self.add(start, arrays)
                 if self.problem:
                     return
 
-    def finish(self, context: Context, samples: int) -> list[Baseline]:
+    def finish(self, context: Context, samples: int, model: Floats | None) -> list[Baseline]:
         """Return the scores over all ranks. Collective.
+
+        Args:
+            model: The model's combined sums; without them, there are no intervals.
 
         Raises:
             DataError: A rank has failed, or the ranks have not added exactly `samples` samples.
@@ -152,16 +191,35 @@ class BaselineScorer:
                 raise self.problem
         totals = np.empty_like(self._sums)
         context.comm.Allreduce(self._sums, totals)
+        terms = {name: self._test.combine(sums, context) for name, sums in self._terms.items()}
         baselines = []
         with failing_together(context, "scoring the baselines"):
-            for name, sums in zip(self._predictors, totals, strict=True):
+            for name, sums in zip(terms, totals, strict=True):
                 if sums[1] != samples:
                     raise DataError("this job has resumed or repeated a part of the samples")
                 result = self._task.evaluation(sums)
                 baselines.append(Baseline.of(name, result.metrics, result.details))
                 if name == "majority" and (expected := _guess(self._task, sums)):
                     baselines.append(Baseline.of("random", expected))
-        return baselines
+            return [with_evidence(b, self._test, model, terms.get(b.name)) for b in baselines]
+
+
+def with_evidence(
+    baseline: Baseline, test: PairedTest, model: Floats | None, terms: Floats | None = None
+) -> Baseline:
+    """Return the baseline with its interval, given the combined sums of the model and its own."""
+    if model is None:
+        return baseline
+    if terms is None:
+        return replace(baseline, interval=test.compare_with_chance(model, baseline.metrics))
+    unbeaten = []
+    if baseline.name == "mean" and model.shape[1] > 2:
+        for column in range(1, model.shape[1]):
+            interval = test.compare(model[:, [0, column]], terms[:, [0, column]])
+            is_close = model[:, column].sum() > AT_CHANCE * terms[:, column].sum() > 0
+            if is_close and interval.high >= 0:
+                unbeaten.append(column - 1)
+    return replace(baseline, interval=test.compare(model, terms), unbeaten=tuple(unbeaten))
 
 
 def derive_baselines(task: Task, result: Evaluation) -> list[Baseline]:
@@ -204,7 +262,28 @@ def _list_predictors(task: Task, fitted: FittedBaselines) -> dict[str, Forecast]
         predictors[LINEAR] = partial(_predict_points, task, fitted.linear)
     elif fitted.linear is not None and len(fitted.linear.center) == inputs:
         predictors[LINEAR] = partial(_predict_linear, task, fitted.linear)
+    if fitted.constant is not None and LINEAR_PATH in task.spec.fitted.settings:
+        predictors[START] = partial(predict_with_skip, task)
     return predictors
+
+
+def _list_dated(
+    task: Task, fitted: FittedBaselines, timeline: Timeline
+) -> dict[str, Callable[[slice], NDArray[Any]]]:
+    """Return functions that give the outputs for a range of samples."""
+    dated: dict[str, Callable[[slice], NDArray[Any]]] = {}
+    season = fitted.season
+    seconds = timeline.seconds
+    past = timeline.past_classes
+    shape = task.shape if isinstance(task, Regression) else (task.spec.target.classes or 1,)
+    if season and seconds is not None and season.means.shape[1] == math.prod(shape):
+        calendar = timeline.calendar
+        dated[SEASON] = lambda rows: season.predict(seconds[rows], calendar).reshape(-1, *shape)
+    if past is not None and not find_persistence(task):
+        # The frequencies decide only where the past class is not known.
+        frequencies = 0.0 if fitted.constant is None else fitted.constant
+        dated[PAST_CLASS] = lambda rows: 2 * (past[rows, None] == np.arange(*shape)) + frequencies
+    return dated
 
 
 def _fit_to_grid(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:

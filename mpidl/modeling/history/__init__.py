@@ -1,1 +1,1 @@
-"""Compares what a model was trained with and what it meets later: splits and input ranges."""
+"""Compares what a model was trained with and what it meets later: splits, leaks and ranges."""

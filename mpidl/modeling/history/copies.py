@@ -5,6 +5,9 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
+import numpy as np
+
+from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import spread_ranges
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import MpidlError
@@ -12,20 +15,22 @@ from mpidl.errors import MpidlError
 MAX_BYTES = 16 << 20  # read limit per dataset for the overlap check
 MAX_SAMPLES = 10_000
 PIECES = 20  # contiguous ranges from which the samples are read
+MAX_COLUMNS = 256
+MIN_DISTINCT = 30  # fewer distinct samples are categories, such as sites with their attributes
 LEAST = 5  # minimum number of duplicates to report an overlap
 
 
 def estimate_copies(training: Path, held_out: Path) -> float:
     """Estimate the fraction of the held-out samples that are also training samples.
 
-    Compares a subsample of each dataset. Returns 0 if a dataset cannot be read. Also returns 0 if
-    duplicates are about as common within the training data, which happens if features have few
-    distinct values.
+    Compares a subsample of each dataset. Returns 0 if a dataset cannot be read, or if the features
+    have so few distinct values that independent samples would be equal too.
     """
     try:
         with Reader(training, verify=False) as first, Reader(held_out, verify=False) as second:
-            trained = _hash_samples(first)
-            evaluated = _hash_samples(second)
+            samples = _read_samples(first)
+            trained = _hash_samples(samples)
+            evaluated = _hash_samples(_read_samples(second))
     except (MpidlError, OSError):
         return 0.0
     seen = set(trained)
@@ -34,20 +39,36 @@ def estimate_copies(training: Path, held_out: Path) -> float:
         return 0.0
     repeated = 1 - len(seen) / len(trained)
     share = duplicates / len(evaluated)
+    if repeated >= 0.5 * share and _may_be_equal_by_chance(samples, len(seen)):
+        return 0.0
     whole = min(1.0, share * len(first) / len(trained))
-    return whole if repeated < 0.5 * share and whole > 0.01 else 0.0
+    return whole if whole > 0.01 else 0.0
 
 
-def _hash_samples(reader: Reader) -> list[bytes]:
-    """Return a hash of each sample's features, for an evenly spaced subsample of a dataset."""
+def _read_samples(reader: Reader) -> Arrays:
+    """Return the features of an evenly spaced subsample."""
     names = [name for name, field in reader.fields.items() if field.role == "feature"]
     size = sum(reader.fields[name].sample_bytes for name in names)
     most = min(MAX_SAMPLES, MAX_BYTES // max(size, 1))
     if not names or most < LEAST or len(reader) < LEAST:
-        return []
+        return {}
     reader.select(names)
-    arrays = reader.read(spread_ranges(len(reader), most, PIECES))
+    return reader.read(spread_ranges(len(reader), most, PIECES))
+
+
+def _hash_samples(arrays: Arrays) -> list[bytes]:
     return [
         hashlib.blake2b(b"".join(value.tobytes() for value in sample)).digest()
         for sample in zip(*arrays.values(), strict=True)
     ]
+
+
+def _may_be_equal_by_chance(arrays: Arrays, distinct: int) -> bool:
+    """Return whether the columns' values allow few more combinations than the samples have."""
+    chance = 1.0  # that two samples with independent columns are equal
+    for array in arrays.values():
+        if isinstance(array, np.ndarray):
+            for column in array.reshape(len(array), -1)[:, :MAX_COLUMNS].T:
+                counts = np.unique(column, return_counts=True)[1]
+                chance *= np.square(counts / len(column)).sum()
+    return distinct < MIN_DISTINCT or chance * distinct > 0.01

@@ -12,11 +12,10 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import ConfigError
-from mpidl.modeling.baselines.fitting import MAX_LINEAR_OUTPUTS, linear_targets
+from mpidl.modeling.baselines.fitting import MAX_LINEAR_OUTPUTS, is_on_input_grid, linear_targets
+from mpidl.modeling.baselines.logistic import fit_linear_classifier
 from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge, group_by_mask
-from mpidl.modeling.transforms.logistic import fit_linear_classifier
 from mpidl.nn.layers.skip_path import SkipArrays
-from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
 from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.regression import Regression
@@ -49,7 +48,7 @@ def is_pointwise(task: Task) -> bool:
         return False
     if any(is_cut(field) and field.order[0] == 0 for field in task.spec.features):
         return False
-    return squeeze((*task.input_shape[:-1], task.channels)) == squeeze(task.shape)
+    return is_on_input_grid(task)
 
 
 def count_row_values(task: Task) -> tuple[int, int]:
@@ -100,6 +99,18 @@ def list_rows(task: Task, arrays: Arrays, stride: int = 1) -> tuple[Matrix, Matr
     ]
     x = _join(task, parts).reshape(-1, inputs)[::stride]
     return x.copy(), targets.reshape(-1, outputs)[::stride].astype(np.float64)
+
+
+def predict_with_skip(task: Task, arrays: Arrays) -> NDArray[Any]:
+    """Return the outputs of the linear path alone, in the units of the targets."""
+    assert task.spec.fitted.skip is not None
+    path = task.spec.fitted.skip.unpack()
+    x = list_rows(task, arrays)[0]
+    rows = path.bias + path.subtract_latest(x) @ path.weights.reshape(path.width, -1)
+    if path.origin is not None:
+        rows += path.gain * x[:, path.origin]
+    samples = len(arrays[task.spec.features[0].name])
+    return np.asarray(task._restore_outputs(rows.reshape(samples, -1)))
 
 
 def _join(task: Task, parts: Sequence[NDArray[Any]]) -> NDArray[Any]:

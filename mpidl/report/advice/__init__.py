@@ -11,21 +11,12 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import NamedTuple
 
 from mpidl.checkpoint.origin import TENSOR_CORES
-from mpidl.data import Reader
 from mpidl.data.custom.names import names_dataset
-from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.plan import OPEN, ReadingPlan
-from mpidl.data.schema.ranges import spread_ranges
-from mpidl.errors import MpidlError
 from mpidl.fault.flight import SAMPLE
-from mpidl.modeling.history.copies import LEAST, estimate_copies
+from mpidl.modeling.history.leaks import list_leaks
 from mpidl.report.comparison import list_likely_causes
 from mpidl.report.facts import STEP, Rank, RunFacts
 
@@ -45,146 +36,14 @@ class Advice(NamedTuple):
 Rule = Callable[[RunFacts], Advice | None]
 
 
-SAMPLES = 2000  # samples inspected for target leakage
-PIECES = 20  # contiguous ranges from which those samples are read
-COLUMNS = 4096  # wider features are not treated as tabular
-FEWEST = 50  # samples below which a feature may fit the label by chance
-KNOWN, KNOWN_CLASS = 0.98, 0.95  # results of `explain` above which a feature counts as a leak
-
-
-def find_leaks(facts: RunFacts) -> list[str]:
-    """Return the names of features that almost determine the label, strongest first.
-
-    The list is empty if the data are not tabular or cannot be read.
-    """
-    manifest, place = facts.data.get("data.train"), facts.settings.get("data.train")
-    if manifest is None or not isinstance(place, str):
-        return []
-    try:
-        return _leaking_columns(manifest, Path(place))
-    except (MpidlError, OSError):
-        return []
-
-
-def _leaking_columns(manifest: Manifest, folder: Path) -> list[str]:
-    labels = [name for name, spec in manifest.fields.items() if spec.role == "label"]
-    tables = {
-        name: spec
-        for name, spec in manifest.fields.items()
-        if spec.role == "feature" and len(spec.shape) == 1 and spec.shape[0] <= COLUMNS
-        if not spec.ragged
-    }
-    if len(labels) != 1 or not tables or manifest.samples < FEWEST:
-        return []
-    label = manifest.fields[labels[0]]
-    if label.shape not in ((), (1,)) or label.ragged:
-        return []
-    reader = Reader(folder, verify=False, fields=[*tables, *labels])
-    arrays = reader.read(spread_ranges(manifest.samples, SAMPLES, PIECES))
-    targets, is_class = arrays[labels[0]].reshape(-1), label.classes is not None
-    shares: dict[str, float] = {}
-    for name, spec in tables.items():
-        columns = _file_columns(name, spec, arrays[name], manifest.plan or OPEN)
-        x = np.stack([*columns.values()], axis=1)
-        shares |= zip(columns, explain(x, targets, is_class=is_class), strict=True)
-    leaks = [name for name, share in shares.items() if share > (KNOWN_CLASS if is_class else KNOWN)]
-    return sorted(leaks, key=lambda name: -shares[name])
-
-
-def _file_columns(
-    name: str, field: Field, x: NDArray[Any], plan: ReadingPlan
-) -> dict[str, NDArray[Any]]:
-    """Return the values of each column by name, with one code for a categorical column."""
-    owners = {f"{n}={word}": n for n, column in plan.columns.items() for word in column.words}
-    columns: dict[str, NDArray[Any]] = {}
-    for place, column in enumerate(field.columns or [f"{name}[{n}]" for n in range(x.shape[1])]):
-        if owner := owners.get(column) or (not plan.columns and column.rpartition("=")[0]):
-            columns[owner] = columns.get(owner, 0) + (place + 1) * x[:, place]
-        else:
-            columns[column] = x[:, place]
-    return columns
-
-
-def explain(x: NDArray[Any], label: NDArray[Any], *, is_class: bool) -> list[float]:
-    """Return how well each feature alone predicts the label, from 0 (not at all) to 1.
-
-    Each label is compared with the label of its neighbor in the order of the feature, which finds
-    nonlinear relations too.
-
-    Args:
-        x: Features, shape (n, columns).
-        label: Class indices or continuous targets, shape (n,).
-        is_class: Whether `label` holds class indices.
-    """
-    rows = np.random.default_rng(0).permutation(len(label))  # the file may be sorted by label
-    rows = rows[~np.isnan(label[rows])]
-    x = np.nan_to_num(x[rows].astype(np.float64), nan=-np.inf)
-    _, ranks, counts = np.unique(label[rows], return_inverse=True, return_counts=True)
-    if len(rows) - counts.max(initial=0) < LEAST or (is_class and len(counts) > len(rows) // 5):
-        return [0.0] * x.shape[1]
-    by_chance = 1 - np.sum((counts / len(rows)) ** 2) if is_class else 2 * ranks.var()
-    shares = []
-    for column in x.T:
-        order = np.argsort(column, kind="stable")
-        is_tied = column[order][1:] == column[order][:-1]
-        # A repeated value, such as a category, is compared only with itself.
-        touches_tie = np.r_[False, is_tied[:-1]] | np.r_[is_tied[1:], False]
-        steps = np.diff(ranks[order])[is_tied | ~touches_tie]
-        borders = min(len(counts) - 1, int(np.sum(~is_tied)))  # between intervals of classes
-        error = np.count_nonzero(steps) - borders if is_class else np.sum(steps**2.0)
-        shares.append(float(np.clip(1 - error / (by_chance * len(steps)), 0, 1)))
-    return shares
-
-
-def find_overlap(facts: RunFacts, split: str = "test") -> float:
-    """Estimate the fraction of the validation or test samples that are also training samples."""
-    train, place = facts.data.get("data.train"), facts.settings.get("data.train")
-    test, other = facts.data.get(f"data.{split}"), facts.settings.get(f"data.{split}")
-    if train is None or test is None or not (isinstance(place, str) and isinstance(other, str)):
-        return 0.0
-    return estimate_copies(Path(place), Path(other))
-
-
-def tests_known_samples(facts: RunFacts) -> Advice | None:
-    """Report validation or test samples that are also training samples."""
-    for split in ("test", "validation"):
-        if share := find_overlap(facts, split):
-            return Advice(
-                f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
-                f"{split} results are too optimistic",
-                "remove duplicate samples, then split the raw data once with "
-                "'mpidl shard --split 0.9,0.1'",
-            )
-    return None
-
-
-def knows_the_label(facts: RunFacts) -> Advice | None:
-    """Report target leakage: a feature that almost determines the label."""
-    leaks = find_leaks(facts)
-    if not leaks:
-        return None
-    from mpidl.data.schema.plan_options import write_option
-
-    return Advice(
-        f"possible target leakage: the feature {leaks[0]} alone almost determines the label",
-        "if it is unavailable at prediction time, shard again with "
-        + write_option("--read", leaks[0], "drop"),
-    )
-
-
-def is_always_right(facts: RunFacts) -> Advice | None:
-    """Report a suspiciously perfect accuracy."""
-    best, tests = facts.best or {}, facts.of_kind("evaluation", "loss")
-    if best.get("accuracy", 0) < 0.999 or not tests or best.get("samples", 0) < 100:
-        return None
-    return Advice(
-        f"a {facts.split} accuracy of {100 * best['accuracy']:.2f} % is suspiciously high",
-        f"look for {facts.split} samples among the training data, and for features derived "
-        "from the label ('mpidl look')",
-    )
-
-
-DATA_RULES: Sequence[Rule] = (tests_known_samples, knows_the_label, is_always_right)
+def _list_leaks(facts: RunFacts) -> list[Advice]:
+    """Return the leaks in the run's result; search the data if it has none yet."""
+    place = facts.settings.get("data.train")
+    leaks = facts.comparison.leaks if facts.comparison else None
+    if leaks is None and "data.train" in facts.data and isinstance(place, str):
+        splits = (split for split in ("test", "validation") if f"data.{split}" in facts.data)
+        leaks = list_leaks(Path(place), {s: str(facts.settings[f"data.{s}"]) for s in splits})
+    return [Advice(leak.what, leak.remedy) for leak in leaks or ()]
 
 
 STRETCHES = 24  # the loss curve is smoothed by averaging over this many equal windows
@@ -194,11 +53,18 @@ FEW_CLASSES = 10  # more numbered classes may be a quantity
 LEAST_TESTED = 100  # minimum number of evaluated samples for reliable metrics
 
 
+def _has_verdict(facts: RunFacts) -> bool:
+    return facts.comparison is not None and bool(facts.comparison.baselines)
+
+
 def loses_to_baseline(facts: RunFacts) -> Advice | None:
-    """Report a model that loses to a baseline, or only ties a naive one."""
-    if facts.comparison is None or not facts.comparison.has_failed:
+    """Report a verdict that calls for action."""
+    if facts.comparison is None:
         return None
-    return Advice(facts.comparison.describe(), list_likely_causes(facts.last_step, _rate(facts)))
+    final = facts.comparison.final
+    if remedy := final.advise(list_likely_causes(facts.last_step, _rate(facts))):
+        return Advice(final.describe(), remedy)
+    return None
 
 
 def diverges(facts: RunFacts) -> Advice | None:
@@ -231,26 +97,11 @@ def _rises_beyond_noise(losses: Sequence[float]) -> bool:
     return sustained or losses[-1] - least > SUDDEN_RISE * noise
 
 
-def predicts_one_class(facts: RunFacts) -> Advice | None:
-    """Report a model that predicts a single class and has a chance-level loss."""
-    tests, losses = facts.of_kind("evaluation", "accuracy", "macro_f1"), smooth_losses(facts)
-    classes = facts.classes
-    if not tests or not losses or classes < 2 or losses[-1] < 0.8 * math.log(classes):
-        return None
-    accuracy, macro_f1 = tests[-1]["accuracy"], tests[-1]["macro_f1"]
-    # The always-predicted class has precision = accuracy and recall = 1; all others have F1 = 0.
-    if macro_f1 > 1.25 * 2 * accuracy / (1 + accuracy) / classes:
-        return None
-    return Advice(
-        f"the model has collapsed: it almost always predicts the same one of {classes} classes "
-        f"(accuracy {100 * accuracy:.0f} %, training loss {losses[-1]:.3g}, chance level "
-        f"{math.log(classes):.3g})",
-        f"lower {_rate(facts)} by a factor of 10, repeatedly if needed",
-    )
-
-
 def learns_nothing(facts: RunFacts) -> Advice | None:
-    """Report a training loss that does not decrease."""
+    """Report a training loss that does not decrease, in a run that has no verdict."""
+    starts_fitted = ("task.linear_path", "task.predict_change", "model.weights")
+    if _has_verdict(facts) or any(map(facts.settings.get, starts_fitted)):
+        return None
     losses = smooth_losses(facts)
     if len(losses) < 20 or facts.is_custom or min(losses) < losses[0] - 0.03 * abs(losses[0]):
         return None
@@ -261,50 +112,13 @@ def learns_nothing(facts: RunFacts) -> Advice | None:
     )
 
 
-def learns_slowly(facts: RunFacts) -> Advice | None:
-    """Report a training loss that falls by less than 30 %, and almost linearly."""
-    losses = smooth_losses(facts)
-    if len(losses) < 20 or facts.is_custom:  # the scale of a custom loss is unknown
-        return None
-    first, early, last = losses[0], losses[len(losses) // 4], losses[-1]
-    if last < 0.7 * first or early - last < 0.4 * (first - last):
-        return None
-    return Advice(
-        f"the training loss falls slowly and steadily, from {first:.3g} to {last:.3g}",
-        f"raise {_rate(facts)} tenfold; if the loss then jumps, train longer instead "
-        f"(train.epochs, now {facts.settings.get('train.epochs')})",
-    )
-
-
-def learns_by_heart(facts: RunFacts) -> Advice | None:
-    """Report a falling training loss with chance-level validation results."""
-    losses, classes = smooth_losses(facts), facts.classes
-    tests = facts.of_kind("evaluation", "loss")
-    if facts.is_custom or len(losses) < FEW or not tests:
-        return None
-    if tests[-1].get("samples", 0) < LEAST_TESTED or losses[-1] > 0.93 * losses[0]:
-        return None
-    accuracy = max(test.get("accuracy", 1.0) for test in tests)
-    explained = max(test.get("r2", 1.0) for test in tests)
-    if classes > 1 and accuracy < 1.5 / classes and tests[-1]["loss"] > 0.97 * math.log(classes):
-        seen = f"{facts.split} accuracy is {100 * accuracy:.0f} % (chance for {classes} classes)"
-    elif explained < 0.02:
-        seen = f"the {facts.split} R2 is only {explained:.2f}"
-    else:
-        return None
-    return Advice(
-        f"the training loss falls, but {seen}: the labels may be misaligned with the samples, or "
-        f"the {facts.split} data may come from another distribution",
-        "inspect both datasets with 'mpidl look DATA --picture p.png', and shard again with "
-        "samples and labels in the same order",
-    )
-
-
 def misses_classes(facts: RunFacts) -> Advice | None:
     """Report class imbalance: a high accuracy with a low macro F1."""
     best = facts.best or {}
     accuracy, macro_f1 = best.get("accuracy", 0.0), best.get("macro_f1", 1.0)
     if macro_f1 > 0.6 * accuracy or best.get("samples", 0) < LEAST_TESTED:
+        return None
+    if facts.classes and accuracy < 1.5 / facts.classes:  # no class is much more frequent
         return None
     remedy = 'sample all classes equally often (data.balance = "classes")'
     if facts.classes > FEW_CLASSES and all(map(str.isdigit, facts.class_names(facts.classes))):
@@ -318,6 +132,12 @@ def misses_classes(facts: RunFacts) -> Advice | None:
 
 def overfits(facts: RunFacts) -> Advice | None:
     """Report a validation loss that has risen by at least 10 % from its minimum."""
+    if (
+        facts.comparison is not None
+        and _has_verdict(facts)
+        and not facts.comparison.final.has_failed
+    ):
+        return None  # best.h5 has the model from before
     tests = facts.of_kind("evaluation", "loss")
     if len(tests) < 4:
         return None
@@ -348,10 +168,7 @@ def _rate(facts: RunFacts) -> str:
     return f"optim.lr ({facts.settings.get('optim.lr')})"
 
 
-LEARNING_RULES: Sequence[Rule] = (
-    *(diverges, predicts_one_class, learns_nothing, learns_by_heart, learns_slowly),
-    *(misses_classes, overfits),
-)
+LEARNING_RULES: Sequence[Rule] = (diverges, learns_nothing, misses_classes, overfits)
 
 
 SLOW = 1.2  # a straggler needs at least this multiple of the median compute time
@@ -500,7 +317,6 @@ COST_RULES: Sequence[Rule] = (
 GROUPS: Sequence[Sequence[Rule]] = (
     (crashed,),
     (loses_to_baseline,),
-    DATA_RULES,
     LEARNING_RULES,
     *((rule,) for rule in COST_RULES),
 )
@@ -524,4 +340,5 @@ def advise(facts: RunFacts) -> list[Advice]:
         found = ((rule(facts), remedy) for rule, remedy in SCRIPT_RULES)
         return [Advice(tip.what, remedy or tip.remedy) for tip, remedy in found if tip]
     matches = (next(filter(None, (rule(facts) for rule in group)), None) for group in GROUPS)
-    return [advice for advice in matches if advice is not None]
+    crash, verdict, *others = matches
+    return list(filter(None, (crash, verdict, *_list_leaks(facts), *others)))

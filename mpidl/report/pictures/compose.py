@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.modeling.baselines.scoring import Baseline
+from mpidl.modeling.baselines.timeline import read_label_times
 from mpidl.observe.chart import Chart, Line, MapAxis, Maps, Pictures
 from mpidl.report.pictures.keeper import KeptRows, View
 from mpidl.task import Task
@@ -40,7 +42,10 @@ def compose_pictures(
         if view.kind == "scatter":
             charts.append(_draw_scatter(view, predicted, true))
         elif view.kind == "series":
-            charts.append(_draw_series(view, samples, predicted, true, origins))
+            series = [predicted, true]
+            if past := [rows.persistence for _, rows in parts if rows.persistence is not None]:
+                series.append(np.concatenate(past))
+            charts.append(_draw_series(view, samples, series, origins))
         else:
             for sample, *values in zip(samples.tolist(), predicted, true, strict=True):
                 title = _name_sample(task, view, sample, origins)
@@ -101,12 +106,12 @@ def _draw_scatter(view: View, predicted: NDArray[Any], true: NDArray[Any]) -> Ch
 def _draw_series(
     view: View,
     samples: NDArray[np.int64],
-    predicted: NDArray[Any],
-    true: NDArray[Any],
+    series: list[NDArray[Any]],
     origins: SampleOrigins | None,
 ) -> Chart:
+    """Draw the predictions, the truth, and persistence if `series` has a third member."""
     x, label = samples.astype(np.float64), "sample"
-    if origins is not None and (times := _read_times(origins, samples)) is not None:
+    if origins is not None and (times := read_label_times(origins, samples)) is not None:
         order = np.arange(len(samples))
         if (np.diff(times) <= 0).any():
             # In the order of the files, the time jumps back where another series begins.
@@ -114,20 +119,17 @@ def _draw_series(
             jumps = np.flatnonzero(np.diff(times[order]) <= 0)
             order = order[: jumps[0] + 1] if len(jumps) else order
         if len(order) > 1:
-            x, predicted, true, label = times[order], predicted[order], true[order], "time"
-            if origins.calendar:
-                label = f"days after {_format_time(x[0], origins.calendar) or 'the first forecast'}"
-                x = (x - x[0]) / DAY
+            x, label = times[order], "time"
+            series = [values[order] for values in series]
+            if origins.calendar in GREGORIAN:
+                x, label = x / DAY, "date"
+            elif origins.calendar:
+                x, label = (x - x[0]) / DAY, "days after the first forecast"
+    lines = _draw_lines(x, series[0], series[1])
+    for values in series[2:]:
+        lines.append(replace(_draw_line("persistence", x, values, 0), dash=1))
     name = _with_units(view.quantity.name, view.quantity.units)
-    return Chart(name, _draw_lines(x, predicted, true), label)
-
-
-def _read_times(origins: SampleOrigins, samples: NDArray[np.int64]) -> NDArray[np.float64] | None:
-    """Return the time of each sample's label, or of its last frame."""
-    if origins.times is None:
-        return None
-    frames = origins.times.length // origins.numbers.length
-    return np.asarray(origins.times.take(samples * frames + frames - 1), np.float64)
+    return Chart(name, lines, label, has_dates=label == "date")
 
 
 def _format_time(seconds: float, calendar: str) -> str:
@@ -139,7 +141,7 @@ def _format_time(seconds: float, calendar: str) -> str:
 def _name_sample(task: Task, view: View, sample: int, origins: SampleOrigins | None) -> str:
     """Return a title such as "t2m (K), sample 12, 2020-01-04, depth 3"."""
     parts = [_with_units(view.quantity.name, view.quantity.units), f"sample {sample:,}"]
-    if origins is not None and (times := _read_times(origins, np.array([sample]))) is not None:
+    if origins is not None and (times := read_label_times(origins, np.array([sample]))) is not None:
         parts.append(_format_time(times[0], origins.calendar))
     variable = view.variable
     for axis, position in enumerate(view.index):

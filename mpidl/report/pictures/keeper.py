@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import is_cut
 from mpidl.data.schema.ranges import Ranges, spread_ranges
 from mpidl.errors import wrap
+from mpidl.modeling.baselines.persistence import find_persistence
 from mpidl.task import Scored, Task
 from mpidl.task.classification import ClassTask
 from mpidl.task.rollout import Rollout
@@ -49,6 +50,7 @@ class KeptRows(msgspec.Struct, frozen=True):
     first: int
     predicted: np.ndarray
     true: np.ndarray
+    persistence: np.ndarray | None = None  # only for a series
 
 
 class SampleKeeper:
@@ -84,15 +86,16 @@ class SampleKeeper:
         self._rows = {}
         return rows
 
-    def _cut(self, view: View, scored: Scored, rows: slice) -> tuple[NDArray[Any], NDArray[Any]]:
-        predicted, true = scored.outputs[rows], scored.targets[rows]
+    def _cut(self, view: View, scored: Scored, rows: slice) -> list[NDArray[Any]]:
+        """Return the view's part of the predictions, the truth, and for a series of persistence."""
+        parts = [scored.outputs[rows], scored.targets[rows]]
         if isinstance(self.task, ClassTask):
-            predicted = predicted.argmax(axis=-1)
-            true = np.where(true < 0, np.nan, true)
+            parts = [parts[0].argmax(axis=-1), np.where(parts[1] < 0, np.nan, parts[1])]
+        elif view.kind == "series" and (forecast := find_persistence(self.task)):
+            parts.append(forecast(scored.arrays)[rows])
         index = (slice(None), *view.index)
         with np.errstate(over="ignore"):
-            predicted = view.variable.select(predicted)[index].astype(np.float32)
-            return predicted, view.variable.select(true)[index].astype(np.float32)
+            return [view.variable.select(part)[index].astype(np.float32) for part in parts]
 
 
 def _plan_views(task: Task, samples: int) -> Iterator[View]:

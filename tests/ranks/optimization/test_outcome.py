@@ -32,6 +32,11 @@ def test_all_ranks_give_the_result_of_one(context, validation):
     alone, _ = train(context=context.alone(), data=data, train={"output": folder})
     together, _ = train(data=data)
     assert scores(together) == scores(alone)
+    ours, theirs = (run.record()["baselines"]["result"]["baselines"] for run in (together, alone))
+    for name, baseline in theirs.items():
+        assert ("interval" in baseline) == (validation == "data/validation")
+        expected = pytest.approx(baseline.get("interval", []), rel=1e-5)
+        assert ours[name].get("interval", []) == expected
     context.barrier()
     ours, theirs = (PICTURES.read(Path(name)).charts[0].lines[0] for name in ("run", folder))
     assert ours.x == theirs.x

@@ -28,7 +28,8 @@ def reference(kind, x, y):
     pytest.importorskip("sklearn")
     from sklearn import linear_model, pipeline, preprocessing
 
-    estimator = getattr(linear_model, kind)(alphas=PENALTIES)
+    options = {"alphas": PENALTIES} if kind == "RidgeCV" else {"tol": 1e-8}
+    estimator = getattr(linear_model, kind)(**options)
     return pipeline.make_pipeline(preprocessing.StandardScaler(), estimator).fit(np.float64(x), y)
 
 
@@ -72,11 +73,11 @@ def test_the_baselines_of_sorted_classes(classes):
     metrics = pytest.importorskip("sklearn.metrics")
     rng = np.random.default_rng(classes)
     y = np.r_[np.sort(rng.binomial(classes - 1, 0.6, 200)), np.arange(60) % classes]
-    x = rng.normal(y[:, None] == np.arange(5), 0.7).astype("f4")
+    x = (rng.normal(y[:, None] == np.arange(5), 0.7) * [1e-4, 1e3, 1, 1e-2, 5]).astype("f4")
     shard_arrays({"x": x, "y": y}, 200)
     found = scores(train()[0])
     majority = np.full(60, np.bincount(y[:200]).argmax())
-    linear = reference("RidgeClassifierCV", x[:200], y[:200]).predict(x[200:])
+    linear = reference("LogisticRegression", x[:200], y[:200]).predict(x[200:])
     for name, predicted in (("majority", majority), ("linear", linear)):
         assert found[name]["accuracy"] == pytest.approx(np.mean(predicted == y[200:]))
         f1 = metrics.f1_score(y[200:], predicted, average="macro")
@@ -91,7 +92,8 @@ def test_the_baselines_of_several_labels():
     shard_arrays({"x": x, "y": y}, 120)
     found = scores(train(task={"name": "multilabel"})[0])
     majority = np.tile(y[:120].mean(axis=0) > 0.5, (40, 1))
-    linear = reference("RidgeClassifierCV", x[:120], y[:120].astype(int)).predict(x[120:])
+    models = [reference("LogisticRegression", x[:120], column) for column in y[:120].T]
+    linear = np.transpose([model.predict(x[120:]) for model in models])
     for name, predicted in (("majority", majority), ("linear", linear)):
         f1 = metrics.f1_score(y[120:], predicted, average="macro")
         assert found[name]["macro_f1"] == pytest.approx(f1)
@@ -171,7 +173,7 @@ def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
         return read(reader, pieces, *args, **options)
 
     monkeypatch.setattr(Reader, "read", counted)
-    monkeypatch.setattr("mpidl.report.advice.GROUPS", ())
+    monkeypatch.setattr("mpidl.train.outcome.list_leaks", lambda *args: [])
     found = scores(train(train={"global_batch": 1024})[0])
     assert sum(counts) == 2 * 256  # once more for the ranges of the columns
     assert found["mean"]["rmse"] == pytest.approx(rmse(y[:3990].mean(), y[3990:]), rel=1e-3)

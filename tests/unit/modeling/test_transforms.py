@@ -11,10 +11,10 @@ from mpidl.checkpoint import read_checkpoint
 from mpidl.cli.main import main
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.inference.predict import Predictor
+from mpidl.modeling.baselines.logistic import fit_logistic
 from mpidl.modeling.baselines.ridge import cross_validate_ridge
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import Inputs
-from mpidl.modeling.transforms.logistic import fit_logistic
 from mpidl.nn import Activation, Conv1D, Model
 from mpidl.task.transforms import fill_forward
 from tests.support.training.outcome import (

@@ -69,10 +69,11 @@ def test_a_series_is_drawn_over_time_and_against_the_truth():
     command(f"shard tide.csv --label level --frames 4 --ahead 1 {SPLITS}")
     train()
     series, scatter = pictures().charts
-    truth, prediction = series.lines
-    first = np.datetime64(series.x_label.split()[-1])
-    np.testing.assert_allclose(truth.y, level[days >= first], atol=1e-6)
-    assert list(truth.x) == list(range(len(truth.y)))
+    truth, prediction, persistence = series.lines
+    count = len(truth.y)
+    np.testing.assert_allclose(truth.y, level[-count:], atol=1e-6)
+    np.testing.assert_allclose(persistence.y, level[-count - 1 : -1], atol=1e-6)
+    assert any(f">{day}<" in page() for day in days[-count:])
     predicted = mpidl.load("run").predict("data/validation")
     np.testing.assert_allclose(prediction.y, predicted, rtol=1e-6)
     assert dict(zip(truth.y, prediction.y, strict=True)) == dict(

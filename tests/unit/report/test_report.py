@@ -18,9 +18,10 @@ from hypothesis import strategies as st
 from mpidl.checkpoint.origin import TENSOR_CORES
 from mpidl.cli.main import main
 from mpidl.errors import DataError
+from mpidl.modeling.history.leaks import explain_label
 from mpidl.observe.chart import Chart, Line
 from mpidl.report import page
-from mpidl.report.advice import advise, explain, idle_tensor_cores, slow_rank
+from mpidl.report.advice import advise, idle_tensor_cores, slow_rank
 from mpidl.report.facts import Rank, RunFacts, read_facts
 from mpidl.report.svg import draw_chart, thin
 from tests.support.raising import raises
@@ -84,7 +85,6 @@ def advice(folder: Path) -> str:
             {"tests": [{"loss": x} for x in (1, 0.5, 0.6, 0.8, 1.1)]},
             r"evaluation 2 .*5.*train.patience",
         ),
-        ({"tests": [{"loss": 0.1, "accuracy": 1.0, "samples": 999}]}, "100.00 % "),
         (
             {"tests": [{"loss": 1.0, "accuracy": 0.9, "macro_f1": 0.16, "samples": 999}]},
             r"F1 0\.16.*data.balance",
@@ -120,35 +120,13 @@ def shard(folder: Path, name: str, x: np.ndarray, label: np.ndarray, *more: str)
 
 
 @pytest.mark.parametrize(
-    ("losses", "test", "words"),
-    [
-        # a rate of 3 in place of 0.002, labels in another order, a rate of 0.00003: as measured
-        (
-            [1.8, *[1.61] * 99],
-            {"loss": 11.5, "accuracy": 0.19, "macro_f1": 0.066},
-            r"collapsed.* 5 .*19 %.*lower optim.lr \(0.1\)",
-        ),
-        (
-            [1.4 + 0.6 * 0.95**n for n in range(100)],
-            {"loss": 1.75, "accuracy": 0.18, "macro_f1": 0.18},
-            r"18 % .* 5 .*labels.*'mpidl look",
-        ),
-        (
-            [1.88 - 0.0045 * n for n in range(100)],
-            {"loss": 1.48, "accuracy": 0.36, "macro_f1": 0.36},
-            r"1\.87.*1\.44.*raise optim.lr",
-        ),
-    ],
+    ("classes", "accuracy", "macro_f1"), [(2, 0.65, 0.65), (10, 0.08, 0.02), (3, 1.0, 1.0)]
 )
-def test_why_a_run_does_not_learn(
-    tmp_path: Path, losses: list[float], test: dict[str, float], words: str
-) -> None:
+def test_scores_alone_give_no_diagnosis(tmp_path, classes, accuracy, macro_f1):
     x = np.random.default_rng(0).normal(size=(100, 3))
-    own = {"data": {"train": shard(tmp_path, "five", x, np.arange(100) % 5)}}
-    tests = [test | {"samples": 1000}] * 5
-    folder = write_run(tmp_path / "run", losses, settings=own, tests=tests, ranks=[STEP] * 2)
-    found = advice(folder)
-    assert re.search(words, found) and "\n" not in found, "one cause, and not what follows from it"
+    own = {"data": {"train": shard(tmp_path, "even", x, np.arange(100) % classes)}}
+    tests = [{"loss": 1.0, "accuracy": accuracy, "macro_f1": macro_f1, "samples": 1000}] * 5
+    assert not advice(write_run(tmp_path / "run", FALLING, settings=own, tests=tests, ranks=[STEP]))
 
 
 def test_samples_that_are_in_both_data_sets(tmp_path: Path) -> None:
@@ -202,9 +180,9 @@ def test_what_features_explain() -> None:
     rng = np.random.default_rng(0)
     noise, amounts = rng.normal(size=500), rng.normal(size=500)
     x = np.stack([noise, 3 - 2 * amounts, np.full(500, 7.0)], axis=1)
-    shares = explain(x, amounts, is_class=False)
+    shares = explain_label(x, amounts, is_class=False)
     assert shares[0] < 0.1 and shares[1] > 0.999 and shares[2] < 0.1
-    assert explain(x, np.arange(500), is_class=True) == [0, 0, 0]  # ids are no classes
+    assert explain_label(x, np.arange(500), is_class=True) == [0, 0, 0]  # ids are no classes
 
 
 def test_runs_are_shown_as_far_as_they_went(tmp_path: Path) -> None:
@@ -297,9 +275,9 @@ def test_a_leak_need_not_be_linear() -> None:
     codes = rng.integers(0, 30, 300) * 3 + classes
     sparse = np.where(rng.random(300) < 0.8, 0, noise)
     columns = [np.arange(300), codes, noise, sparse, np.full(300, np.nan)]
-    shares = explain(np.stack(columns, axis=1), classes, is_class=True)
+    shares = explain_label(np.stack(columns, axis=1), classes, is_class=True)
     assert min(shares[:2]) > 0.95 and max(shares[2:]) < 0.3
-    assert explain(noise[:, None], np.cos(3 * noise), is_class=False)[0] > 0.98
+    assert explain_label(noise[:, None], np.cos(3 * noise), is_class=False)[0] > 0.98
 
 
 def test_the_report_shows_the_confusion_matrix_with_class_names(

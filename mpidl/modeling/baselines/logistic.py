@@ -1,4 +1,4 @@
-"""Fits the linear path of a classifier, whose outputs must be logits."""
+"""Fits the linear classifier of the baselines and the linear path. Its outputs are logits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ LOGIT_FACTORS = np.geomspace(0.25, 8, 21)
 def _log_normalizer(logits: Matrix, is_multilabel: bool) -> Matrix:
     if is_multilabel:
         return np.asarray(np.logaddexp(0, logits))
-    return np.asarray(np.logaddexp.reduce(logits, axis=1, keepdims=True))
+    largest = logits.max(axis=1, keepdims=True)
+    return np.asarray(largest + np.log(np.exp(logits - largest).sum(axis=1, keepdims=True)))
 
 
 def fit_logistic(x: Matrix, signs: Matrix, *, is_multilabel: bool) -> LinearModel:
@@ -44,6 +45,9 @@ def fit_linear_classifier(x: Matrix, signs: Matrix, *, is_multilabel: bool) -> L
     """Return logistic regression, or the scaled ridge classifier if that is clearly better.
 
     Ridge regression neglects rare classes, but its penalty adapts, as collinear spectra need.
+
+    Args:
+        x: Standardized inputs.
     """
 
     def cross_entropy(logits: Matrix) -> float:
