@@ -22,7 +22,7 @@ from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.modeling.baselines.scoring import BaselineScorer, share_timeline
 from mpidl.modeling.baselines.timeline import (
     NO_TIMELINE,
-    Timeline,
+    SampleTimeline,
     count_steps_ahead,
     read_timeline,
 )
@@ -83,7 +83,7 @@ class Assessment:
         config = self._predictor.config
         return choose_metric(self._predictor.task, config.loss.name, config.task.best)
 
-    def _read_timeline(self) -> Timeline:
+    def _read_timeline(self) -> SampleTimeline:
         task = self._predictor.task
         if not (count_steps_ahead(task) and (self._data / NAME).is_file()):
             return NO_TIMELINE

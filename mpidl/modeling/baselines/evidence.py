@@ -19,7 +19,7 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.comm.context import Context
 from mpidl.comm.transport import array_module
-from mpidl.modeling.baselines.timeline import Floats, Timeline, count_steps_ahead
+from mpidl.modeling.baselines.timeline import Floats, SampleTimeline, count_steps_ahead
 from mpidl.task import Scored, Task, regrid
 from mpidl.task.classification import ClassTask, Multilabel
 from mpidl.task.metrics import MultilabelF1, ratio, to_host
@@ -79,7 +79,7 @@ class PairedTest:
         metric: The metric that decides. It selects the error that is compared.
     """
 
-    def __init__(self, task: Task, metric: str, samples: int, timeline: Timeline) -> None:
+    def __init__(self, task: Task, metric: str, samples: int, timeline: SampleTimeline) -> None:
         self.task = task
         self.timeline = timeline
         self._metric = metric

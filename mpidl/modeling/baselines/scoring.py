@@ -21,7 +21,7 @@ from mpidl.modeling.baselines.evidence import PairedInterval, PairedTest
 from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
 from mpidl.modeling.baselines.persistence import Forecast, find_persistence
 from mpidl.modeling.baselines.ridge import LinearModel
-from mpidl.modeling.baselines.timeline import Floats, Timeline
+from mpidl.modeling.baselines.timeline import Floats, SampleTimeline
 from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.evaluate import CheckedSamples, read_pieces
 from mpidl.modeling.transforms.skip import LINEAR_PATH, predict_with_skip
@@ -62,7 +62,7 @@ class Baseline(msgspec.Struct, frozen=True):
         name: A key of `TITLES`.
         curves: For a rollout, the errors by lead time.
         interval: How the model differs from it. None in results of 0.8.0.
-        unbeaten: Of several quantities, the indices of those where the model shows no gain.
+        unbeaten: The indices of the quantities for which the model shows no gain.
     """
 
     name: str
@@ -99,13 +99,13 @@ def failing_together(context: Context, activity: str) -> Iterator[None]:
             raise DataError(cause.what, where=cause.where, file=cause.file) from None
 
 
-def share_timeline(read: Callable[[], Timeline], context: Context) -> Timeline:
+def share_timeline(read: Callable[[], SampleTimeline], context: Context) -> SampleTimeline:
     """Return the timeline that rank 0 reads, or an empty one if that fails. Collective."""
-    timeline = Timeline()
+    timeline = SampleTimeline()
     if context.is_root:
         with suppress(MpidlError, OSError):  # the evaluation reports unreadable data
             timeline = read()
-    return context.bcast_object(timeline, Timeline)
+    return context.bcast_object(timeline, SampleTimeline)
 
 
 class BaselineScorer:
@@ -268,7 +268,7 @@ def _list_predictors(task: Task, fitted: FittedBaselines) -> dict[str, Forecast]
 
 
 def _list_dated(
-    task: Task, fitted: FittedBaselines, timeline: Timeline
+    task: Task, fitted: FittedBaselines, timeline: SampleTimeline
 ) -> dict[str, Callable[[slice], NDArray[Any]]]:
     """Return functions that give the outputs for a range of samples."""
     dated: dict[str, Callable[[slice], NDArray[Any]]] = {}

@@ -33,7 +33,7 @@ SEASONS = {
 }
 
 
-class Timeline(msgspec.Struct, frozen=True):
+class SampleTimeline(msgspec.Struct, frozen=True):
     """What the held-out samples of a forecast do not show by themselves. Arrays are (samples,).
 
     Attributes:
@@ -48,7 +48,7 @@ class Timeline(msgspec.Struct, frozen=True):
     past_classes: np.ndarray | None = None
 
 
-NO_TIMELINE = Timeline()
+NO_TIMELINE = SampleTimeline()
 
 
 def count_steps_ahead(task: Task) -> int:
@@ -67,7 +67,7 @@ def read_label_times(origins: SampleOrigins, samples: Integers) -> Floats | None
     return np.asarray(origins.times.take(samples * frames + frames - 1), np.float64)
 
 
-def read_timeline(task: Task, reader: Reader) -> Timeline:
+def read_timeline(task: Task, reader: Reader) -> SampleTimeline:
     """Return the timeline of a stored dataset. Not collective."""
     ahead = count_steps_ahead(task)
     origins = find_origins(reader) if ahead and len(reader) <= MAX_SAMPLES else None
@@ -89,7 +89,9 @@ def read_timeline(task: Task, reader: Reader) -> Timeline:
         is_known = starts[earlier] == starts - ahead
         if is_known.any():
             past_classes = np.where(is_known, classes[earlier], -1)
-    return Timeline(steps, times if origins.calendar else None, origins.calendar, past_classes)
+    return SampleTimeline(
+        steps, times if origins.calendar else None, origins.calendar, past_classes
+    )
 
 
 def find_phases(season: str, seconds: Floats, calendar: str) -> Integers:
