@@ -54,6 +54,10 @@ class OutputGrids:
         grid = self._find(output, shape)
         return grid.aligned(grid.restoration)
 
+    def has_sizes_of_field(self, shape: Shape) -> bool:
+        """Return whether an array has the sizes of some named axes, whatever its axes mean."""
+        return any(self._guess(shape, "").names)
+
     def _find(self, output: str, shape: Shape) -> FieldGrid:
         if (output, shape) not in self._described:
             if self._steps and output.startswith("value_"):

@@ -137,7 +137,11 @@ class SourceColumns:
             file[TIME].attrs.update(units=EPOCH, calendar=self.origins.calendar)
         present = [name for name in outputs if name in file]
         grids = {name: self.grids.describe(name, file[name].shape[1:]) for name in present}
-        if self.is_netcdf or any(any(grid.names) for grid in grids.values()):
+        # Up to 0.8.0 the sizes decided, and xarray must still open the files that it could open.
+        is_gridded = (
+            any(g.names) or self.grids.has_sizes_of_field(g.shape) for g in grids.values()
+        )
+        if self.is_netcdf or any(is_gridded):
             taken = {*file, *(name for grid in grids.values() for name in grid.names)}
             names += self._write_times(file, np.asarray(kept, np.int64), taken)
             self._attach_dimensions(file, grids, names)

@@ -105,7 +105,14 @@ def read_arrays(path):
             return dict(file)
     if path.suffix == ".h5":
         with h5py.File(path) as file:
-            return {name: item[()] for name, item in file.items() if hasattr(item, "shape")}
+            arrays = {name: item for name, item in file.items() if hasattr(item, "shape")}
+            # NetCDF's placeholder for a dimension without a coordinate holds no values.
+            return {
+                name: item[()]
+                for name, item in arrays.items()
+                if name in ("done", "sums")
+                or "not a netCDF variable" not in str(item.attrs.get("NAME"))
+            }
     return read_records(path)
 
 
