@@ -1,9 +1,9 @@
 """The "mpidl" logger, through which all messages for users go; stdout is for results.
 
 `logger.notice`, `logger.warning` and `logger.error` always print "mpidl: LABEL: TEXT" to stderr.
-`logger.info` (a remark on the settings or the data) and `logger.status` (a line of progress) go to
-the innermost `route_messages` or `route_notes` block, and are dropped outside of one: the front end
-decides where they appear, and on which ranks.
+`logger.info` (a remark on the settings or the data), `logger.routed_warning` and `logger.status` (a
+line of progress) go to the innermost `route_messages` or `route_notes` block, and are dropped
+outside of one: the front end decides where they appear, and on which ranks.
 
 Records do not propagate to the root logger, so configuring it does not duplicate them. To copy them
 elsewhere, add a handler to `logging.getLogger("mpidl")`.
@@ -91,6 +91,9 @@ class _Logger:
     def info(self, text: str) -> None:
         self.log(logging.INFO, text, "warning" if isinstance(text, WarningText) else "note")
 
+    def routed_warning(self, text: str) -> None:
+        self.log(logging.INFO, text, "warning")
+
     def notice(self, text: str, label: str = "note") -> None:
         if isinstance(text, WarningText):
             self.warning(text)
@@ -116,7 +119,11 @@ def route_messages(write: Writer | None) -> AbstractContextManager[None]:
 
 def route_notes(write: Writer) -> AbstractContextManager[None]:
     """Like `route_messages`, but omit the "note: " prefix, for callers that collect the notes."""
-    return _setting(_ROUTE, lambda label, text: write(text))
+
+    def route(label: str, text: str) -> None:
+        write(WarningText(text) if label == "warning" else text)
+
+    return _setting(_ROUTE, route)
 
 
 def print_messages(*, enabled: bool = True) -> AbstractContextManager[None]:

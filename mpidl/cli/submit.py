@@ -28,7 +28,7 @@ from mpidl.cli.launch import (
 )
 from mpidl.cluster.records import BATCH_COMMANDS, SERVE
 from mpidl.errors import ConfigError
-from mpidl.log import logger, route_notes
+from mpidl.log import WarningText, logger, route_notes
 
 if TYPE_CHECKING:
     from mpidl.cluster.environment import JobEnvironment
@@ -116,7 +116,8 @@ class SubmitCommand(Command, frozen=True):
         with route_notes(notes.setdefault):
             plan, environment = _plan_submission(self, options)
         for text in notes:
-            print(text if text.startswith("plan: ") else f"note: {text}", file=sys.stderr)
+            label = "warning" if isinstance(text, WarningText) else "note"
+            print(text if text.startswith("plan: ") else f"{label}: {text}", file=sys.stderr)
         if environment.python:
             print(f"python: {environment.python}", file=sys.stderr)
         print(f"{describe(plan)}; {_describe_limit(self, plan)}", file=sys.stderr)

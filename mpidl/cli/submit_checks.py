@@ -30,7 +30,7 @@ from mpidl.cluster.submit import JobDraft, draft_run
 from mpidl.errors import UNDECODABLE, ConfigError, MpidlError
 from mpidl.files import check_folder, reading, refuse_existing
 from mpidl.files.decoding import decode_tree
-from mpidl.log import logger, route_notes
+from mpidl.log import WarningText, logger, route_notes
 
 ERROR_FIELDS = ("what", "where", "remedy", "setting", "file", "option")
 
@@ -52,6 +52,11 @@ class DraftReply:
     notes: list[str]
     draft: JobDraft | None = None
     error: dict[str, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+
+    def add(self, text: str) -> None:
+        texts = self.warnings if isinstance(text, WarningText) else self.notes
+        texts.append(str(text))
 
 
 def draft_job(order: DraftOrder, environment: JobEnvironment) -> JobDraft:
@@ -120,6 +125,8 @@ def _draft_in_image(order: DraftOrder) -> JobDraft:
             reply = decode_tree(json.loads(path.read_text()), DraftReply)
     for text in reply.notes:
         logger.info(text)
+    for text in reply.warnings:
+        logger.routed_warning(text)
     if reply.error:
         what, where, remedy, setting, name, option = (
             reply.error.get(key, "") for key in ERROR_FIELDS
@@ -140,7 +147,7 @@ def _answer_order(path: Path) -> None:
     order = decode_tree(json.loads(path.read_text()), DraftOrder)
     reply = DraftReply([])
     try:
-        with route_notes(reply.notes.append):
+        with route_notes(reply.add):
             reply.draft = _draft_here(order)
     except MpidlError as error:
         reply.error = {key: str(getattr(error, key)) for key in ERROR_FIELDS}

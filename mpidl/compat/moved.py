@@ -285,7 +285,6 @@ mpidl.nn.torch.convert.operations mpidl.nn.torch.convert.conversion
 mpidl.nn.torch.convert.own mpidl.nn.torch.convert.factory
 mpidl.nn.torch.convert.parts mpidl.nn.torch.convert.axes
 mpidl.nn.torch.convert.plain mpidl.nn.torch.convert.unary
-mpidl.nn.torch.convert.products mpidl.nn.torch.convert.attention
 mpidl.nn.torch.convert.replay mpidl.nn.torch.convert.trace
 mpidl.nn.torch.gradients mpidl.nn.torch.binding.gradients
 mpidl.nn.torch.norm mpidl.nn.torch.batch_norm

@@ -91,6 +91,8 @@ class RunFeatures:
             "fitted": ", ".join(fitted),
             "fitting": ", ".join(fitting),
             "forward_fill": "data.forward_fill" in transforms,
+            "tile": bool(self.config.data.tile),
+            "spatial_weights": bool(self.config.data.spatial_weights),
             STRATEGY_NAME: self.config.sync.strategy,
             "fault": self.config.fault.mode != "off",
             "chunks": parallel.pipeline > 1 and parallel.chunks > 1,

@@ -33,7 +33,11 @@ class ModelSampler:
     def find_processors(
         self, prompt: tuple[int, ...], limit: int, stop: frozenset[int], has_penalty: bool
     ) -> LogitsProcessorList:
-        """Return the logits processors that `generate` applies before the caller's processors."""
+        """Return the logits processors that `generate` applies before the caller's processors.
+
+        transformers has no public function for this list. `generate` builds it, and passes it to
+        `capture` instead of decoding. `marker` shows where the caller's processors begin.
+        """
 
         def marker(ids: Tensor, scores: Tensor) -> Tensor:
             return scores
@@ -58,18 +62,23 @@ class ModelSampler:
             processes: Whether the generation configuration has any logits processors.
         """
         logits = logits.float()
-        for index, wanted in enumerate(asked if processes else ()):
-            prompt = tuple(wanted.previous[: len(wanted.previous) - wanted.number])
-            has_penalty = wanted.sampling.repetition_penalty != 1
-            processors = self._find_cached(prompt, wanted.limit, wanted.stop, has_penalty)
-            ids = self._send(torch.tensor([wanted.previous]))
-            logits[index] = processors(ids, logits[index : index + 1])[0]
+        if processes:
+            for index, wanted in enumerate(asked):
+                logits[index] = self._process(logits[index : index + 1], wanted)[0]
         if not logits.is_cpu:
             return sample_on_device(logits, asked, self._send)
         return [
             wanted.sampling.choose(scores, wanted.number, wanted.previous)
             for wanted, scores in zip(asked, logits.numpy(), strict=True)
         ]
+
+    def _process(self, logits: Tensor, wanted: WantedToken) -> Tensor:
+        prompt = tuple(wanted.previous[: len(wanted.previous) - wanted.number])
+        has_penalty = wanted.sampling.repetition_penalty != 1
+        processors = self._find_cached(prompt, wanted.limit, wanted.stop, has_penalty)
+        ids = self._send(torch.tensor([wanted.previous]))
+        processed: Tensor = processors(ids, logits)
+        return processed
 
 
 def sample_on_device(logits: Tensor, asked: Sequence[WantedToken], send: Send) -> list[int]:
@@ -91,22 +100,43 @@ def sample_on_device(logits: Tensor, asked: Sequence[WantedToken], send: Send) -
 
 
 def _draw_tokens(logits: Tensor, asked: Sequence[WantedToken], send: Send) -> Tensor:
+    """Draw a token for each row, by inverting the cumulative distribution of its best tokens.
+
+    For example, the probabilities 0.1, 0.6 and 0.3 have the sorted cumulative sums 0.6, 0.9 and 1.
+    top_p = 0.8 keeps the first two, which become 0.67 and 1. A random number of 0.7 then selects
+    the second place, which is token 2.
+    """
     vocabulary = logits.shape[1]
     settings = []
     for wanted in asked:
         sampling = wanted.sampling
-        count = min(sampling.top_k or vocabulary, vocabulary) if sampling.temperature else 1
+        count = 1  # greedy
+        if sampling.temperature:
+            count = min(sampling.top_k or vocabulary, vocabulary)
         drawn = sampling.draw(wanted.number)
         settings.append((count, sampling.temperature or 1, sampling.top_p, drawn))
     table = send(torch.tensor(settings, dtype=torch.float64))
     counts, temperatures, top_p, draws = table.split(1, 1)
     descending = logits.topk(max(count for count, *_ in settings)).values
-    exact = descending.double() / temperatures
-    is_dropped = torch.arange(exact.shape[1], device=exact.device) >= counts
-    weights = (exact - exact[:, :1]).exp().masked_fill(is_dropped, 0)
-    total = (weights / weights.sum(1, keepdim=True)).cumsum(1)
-    last = torch.minimum((total < top_p).sum(1, keepdim=True), counts.long() - 1)
-    place = torch.minimum((total / total.gather(1, last) <= draws).sum(1, keepdim=True), last)
+
+    scaled = descending.double() / temperatures
+    is_dropped = torch.arange(scaled.shape[1], device=scaled.device) >= counts
+    weights = (scaled - scaled[:, :1]).exp().masked_fill(is_dropped, 0)
+    cumulative = (weights / weights.sum(1, keepdim=True)).cumsum(1)
+
+    last_kept = torch.minimum(_count(cumulative < top_p), counts.long() - 1)
+    cumulative = cumulative / cumulative.gather(1, last_kept)
+    place = torch.minimum(_count(cumulative <= draws), last_kept)
+    return _find_token(logits, descending, place)
+
+
+def _find_token(logits: Tensor, descending: Tensor, place: Tensor) -> Tensor:
+    """Return the token at a place of each sorted row. Unlike `topk`, keep ties in token order."""
     value = descending.gather(1, place)
-    ties_before = place - (descending > value).sum(1, keepdim=True)
-    return ((logits == value).cumsum(1) <= ties_before).sum(1)  # equal logits are in token order
+    ties_before = place - _count(descending > value)
+    ties_so_far = (logits == value).cumsum(1)
+    return (ties_so_far <= ties_before).sum(1)
+
+
+def _count(mask: Tensor) -> Tensor:
+    return mask.sum(1, keepdim=True)

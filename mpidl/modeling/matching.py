@@ -156,8 +156,8 @@ def _moves_last_axis(task: Task, model: Model, *, is_certain: bool) -> bool:
     if not task.spec.apart and len(task.spec.features) == 1:
         with suppress(ConfigError):
             return model.layers[0].output_shape(box)[:-1] == to_torch_order(box)
-    logger.status(
-        f"warning: the module gets the last axis of {task.spec.feature_names!r} second, as "
+    logger.routed_warning(
+        f"the module gets the last axis of {task.spec.feature_names!r} second, as "
         "channels, but the label keeps its order; if all axes are space, set data.named_axes = true"
     )
     return False
@@ -244,8 +244,8 @@ def _note_arrangement(
     space = task.input_shape[:-1]
     is_cube = len(space) > 2 and len(set(space)) == 1 and model.layers[0].kind == TORCH
     if is_cube and output == space == squeeze(spec.target.shape):
-        logger.status(
-            "warning: the module returns a volume without a channel axis, so its first spatial "
+        logger.routed_warning(
+            "the module returns a volume without a channel axis, so its first spatial "
             "axis is taken for the channels and moved last; return (n, 1, ...)"
         )
     if config.data.named_axes is not None:

@@ -33,7 +33,6 @@ from mpidl.data.loading.training import (
 )
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.mixture import Mixture
-from mpidl.errors import ConfigError
 from mpidl.log import logger
 from mpidl.modeling.build import (
     build_for_data,
@@ -468,10 +467,6 @@ def _match_task_and_model(
         from mpidl.train.step.divided import check_divisible
 
         check_divisible(config, task)
-        for key in ("tile", "spatial_weights"):
-            if getattr(config.data, key):
-                what = f"data.{key} cannot be combined with model parallelism"
-                raise ConfigError(what, setting=f"data.{key}", remedy="remove it, or [parallel]")
         precision = config.train.precision
         return build_for_data(config.model, task, ops, precision, division.divide, loss)
 

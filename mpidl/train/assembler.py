@@ -127,8 +127,8 @@ class Assembler:
             return False
         self._micro_batches = int(self._original.train.micro_batches)
         self._rounds = self._original.train.round_micro_batches is not False
-        logger.status(
-            f"warning: one micro-batch does not fit into memory, so train.micro_batches is "
+        logger.routed_warning(
+            f"one micro-batch does not fit into memory, so train.micro_batches is "
             f"{self._micro_batches}, although {parts.unsplit_reason}; set it to avoid this warning"
         )
         return True
@@ -150,8 +150,8 @@ class Assembler:
             return True
         self._construction["conservative"] = True
         cause = error.what.partition("\n")[0]
-        logger.status(
-            f"warning: {cause}\n  each rank now keeps all frozen parameters in float32, which "
+        logger.routed_warning(
+            f"{cause}\n  each rank now keeps all frozen parameters in float32, which "
             "needs more memory; any steps after the last checkpoint are repeated"
         )
         return True

@@ -109,8 +109,8 @@ class Evaluator:
 def log_direction(task: Task, metric: str) -> None:
     """Log whether a user's metric is maximized or minimized, with a warning if that is unknown."""
     if task.maximized is None and not has_known_direction(metric):
-        logger.status(
-            f"warning: {metric!r} is minimized, because its name does not say which direction is "
+        logger.routed_warning(
+            f"{metric!r} is minimized, because its name does not say which direction is "
             f'better; set task.maximize = ["{metric}"] if larger is better, or else []'
         )
     else:

@@ -83,8 +83,8 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
         if outage_code(error):
             raise  # a resume runs the test
         # Training is complete and saved. A job may lack the key for its own encrypted files.
-        logger.status(
-            f"warning: data.test was not evaluated: {error.where}: {error.what}; "
+        logger.routed_warning(
+            f"data.test was not evaluated: {error.where}: {error.what}; "
             f"evaluate it with 'mpidl evaluate {saver.output}'"
         )
         phases.enter("finish")

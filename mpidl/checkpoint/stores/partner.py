@@ -96,9 +96,7 @@ def load_complete(
                 problem = f"{mine[key]} on node {socket.gethostname()}: {error}"
         problems = [text for text in context.allgather_object(problem, str) if text]
         if problems and context.is_root:
-            logger.notice(
-                f"WARNING: passing over the state of step {first.step} in memory: {problems[0]}"
-            )
+            logger.warning(f"passing over the state of step {first.step} in memory: {problems[0]}")
         if not problems:
             root = chosen[first]
             head = (

@@ -1,4 +1,16 @@
-"""Opens files of records for a model, and finds the fields that hold its inputs."""
+"""Opens files of records for a model, and finds the fields that hold its inputs.
+
+The first of these rules that applies decides:
+
+1. The options --template, --text and --feature.
+2. The template or the fields of the training data, if the file has these fields.
+3. The template of a known format, such as Alpaca.
+4. Fields with a usual name, such as "text", or the only field of text.
+
+For example, a classifier was trained on the field "review". A file with "id", "title" and "review"
+gets the mapping {"text": "review"} by rule 2. One with "id" and "body" gets {"text": "body"} by
+rule 4. One with "title" and "body" is rejected, and needs --text.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +99,8 @@ class RecordMapping:
     ) -> None:
         """Index the files. A record costs `base` and at most `limit` bytes of text. Collective."""
         paths = self.paths or [name for name in files.names if name not in files.keys]
-        paths = [] if IMAGE in self.names or not limit else paths
+        if IMAGE in self.names or not limit:
+            paths = []
 
         def weigh(record: FileRecord) -> int:
             return base + min(sum(count_bytes(look_up(record.fields, p)) for p in paths), limit)
@@ -95,8 +108,9 @@ class RecordMapping:
         files.select(paths)
         notes = files.scan(weigh).notes()
         files.select(self.paths or None)
-        for note in notes if context.is_root else ():
-            logger.notice(note)
+        if context.is_root:
+            for note in notes:
+                logger.notice(note)
 
     def describe(self, files: RecordFiles) -> str:
         """Describe which fields are used and ignored."""
@@ -119,8 +133,11 @@ def open_record_files(
     plan = options.get("plan", OPEN)
     kinds = {column.kind for column in plan.columns.values()}
     unknown = sorted(options.keys() - _OPTIONS)
-    if plan.names or (plan != OPEN and not (kinds and kinds <= {"id", "drop"})):
-        unknown.append("rename" if plan.names else "read")
+    only_selects = bool(kinds) and kinds <= {"id", "drop"}
+    if plan.names:
+        unknown.append("rename")
+    elif plan != OPEN and not only_selects:
+        unknown.append("read")
     with context.fail_together("reading the command line"):
         if unknown:
             raise ConfigError(
@@ -153,7 +170,9 @@ def choose_fields(
     """
     trained = _complete_inputs(predictor.fields, files.names)
     usual = (trained.pop(LABEL, LABEL), *sorted(LABEL_NAMES))
-    inputs = [*_INPUTS[takes], *([LABEL] if labeled and not options.get("label") else [])]
+    inputs = list(_INPUTS[takes])
+    if labeled and not options.get("label"):
+        inputs.append(LABEL)
     with context.fail_together(f"reading {files.where}"):
         template = _choose_template(files, takes, options, inputs, predictor)
         names = {name: name for name in template.texts if name != LABEL or takes == "fields"}
@@ -161,17 +180,23 @@ def choose_fields(
             names.setdefault("prompt", names.pop("text"))
         if not names or ("text" not in names and takes == "text") or _is_named(options):
             names = _choose_as_trained(files, takes, options, trained) | names
-        if labeled:
-            is_built = LABEL in template.texts
-            names[LABEL] = (
-                LABEL if is_built else _find(files, options.get("label", ()), usual, "--label")
-            )
-        if IMAGE in names and context.is_root and (access := current_operation().access).asks:
-            for record in files:  # only rank 0 can check the site's policy
-                with suppress(DataError):
-                    if isinstance(image := record.image(names[IMAGE]), Path):
-                        access.require_data(image)
+        if labeled and LABEL in template.texts:
+            names[LABEL] = LABEL
+        elif labeled:
+            names[LABEL] = _find(files, options.get("label", ()), usual, "--label")
+        if IMAGE in names and context.is_root:  # only rank 0 can check the site's policy
+            _check_image_access(files, names[IMAGE])
     return RecordMapping(names, template)
+
+
+def _check_image_access(files: RecordFiles, field: str) -> None:
+    access = current_operation().access
+    if not access.asks:
+        return
+    for record in files:
+        with suppress(DataError):
+            if isinstance(image := record.image(field), Path):
+                access.require_data(image)
 
 
 def _is_named(options: Mapping[str, Any]) -> bool:
@@ -192,19 +217,15 @@ def _choose_template(
     stored = RecordTemplate.parse(predictor.template).select(inputs, files.head)
     if stored and not stored.find_missing(files.head):
         return stored
-    if (
-        stored
-        and not {"text", "prompt", "messages"} & set(files.names)
-        and not find_record_preset(files.head, files.names)
-    ):
-        return files.check_template(stored, inputs)
+    known_format = find_record_preset(files.head, files.names)
+    has_usual_field = bool({"text", "prompt", "messages"} & set(files.names))
+    if stored and not (has_usual_field or known_format):
+        return files.check_template(stored, inputs)  # names the missing field
     if stored and predictor.position.rank == 0:
         logger.notice(f"the records lack the fields of the run's template {stored.entries[0]!r}")
     if any(field in files.names for name, field in predictor.fields.items() if name in inputs):
         return _NO_TEMPLATE
-    preset = RecordTemplate.parse(find_record_preset(files.head, files.names)).select(
-        inputs, files.head
-    )
+    preset = RecordTemplate.parse(known_format).select(inputs, files.head)
     return _NO_TEMPLATE if preset.find_missing(files.head) else preset
 
 
@@ -248,7 +269,9 @@ def choose_numeric_fields(
         names = [n for n in files.names if n not in files.keys[:1] and n.lower() not in LABEL_NAMES]
         if options.get("features"):
             names = list(_choose_inputs(files, "fields", options))
-        for record in files.head[:_PROBED] if names else ():
+        if not names:
+            return []
+        for record in files.head[:_PROBED]:
             with suppress(DataError):
                 fields = {name: record.get(name) for name in names}
                 read_row(fields)
@@ -299,12 +322,10 @@ def _choose_inputs(files: RecordFiles, takes: str, options: Mapping[str, Any]) -
         what = "holds images, but the model takes text"
         raise DataError(what, file=files.where, remedy="give a file with a text field")
     others = [n for n in files.text_names if n not in files.keys and n.lower() not in LABEL_NAMES]
-    only = (
-        others
-        if len(others) == 1 and others[0].isidentifier() and not _is_category(files, others[0])
-        else []
-    )
-    first = _find(files, given[:1], ("text", *only), "--text")
+    usual = ["text"]
+    if len(others) == 1 and others[0].isidentifier() and not _is_category(files, others[0]):
+        usual.append(others[0])
+    first = _find(files, given[:1], usual, "--text")
     names = {"prompt" if takes == "prompt" else "text": first}
     if takes == "text" and (given[1:] or (not given and "text_pair" in files.names)):
         names["text_pair"] = _find(files, given[1:], ("text_pair",), "--text")

@@ -3,6 +3,11 @@
 Large chunks are efficient, because sorting them by length leaves little padding. Small chunks let
 many ranks finish together. Chunks therefore shrink toward the end of the input, as in guided
 self-scheduling.
+
+For example, take 1,600 records of equal size, and a model that is efficient from 100 records on.
+They are cut for `MIN_RANKS` ranks, with 100 records each. The first chunks get 7/8 of that, 87
+records. Once fewer than 700 are left, a chunk gets twice a rank's share of the rest, but at least
+1/6 of 100. With batches of 8, the sizes are rounded down: 80, ..., 80, 64, 56, ..., 16.
 """
 
 from __future__ import annotations
@@ -48,18 +53,32 @@ def cut_chunks(
     records = int(numbers[-1])
     total = float(weights[-1])
     batch_bytes = limits.batch * total / records
-    ranks = FIRST_SHARE * total / (limits.efficient_bytes or batch_bytes)
-    ranks = MAX_RANKS if records >= MANY_RECORDS else min(max(ranks, MIN_RANKS), MAX_RANKS)
+    ranks = _count_ranks(records, total, limits.efficient_bytes or batch_bytes)
     keeps_batches = limits.keeps_batches or records < FEW_RECORDS
     positions = numbers.astype(np.float64)
     sizes = weights.astype(np.float64)
+
+    def find_record(offset: float) -> int:
+        return int(np.interp(offset, sizes, positions) + 1e-6)  # despite rounding errors
+
     bounds = [0]
     while (start := bounds[-1]) < records:
-        before = float(np.interp(start, positions, sizes))
-        size = min(max(2 * (total - before), LAST_SHARE * total), FIRST_SHARE * total) / ranks
-        ends = np.interp([before + size, before + 2 * batch_bytes], sizes, positions)
-        count, in_batch = (int(end + 1e-6) - start for end in ends)
-        count = max(count, min(in_batch, limits.batch) if keeps_batches else 1, 1)
+        done = float(np.interp(start, positions, sizes))
+        shared = min(max(2 * (total - done), LAST_SHARE * total), FIRST_SHARE * total)
+        count = max(find_record(done + shared / ranks) - start, 1)
+        if keeps_batches:
+            in_batch = min(find_record(done + 2 * batch_bytes) - start, limits.batch)
+            count = max(count, in_batch)
         count = min(count, max(limits.max_records, limits.batch))
-        bounds.append(start + (count - count % limits.batch or count))
+        if count > limits.batch:
+            count -= count % limits.batch
+        bounds.append(start + count)
     return np.array(bounds, np.int64)
+
+
+def _count_ranks(records: int, total_bytes: float, efficient_bytes: float) -> float:
+    """Return the number of ranks to cut for: the most that begin with an efficient chunk."""
+    if records >= MANY_RECORDS:
+        return MAX_RANKS
+    ranks = FIRST_SHARE * total_bytes / efficient_bytes
+    return min(max(ranks, MIN_RANKS), MAX_RANKS)

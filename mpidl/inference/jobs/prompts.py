@@ -175,7 +175,7 @@ class GenerationWork(RecordWork):
             read_messages(messages)
         ):
             if self._is_former:
-                yield "warning: mpidl 0.5.0 began this job, so answers stay in prompts (--restart)"
+                logger.warning("mpidl 0.5.0 began this job, so answers stay in prompts (--restart)")
             else:
                 yield "a final assistant message is a reference answer, and is not in the prompt"
 

@@ -32,6 +32,7 @@ from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.journal import BadRecord, ChunkNote
 from mpidl.inference.results.layout import PredictionLayout
+from mpidl.log import logger
 from mpidl.nn import CrossEntropy
 from mpidl.pretrained.preview import TokenCounts, describe_classes, describe_example, match_classes
 from mpidl.task import Evaluation, FieldSpec, InputSpec, TargetSpec
@@ -356,7 +357,7 @@ class RecordPrediction(RecordWork):
             return
         known = self.predictor.class_names
         if self._is_former and self._matched:
-            yield "warning: mpidl 0.5.0 began this job, and matched classes by position (--restart)"
+            logger.warning("mpidl 0.5.0 began this job, so classes match by position (--restart)")
         elif self._file_classes:
             lines = (describe_classes(n, known, show_content) for n in self._file_classes.values())
             yield from dict.fromkeys(lines)

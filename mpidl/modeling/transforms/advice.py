@@ -25,6 +25,7 @@ from mpidl.modeling.transforms.fit import (
 from mpidl.modeling.transforms.skip import CHANGE, LINEAR_PATH, MAX_PATH_INPUTS, count_row_values
 from mpidl.task import Task
 from mpidl.task.regression import Regression
+from mpidl.task.spec import names_category
 
 MAX_RAMPS = 16
 MIN_RAMPS = 4
@@ -66,7 +67,9 @@ def _size_linear_fit(task: Task, *, has_flags: bool) -> tuple[int, int]:
 def count_ramps(task: Task, samples: int, *, has_flags: bool) -> int:
     """Return the ramps per column that a linear model can afford; 0 if these are too few."""
     fits, inputs = _size_linear_fit(task, has_flags=has_flags)
-    one_hot = sum("=" in column for field in task.spec.features for column in field.columns)
+    one_hot = sum(
+        names_category(column) for field in task.spec.features for column in field.columns
+    )
     numeric = max(1, math.prod(task.input_shape) - one_hot)
     ramps = min(MAX_RAMPS, (MAX_LINEAR_INPUTS // fits - inputs) // numeric)
     ramps = min(ramps, samples // ROWS_PER_RAMP)

@@ -20,6 +20,7 @@ from mpidl.task import Task
 from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
+from mpidl.task.spec import names_category
 from mpidl.task.transforms import SkipSpec
 from mpidl.task.variables import find_past
 
@@ -182,7 +183,7 @@ def _find_categories(task: Task, x: Matrix) -> NDArray[np.bool_]:
     """Return a mask of the inputs that are one-hot columns of a table, such as "day=Sunday"."""
     if isinstance(task, Rollout):
         return np.zeros(x.shape[1], bool)
-    named = [["=" in name for name in field.columns] or [False] for field in task.spec.features]
+    named = [list(map(names_category, field.columns)) or [False] for field in task.spec.features]
     return np.asarray(_by_input(task, named) & ((x == 0) | (x == 1)).all(axis=0))
 
 

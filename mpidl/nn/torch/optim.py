@@ -440,8 +440,8 @@ class BoundOptimizers:
                 if changes := describe_changes(original, self._hyperparameters(saved)):
                     logger.status(f"configure_optimizers has changed: {changes}")
             elif changes := describe_changes(saved.get("initial", {}), self._initial):
-                logger.status(
-                    f"warning: configure_optimizers has changed ({changes}), but the settings and "
+                logger.routed_warning(
+                    f"configure_optimizers has changed ({changes}), but the settings and "
                     "the code have not, so the run keeps the checkpoint's values; set "
                     "checkpoint.accept_changes = true to apply the new ones"
                 )
@@ -507,8 +507,8 @@ class BoundOptimizers:
         if change.has_new_model and _is_builtin(optimizer) and True not in monitors:
             return dict(plain_values(parts))  # training advances only the scheduled values
         if change.has_new_model or len(monitors) == 2:
-            logger.status(
-                f"warning: {type(optimizer).__name__} may keep the learning rate and other "
+            logger.routed_warning(
+                f"{type(optimizer).__name__} may keep the learning rate and other "
                 "hyperparameters of this checkpoint of mpidl 0.4, which lacks their initial "
                 "values; later checkpoints can be resumed with other values"
             )

@@ -59,9 +59,8 @@ def compare_reads(reader: CustomReader, seed: int, context: Context) -> None:
     else:
         reader.sample_hashes = hashes
         return
-    logger.status(
-        f"warning: {reader.place} {problem}, so results depend on workers, ranks and resuming. "
-        + _REMEDY
+    logger.routed_warning(
+        f"{reader.place} {problem}, so results depend on workers, ranks and resuming. " + _REMEDY
     )
 
 
@@ -85,8 +84,8 @@ def compare_splits(contents: Mapping[str, Contents]) -> None:
     """Warn about each held-out dataset that shares samples with an earlier split."""
     for first, second in combinations(contents, 2):
         if count := count_shared(contents[first], contents[second]):
-            logger.status(
-                f"warning: data.{second} overlaps data.{first}: {count} of "
+            logger.routed_warning(
+                f"data.{second} overlaps data.{first}: {count} of "
                 f"{len(contents[second])} compared samples are in both, apart from random "
                 "transforms, so its metrics are too optimistic. Give it other samples"
             )
@@ -98,8 +97,8 @@ def compare_with_checkpoint(
     """Warn about each dataset whose samples differ from those that a checkpoint recorded."""
     for split, samples in hashes.items():
         if count := count_differences(stored.get(split, ()), samples):
-            logger.status(
-                f"warning: data.{split} has changed since the checkpoint: {count} of "
+            logger.routed_warning(
+                f"data.{split} has changed since the checkpoint: {count} of "
                 f"{len(samples)} compared samples differ, and the run continues with the new ones. "
                 "If that is not intended, restore the data, and sort lists of files and sets of "
                 "names"

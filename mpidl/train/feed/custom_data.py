@@ -114,8 +114,8 @@ def _open_source(config: Config) -> CustomReader | None:
     if not config.data.source:
         return None
     if (source := find_object("data.source")) is None:
-        logger.status(
-            f"warning: this run began with the object {config.data.source} and continues on its "
+        logger.routed_warning(
+            f"this run began with the object {config.data.source} and continues on its "
             "stored copy, so random transforms repeat in each epoch. To avoid that, call mpidl.fit "
             "with the object and resume=True"
         )

@@ -101,13 +101,11 @@ class ModuleOptimizers:
             name for phase, _ in enumerate(bound.optimizers) for name in bound.tensors(phase)
         }
         if names := [name for name in self._layer.parameters.slots if name not in optimized]:
-            logger.status(
-                f"warning: no optimizer of configure_optimizers trains {list_names(names)}"
+            logger.routed_warning(
+                f"no optimizer of configure_optimizers trains {list_names(names)}"
             )
         if any(config.is_suspicious for config in bound.schedulers):
-            logger.status(
-                'warning: OneCycleLR steps once per epoch; it may need "interval": "step"'
-            )
+            logger.routed_warning('OneCycleLR steps once per epoch; it may need "interval": "step"')
 
     @contextmanager
     def together(

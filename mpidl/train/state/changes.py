@@ -127,8 +127,8 @@ def check_initial_values(
     if whole.length + whole.state_length <= MAX_COMPARED:
         replaced = _find_replaced(stored, config, task, state)
     if replaced is None:
-        logger.status(
-            f"warning: {list_names(options)} changed, but parameters, buffers and attributes that "
+        logger.routed_warning(
+            f"{list_names(options)} changed, but parameters, buffers and attributes that "
             "training has changed keep the checkpoint's values"
         )
     elif replaced:
@@ -189,7 +189,7 @@ def _compare(first: Model, second: Model, state: RunState) -> set[str]:
 def _reject(config: Config, what: str, setting: str, where: str) -> None:
     what += ", and a resumed run keeps the checkpoint's values"
     if config.checkpoint.accept_changes:
-        logger.status(f"warning: {what}")
+        logger.routed_warning(f"{what}")
         return
     remedy = f"restore {setting}, start a new run, or set {ACCEPT} = true to resume anyway"
     raise ConfigError(what, where=where, setting=setting, file=where, remedy=remedy)

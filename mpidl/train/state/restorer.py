@@ -319,8 +319,8 @@ class Restorer:
         before, now = meta.config.get("data", {}), self.config.data.to_tree()
         keys = "train", "collate"
         if any(_describe_code(before, key) != _describe_code(now, key) for key in keys):
-            logger.status(
-                "warning: the code or the arguments of data.train or data.collate have changed "
+            logger.routed_warning(
+                "the code or the arguments of data.train or data.collate have changed "
                 "since the checkpoint; the run continues with the new ones"
             )
 

@@ -413,8 +413,8 @@ class Saver:
             keep = partial(keep_earlier_copy, code.path.name, old, self.output / "code")
             self.context.on_root(keep, f"preparing {self.output}")
             self._new_code[name] = f"{code.sha256} from step {meta.step}, before that {old}"
-            logger.status(
-                f"warning: {section.name} has changed; the run continues with the new code, and "
+            logger.routed_warning(
+                f"{section.name} has changed; the run continues with the new code, and "
                 "with the checkpoint's parameters, buffers and optimizer state"
             )
 

@@ -17,10 +17,10 @@ from mpidl.nn.layers.containers import Identity
 from mpidl.nn.model import Model, declare_layers
 from mpidl.nn.specs import has_channels_second
 from mpidl.nn.torch.convert import attention, axes, images, joins, recurrent, unary
-from mpidl.nn.torch.convert.attention import join_products, spell_sums
 from mpidl.nn.torch.convert.context import Counterpart, TracedOperation, arrange, last, plain
 from mpidl.nn.torch.convert.functions import join_functions
 from mpidl.nn.torch.convert.graph import Nest
+from mpidl.nn.torch.convert.products import join_products, spell_sums
 from mpidl.nn.torch.convert.rewrites import put_samples_first, spell_einsums
 from mpidl.nn.torch.convert.static import RowArguments, check_tensor_hooks
 from mpidl.nn.torch.convert.trace import BATCH, REMEDY, TracedCall, trace_module

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from mpidl.errors import ConfigError
-from mpidl.nn.torch.convert.attention import is_random
+from mpidl.nn.torch.convert.products import is_random
 from mpidl.nn.torch.convert.trace import TracedCall, replay
 
 MAX_TERMS = 32

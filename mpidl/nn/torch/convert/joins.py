@@ -12,7 +12,6 @@ from mpidl.nn.layers.activation import Dropout
 from mpidl.nn.layers.constant import Constant
 from mpidl.nn.layers.embedding import ClassToken, PositionalEmbedding
 from mpidl.nn.layers.reshape import AlongAxis, Permute, Reshape
-from mpidl.nn.torch.convert.attention import constant, is_random
 from mpidl.nn.torch.convert.context import (
     Axes,
     Branch,
@@ -23,6 +22,7 @@ from mpidl.nn.torch.convert.context import (
     weighted,
 )
 from mpidl.nn.torch.convert.images import scale
+from mpidl.nn.torch.convert.products import constant, is_random
 from mpidl.nn.torch.convert.trace import BATCH, MOVES, Tensor, TracedCall, flat
 from mpidl.nn.torch.convert.weights import LayerInitializer, WeightOrigin
 

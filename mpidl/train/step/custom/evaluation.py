@@ -92,8 +92,8 @@ class StepEvaluator(Evaluator):
         """
         names = self.list_metrics(step, lambda seen: {*self.needed.values()} <= {*seen})
         if self.may_lack_loss and "loss" not in names and self.needed.pop("task.best", ""):
-            logger.status(
-                "warning: the LightningModule has no validation loss, so no checkpoint is selected "
+            logger.routed_warning(
+                "the LightningModule has no validation loss, so no checkpoint is selected "
                 "as best.h5; log val_loss in validation_step, or set task.best"
             )
         for setting, name in self.needed.items():
