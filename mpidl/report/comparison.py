@@ -235,7 +235,8 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def describe(self) -> str:
         """Return a sentence such as "the model beats persistence: validation rmse 0.5 K ..."."""
         text = self._describe_scores()
-        if (interval := self.rival.interval) and math.isfinite(interval.low):
+        is_itself = self.rival.name == START and not self.step
+        if (interval := self.rival.interval) and math.isfinite(interval.low) and not is_itself:
             limits = f"{interval.low:.3g} to {interval.high:.3g}"
             text += f"; difference in {interval.error} {limits} (95 % interval)"
         if self.verdict == "ties" and self.rival.name == START:

@@ -349,7 +349,7 @@ def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
             if find_best(Path(result.checkpoint), result.steps)[1] == 0:
                 logger.status(
                     "note: the network did not help on the validation set, so best.h5 is the "
-                    "linear model (task.linear_path)"
+                    "linear path alone (task.linear_path)"
                 )
     if result.comparison is None:
         return

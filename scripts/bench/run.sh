@@ -58,6 +58,7 @@ bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
 extra writer 300 python scripts/bench/data/writer.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
+bench accuracy 3600 python scripts/bench/accuracy.py
 bench first-step 600 python scripts/bench/first_step.py
 bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
 bench loop-apis 300 bash -c 'for api in horovod paddle; do

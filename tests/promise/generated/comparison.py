@@ -29,6 +29,11 @@ TOLERANCE = 1e-3  # relative to the largest value of an array
 IGNORED = re.compile(
     r"notes|reading|why|index|layout|slow|plan|.*seconds|.*_per_second|.*bytes.*|memory.*|sha256"
 )
+# The verdicts of 0.8.0 lacked intervals, and its linear classifier was too weak. An entry in
+# corrections.toml would leave all steps after a training uncompared.
+VERDICT_OF_080 = re.compile(
+    r" json.* baselines (verdict|warning|best|metric|scores linear (?!rmse|mae|r2|relative).+)"
+)
 
 
 def extract_release(release):
@@ -124,6 +129,8 @@ def find_difference(old, new, name=""):
                 continue
             if key not in new:
                 return f"{name} {key} is missing"
+            if "result" not in old and VERDICT_OF_080.fullmatch(f"{name} {key}"):
+                continue
             if difference := find_difference(value, new[key], f"{name} {key}"):
                 return difference
         return ""
