@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +36,7 @@ from mpidl.log import logger
 from mpidl.modeling.build import check_same_parameters, rebuild_for_data
 from mpidl.modeling.chat_template import was_trained_with_template
 from mpidl.modeling.custom.build import build_step_model, step_layer
-from mpidl.modeling.frozen import as_saved
+from mpidl.modeling.frozen import as_saved, build_for_inference
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.python_state import load_python_state, python_state_of
 from mpidl.models.custom import is_in_pytorch
@@ -236,7 +236,8 @@ class LoadedRun(LoadedModel):
                 self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
             self.task = self.config.task.create(self.spec)
             with as_saved(meta), _sparing_memory(bool(meta.pretrained)):
-                self.model = placement.build_model(self.config, self.task, self.ops)
+                build = partial(placement.build_model, self.config, self.task, self.ops)
+                self.model = build_for_inference(build)
             if code:
                 check_trained_layout(meta, self.model, path)
             compare_model_files(self.config, meta, context)
@@ -300,7 +301,7 @@ class LoadedRun(LoadedModel):
     def _rebuild(self, task: Task) -> Model:
         """Return the model for another grid size, with the same parameters and state."""
         with as_saved(self.meta):
-            model = rebuild_for_data(self.config, task, self.ops)
+            model = build_for_inference(partial(rebuild_for_data, self.config, task, self.ops))
         trained = self.model.parameters
         check_same_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state

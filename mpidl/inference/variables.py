@@ -155,7 +155,7 @@ def _advance(task: Regression, arrays: Arrays, values: dict[str, NDArray[Any]]) 
 
 
 def _predict_variables(task: Regression, passed: Passed) -> dict[str, NDArray[Any]]:
-    values = task._restore_outputs(passed.outputs).astype(task.dtype)
+    values = task._predict_values(passed.outputs)
     variables = {}
     for variable in task.locate_variables():
         label, part = variable.field, variable.select(values)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import ml_dtypes
@@ -20,7 +20,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.format import EXTERNAL
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.checkpoint.snapshot.run_arrays import stored_state_layout
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, ConfigError, ShapeError
 from mpidl.models.custom import as_stored
 from mpidl.nn import Model
 from mpidl.usercode.construction import constructing
@@ -40,6 +40,17 @@ def as_saved(meta: ckpt.Meta) -> Iterator[None]:
         constructing(seed=seed, trains=False, external=external, frozen=frozen, flat=flat),
     ):
         yield
+
+
+def build_for_inference(build: Callable[[], Model]) -> Model:
+    """Build a model whose modules are tried on one sample, and in evaluation mode if possible.
+
+    A run without validation may have a module that fails, or returns something else, in that mode.
+    """
+    with suppress(ConfigError, ShapeError), constructing(samples=1, only_evaluates=True):
+        return build()
+    with constructing(samples=1):
+        return build()
 
 
 class TensorPlace(NamedTuple):

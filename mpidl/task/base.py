@@ -399,6 +399,14 @@ class Task(ABC):
         """Return the targets of a batch as the metrics compare them."""
         return self.targets(arrays)
 
+    def _stored_targets(self, arrays: Arrays) -> NDArray[Any]:
+        """Return the values of `_metric_targets` in any dtype, if possible as a view."""
+        return self._metric_targets(arrays)
+
+    def _restore_block(self, outputs: Any) -> Any:
+        """Apply `_restore_outputs` to a block of outputs that have the shape of the targets."""
+        return self._restore_outputs(outputs)
+
     @property
     def sums(self) -> int:
         """Return how many sums an evaluation accumulates: loss, sample count and metrics."""

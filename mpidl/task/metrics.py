@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,6 +20,7 @@ from mpidl.comm.transport import array_module, is_device
 from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays
 from mpidl.nn import LossResult
+from mpidl.task.blocks import ScoredBlock, split_batch
 
 Sums = NDArray[np.float64]
 LISTED = 32  # maximum number of channels for per-channel metrics
@@ -59,6 +60,23 @@ class Scored:
 
     def resident(self) -> tuple[Any, Any]:
         """Return the outputs and targets on the device that holds the outputs, for sums there."""
+        return self.outputs, self.targets
+
+    def _logits(self) -> tuple[Any, Any]:
+        """Return what `resident` does, in any precision that keeps the order of the outputs."""
+        return self.resident()
+
+    def _blocks(self, first_axis: int = 1) -> Iterator[ScoredBlock]:
+        """Yield continuous outputs and targets in the blocks of `split_batch`."""
+        targets = self.targets
+        outputs = self.outputs.reshape(targets.shape)
+        for index in split_batch(outputs, first_axis):
+            predicted = np.ascontiguousarray(outputs[index], np.float64)
+            true = np.ascontiguousarray(targets[index], np.float64)
+            yield ScoredBlock(predicted, true, index, targets.shape[1:])
+
+    def _rounded(self) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Return continuous outputs and targets on the host, perhaps only in single precision."""
         return self.outputs, self.targets
 
 
@@ -230,7 +248,7 @@ class ConfusionMatrix(Metric):
         self.size = classes * classes + 1  # the last sum counts all targets, even ignored ones
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        outputs, targets = scored.resident()
+        outputs, targets = scored._logits()
         xp = array_module(outputs)
         true = targets.reshape(-1)
         pairs = true * self.classes + outputs.argmax(axis=-1).reshape(-1)
@@ -343,10 +361,19 @@ class RegressionErrors(Metric):
         self.size = 5 * channels + 3
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        outputs, targets = scored.resident()
-        xp = array_module(outputs)
-        true = targets.reshape(scored.count, -1, self.channels)
-        error = outputs.reshape(true.shape) - true
+        by_sample = np.zeros(3 * scored.count)
+        for block in scored._blocks():
+            by_sample += self._add_block(sums, block)
+        self.join(by_sample)
+        size, norm, count = by_sample.reshape(3, -1)
+        sums[-2] += ratio(np.sqrt(size), np.sqrt(norm)).sum()
+        sums[-1] += (count > 0).sum()
+
+    def _add_block(self, sums: Sums, block: ScoredBlock) -> Sums:
+        """Add to the sums by channel; return each sample's squared error, energy and count."""
+        xp = array_module(block.outputs)
+        true = block.targets.reshape(len(block.targets), -1, self.channels)
+        error = block.outputs.reshape(true.shape) - true
         shifted = true - xp.asarray(self.center)
         missing = xp.isnan(true)
         if missing.any():  # exclude them from all sums
@@ -354,20 +381,16 @@ class RegressionErrors(Metric):
         known, squared, absolute = ~missing, error * error, abs(error)
         first, second, energy = shifted, shifted * shifted, true * true
         if self.weights is not None:
-            weights = xp.broadcast_to(xp.asarray(self.weights), targets.shape[1:])
+            weights = block.select_weights(self.weights).reshape(true.shape[1:])
             terms = known, squared, absolute, first, second, energy
-            weighted = (term * weights.reshape(true.shape[1:]) for term in terms)
+            weighted = (term * weights for term in terms)
             known, squared, absolute, first, second, energy = weighted
         parts = sums[:-3].reshape(5, self.channels)
         for part, term in zip(parts, (squared, absolute, first, second, known), strict=True):
             part += to_host(term.sum(axis=(0, 1)))
         sums[-3] += missing.size
         squares = [each.sum(axis=(1, 2)) for each in (squared, energy)]
-        joined = to_host(xp.concatenate([*squares, (~missing).sum(axis=(1, 2), dtype=np.float64)]))
-        self.join(joined)
-        size, norm, count = joined.reshape(3, -1)
-        sums[-2] += ratio(np.sqrt(size), np.sqrt(norm)).sum()
-        sums[-1] += (count > 0).sum()
+        return to_host(xp.concatenate([*squares, (~missing).sum(axis=(1, 2), dtype=np.float64)]))
 
     def present(self, sums: Sums) -> float:
         return float(sums[:-3].reshape(5, self.channels)[4].sum() / sums[-3])

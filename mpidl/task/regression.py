@@ -24,6 +24,7 @@ from mpidl.nn.losses.base import RegressionLoss, squeeze
 from mpidl.nn.specs import to_torch_order
 from mpidl.options import Section
 from mpidl.task.base import Task, TaskData
+from mpidl.task.blocks import map_blocks
 from mpidl.task.classification import is_real
 from mpidl.task.distill import SoftValues
 from mpidl.task.metrics import LISTED, Metric, RegressionErrors
@@ -187,30 +188,32 @@ class Regression(Task):
             TargetVariable.of_label(field, slice(end - width, end)) for field, width, end in parts
         ]
 
-    def _stored(self, arrays: Arrays, dtype: Any) -> NDArray[Any]:
-        """Return the unnormalized targets, (n, *shape)."""
+    def _stored_targets(self, arrays: Arrays) -> NDArray[Any]:
         fields = self.spec.target.fields
-        if len(fields) == 1:
-            return np.array(fields[0].to_model(arrays[fields[0].name]), dtype).reshape(
-                -1, *self.shape
-            )
+        parts = [field.arrangement.view_for_model(arrays[field.name]) for field in fields]
+        if len(parts) == 1:
+            return np.reshape(parts[0], (-1, *self.shape))
         axes = self.shape[:-1]
-        parts = [field.to_model(arrays[field.name]).astype(dtype) for field in fields]
         return np.concatenate([part.reshape(len(part), *axes, -1) for part in parts], axis=-1)
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
-        stored = self._stored(arrays, np.float64 if self.options.normalize else self.dtype)
+        stored = self._stored_targets(arrays)
         if not self.options.normalize:
-            return stored
+            return stored.astype(self.dtype, order="C")
         mean, std = self.scales
-        scaled = (stored - mean) / std if self.shape else (stored - mean[0]) / std[0]
-        return scaled.astype(self.dtype)
+        return map_blocks(lambda block: (block - mean) / std, stored, self.dtype)
+
+    def _restore_block(self, outputs: Any) -> Any:
+        mean, std = map(array_module(outputs).asarray, self.scales)
+        return outputs.astype(np.float64) * std + mean
 
     def _restore_outputs(self, outputs: Any) -> Any:
         """Return the outputs converted back to the units of the data, (n, *shape) float64."""
-        values = outputs.astype(np.float64).reshape(len(outputs), *self.shape)
-        mean, std = map(array_module(outputs).asarray, self.scales)
-        return values * std + mean if self.shape else values * std[0] + mean[0]
+        return self._restore_block(outputs.reshape(len(outputs), *self.shape))
+
+    def _predict_values(self, outputs: NDArray[Any]) -> NDArray[Any]:
+        """Return the restored outputs in `dtype`."""
+        return map_blocks(self._restore_block, outputs.reshape(-1, *self.shape), self.dtype)
 
     def make_metrics(self) -> list[Metric]:
         center = self._by_channel([field.center or field.mean for field in self.spec.target.fields])
@@ -223,9 +226,9 @@ class Regression(Task):
         return [*metrics, by_name] if by_name.size else metrics
 
     def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
-        return self._stored(arrays, np.float64)
+        return self._stored_targets(arrays).astype(np.float64, order="C")
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        values = self._restore_outputs(outputs).astype(self.dtype)
+        values = self._predict_values(outputs)
         fields = self.spec.target.fields
         return {"value": fields[0].from_model(values) if len(fields) == 1 else values}

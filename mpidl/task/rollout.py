@@ -25,6 +25,7 @@ from mpidl.nn import Forward, FrameLoss, Loss, Model, Unrolled
 from mpidl.nn.layers.skip_path import SkipPath
 from mpidl.options import Positive, Section
 from mpidl.task.base import Scored, Task, TaskData
+from mpidl.task.blocks import map_blocks
 from mpidl.task.metrics import Metric, Sums, ratio, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape, TargetSpec
 from mpidl.task.variables import TargetVariable, VariableErrors
@@ -189,17 +190,21 @@ class RolloutErrors(Metric):
 
     def add(self, sums: Sums, scored: Scored) -> None:
         rows = sums.reshape(len(self.variables), -1)
-        outputs, targets = scored.resident()
-        if self.weights is not None:
-            roots = array_module(outputs).asarray(np.sqrt(self.weights))
-            outputs, targets = outputs * roots, targets * roots
-        for row, channels in zip(rows, self.variables.values(), strict=True):
-            true = targets[..., channels].reshape(scored.count, self.frames, -1)
-            error = outputs[..., channels].reshape(true.shape) - true
-            squares, norms = (to_host((each * each).sum(axis=2)) for each in (error, true))
+        totals = np.zeros((len(rows), 2, scored.count, self.frames))
+        for block in scored._blocks(first_axis=2):
+            outputs, targets = block.outputs, block.targets
+            if self.weights is not None:
+                roots = block.select_weights(np.sqrt(self.weights))
+                outputs, targets = outputs * roots, targets * roots
+            for row, total, channels in zip(rows, totals, self.variables.values(), strict=True):
+                true = targets[..., channels].reshape(scored.count, self.frames, -1)
+                error = outputs[..., channels].reshape(true.shape) - true
+                total += [to_host((each * each).sum(axis=2)) for each in (error, true)]
+                row[-2] += scored.count * true.shape[2]
+        for row, (squares, norms) in zip(rows, totals, strict=True):
             row[: self.frames] += squares.sum(axis=0)
             row[self.frames : -2] += ratio(np.sqrt(squares), np.sqrt(norms)).sum(axis=0)
-            row[-2:] += scored.count * true.shape[2], scored.count
+            row[-1] += scored.count
 
     def values(self, sums: Sums) -> dict[str, float]:
         values = {}
@@ -519,12 +524,14 @@ class Rollout(Task):
         pairs = zip(self._variables, ends, strict=True)
         return {variable.spec.name: slice(end - variable.channels, end) for variable, end in pairs}
 
-    def _following(self, arrays: Arrays) -> NDArray[Any]:
+    def _stored_targets(self, arrays: Arrays) -> NDArray[Any]:
         return self._frames(self._variables, arrays, slice(self.options.history, None))
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         mean, std = self.scales
-        return ((self._following(arrays) - mean) / std).astype(self.dtype)
+        return map_blocks(
+            lambda block: (block - mean) / std, self._stored_targets(arrays), self.dtype
+        )
 
     # --- results ---
     def make_metrics(self) -> list[Metric]:
@@ -550,10 +557,10 @@ class Rollout(Task):
         return outputs.astype(np.float64) * std + mean
 
     def _metric_targets(self, arrays: Arrays) -> NDArray[Any]:
-        return self._following(arrays).astype(np.float64)
+        return self._stored_targets(arrays).astype(np.float64)
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        frames, arrays = self._restore_outputs(outputs).astype(self.dtype), {}
+        frames, arrays = map_blocks(self._restore_outputs, outputs, self.dtype), {}
         for variable in self._variables:
             spec = variable.spec
             key = "value" if len(self._variables) == 1 else f"value_{spec.name}"

@@ -17,6 +17,7 @@ from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRID, FieldGrid
 from mpidl.data.schema.plan import OPEN, ReadingPlan
+from mpidl.task.blocks import BlockIndex, ScoredBlock
 from mpidl.task.metrics import Metric, Scored, Sums, to_host
 from mpidl.task.spec import FieldSpec, InputSpec, Shape
 
@@ -44,9 +45,14 @@ class TargetVariable:
         axes = field.order
         return TargetVariable(field, channels, tuple(field.shape[axis] for axis in axes), axes)
 
-    def select(self, values: Any) -> Any:
-        """Return the variable's part of host or device outputs or targets, as (n, *shape)."""
-        return values[..., self.channels].reshape(len(values), *self.shape)
+    def select(self, values: Any, place: BlockIndex = ()) -> Any:
+        """Return the variable's part of host or device outputs or targets, as (n, *shape).
+
+        Args:
+            place: The block of the batch that `values` holds.
+        """
+        leading = values.shape[: max(len(place), 1)]
+        return values[..., self.channels].reshape(*leading, *self.shape[len(leading) - 1 :])
 
     @property
     def level_axis(self) -> int | None:
@@ -209,22 +215,28 @@ class VariableErrors(Metric):
         self.size = 2 * count  # the squared errors, then the numbers of targets
 
     def add(self, sums: Sums, scored: Scored) -> None:
-        outputs, targets = scored.resident()
-        xp = array_module(outputs)
+        for block in scored._blocks():
+            self._add_block(sums, block)
+
+    def _add_block(self, sums: Sums, block: ScoredBlock) -> None:
+        xp = array_module(block.outputs)
         squares, counts = sums.reshape(2, -1)
         for variable, part in self._parts:
-            true = variable.select(targets)
+            true = variable.select(block.targets, block.place)
             is_known = ~xp.isnan(true)
-            error = xp.where(is_known, variable.select(outputs) - true, 0.0)
+            error = xp.where(is_known, variable.select(block.outputs, block.place) - true, 0.0)
             others = tuple(axis for axis in range(true.ndim) if axis - 1 != variable.level_axis)
             terms = [error * error, is_known]
             if self.weights is not None:
-                weights = xp.broadcast_to(xp.asarray(self.weights), (1, *targets.shape[1:]))
-                terms = [term * variable.select(weights) for term in terms]
+                weights = variable.select(block.select_weights(self.weights), block.place)
+                terms = [term * weights for term in terms]
             totals = [term.sum(axis=others, dtype=np.float64) for term in terms]
             totals_on_host = to_host(xp.concatenate([total.reshape(-1) for total in totals]))
-            squares[part] += totals_on_host[: len(totals_on_host) // 2]
-            counts[part] += totals_on_host[len(totals_on_host) // 2 :]
+            levels = slice(None)
+            if variable.level_axis == len(block.place) - 2:  # the blocks split the levels
+                levels = block.place[-1]
+            squares[part][levels] += totals_on_host[: len(totals_on_host) // 2]
+            counts[part][levels] += totals_on_host[len(totals_on_host) // 2 :]
 
     @np.errstate(invalid="ignore")  # a level may have no targets
     def values(self, sums: Sums) -> dict[str, float]:

@@ -19,6 +19,7 @@ class ConstructionOptions:
         precision: The precision in which the module will run.
         samples: The size of the largest micro-batch, which limits the test passes.
         trains: The initial values of the parameters will be needed.
+        only_evaluates: The module will never run in training mode, so its test passes need not.
         external: Whether frozen parameters stay outside the flat buffers. If None, they do if any
             has 16 bits, or if ZeRO stage 3 can shard them.
         frozen: The patterns of `model.frozen` whose parameters may be external too.
@@ -37,6 +38,7 @@ class ConstructionOptions:
     precision: str = "float32"
     samples: int = sys.maxsize
     trains: bool = False
+    only_evaluates: bool = False
     external: bool | None = False
     frozen: Sequence[str] = ()
     flat: Collection[str] = ()

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from mpidl.data.frames import FrameChoice
 
 AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows
+LARGE_SAMPLE_BYTES = 32 << 20  # their windows are freed after an epoch, to make room for validation
 STAGE_SAMPLES = 256  # a first window with more samples, nearly each in its own file, has stages
 MAX_FILE_SAMPLES = 16  # stages would split larger files into too many small reads
 
@@ -214,6 +215,8 @@ class Loader:
                     ahead.append(self._fetch(epoch, windows, waiting))
         finally:
             self._recycle(ahead)
+            if self.reader.manifest.sample_bytes >= LARGE_SAMPLE_BYTES:
+                self._spare.clear()
 
     def _batch(self, loaded: _LoadedWindow, epoch: int, step: int, first: int) -> Batch:
         """Return the batch of `step` from samples that are in memory.

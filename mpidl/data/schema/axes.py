@@ -102,7 +102,13 @@ class FieldAxes:
         """Rearrange stored samples, which may be parts of the whole spatial extent."""
         if not self.names:
             return samples
-        moved = np.ascontiguousarray(samples.transpose(0, *(axis + 1 for axis in self.order)))
+        return np.ascontiguousarray(self.view_for_model(samples))
+
+    def view_for_model(self, samples: NDArray[Any]) -> NDArray[Any]:
+        """Rearrange like `to_model`, without a copy if strides can express the result."""
+        if not self.names:
+            return samples
+        moved = samples.transpose(0, *(axis + 1 for axis in self.order))
         return moved.reshape(*moved.shape[: 1 + len(self.space)], self.model_shape[-1])
 
     def from_model(self, samples: NDArray[Any]) -> NDArray[Any]:

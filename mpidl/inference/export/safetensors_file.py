@@ -66,8 +66,9 @@ def _find_lost_state(model: Model, state: dict[str, Any], tensors: dict[str, Any
         if key == "_extra_state":
             new.get_submodule(path).set_extra_state(from_numpy(tensors[name]))
     differences = find_differences(take_snapshot(layer.module), take_snapshot(new))
+    harmless = layer.find_harmless() if differences else ()
     return lost + [
-        cause for cause in differences if not any(repr(name) in cause for name in layer.harmless)
+        cause for cause in differences if not any(repr(name) in cause for name in harmless)
     ]
 
 

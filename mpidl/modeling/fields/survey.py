@@ -15,6 +15,7 @@ from mpidl.data.storage.reader import Reader
 
 MAX_SAMPLES = 20_000
 MAX_FILES = 256  # or HDF5 groups, each of which takes a call to open
+READ_VALUES = 1 << 25  # of a read that joins several ranges
 PIECES = 64  # contiguous ranges, so that sorted data contribute all their parts
 
 
@@ -33,8 +34,35 @@ def read_survey(
         files = sum(_count_files(part.manifest) for part in readers)
         count = min(MAX_SAMPLES, max_values // size, MAX_FILES * len(reader) // files)
         ranges = spread_ranges(len(reader), max(count, min_samples), PIECES)
-        for piece in split_ranges(ranges, max(1, max_values // size)):
-            yield reader, [piece], reader.read([piece])
+        pieces = list(split_ranges(ranges, max(1, max_values // size)))
+        is_joined = all(part.manifest.in_place and not part._varies for part in readers)
+        for group in join_pieces(pieces, READ_VALUES // size if is_joined else 0):
+            for piece, arrays in cut_pieces(reader.read(group), group):
+                yield reader, [piece], arrays
+
+
+def join_pieces(pieces: Ranges, max_samples: int) -> Iterator[Ranges]:
+    """Group ranges for one read, which decodes a chunk once even if it spans many samples."""
+    group: list[tuple[int, int]] = []
+    count = 0
+    for start, stop in pieces:
+        if group and count + stop - start > max_samples:
+            yield group
+            group = []
+            count = 0
+        group.append((start, stop))
+        count += stop - start
+    if group:
+        yield group
+
+
+def cut_pieces(arrays: Arrays, pieces: Ranges) -> Iterator[tuple[tuple[int, int], Arrays]]:
+    """Yield each range of a joined read, with its samples."""
+    first = 0
+    for start, stop in pieces:
+        rows = slice(first, first + stop - start)
+        yield (start, stop), {name: array[rows] for name, array in arrays.items()}
+        first = rows.stop
 
 
 def _count_files(manifest: Manifest) -> int:

@@ -203,6 +203,10 @@ class TorchModule(Layer, PythonState):
             self.needs_collective = self._synchronized and self.has_batch_statistics
         return trial
 
+    def find_harmless(self) -> frozenset[str]:
+        """Return `harmless` as training passes show it, which inference has not run."""
+        return self._blueprint.training_trial(next(iter(self._blueprint.trials))).effects.harmless
+
     def declare(self, shape: Shape) -> list[ParameterSpec]:
         tensors = flat_tensors(self.module)
         sizes = self._blueprint.sizes = {name: stored_shape(t) for name, t in tensors.items()}

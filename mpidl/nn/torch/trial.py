@@ -22,12 +22,13 @@ from mpidl.nn.torch.batch_norm import BatchNormCalls, batch_norms
 from mpidl.nn.torch.device import PRECISIONS, PROCESSORS, TorchDevice
 from mpidl.nn.torch.sharded.casts import pack_saved, unpack_saved
 from mpidl.nn.torch.step.terms import move_batch
-from mpidl.nn.torch.tensors import Arguments
+from mpidl.nn.torch.tensors import Arguments, to_channels_last
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
-from mpidl.patches.dispatch import counting_flops
-from mpidl.patches.private import buffer_table
+from mpidl.patches.dispatch import EagerDispatchMode, counting_flops
+from mpidl.patches.private import buffer_table, operator_schema, tree_leaves
+from mpidl.patches.untraced import untraced
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
 SETTING = "model.name"
@@ -40,12 +41,14 @@ class PassSettings:
     Attributes:
         precision: A value of `train.precision`.
         is_sharded: Whether the weights are gathered on demand.
+        only_evaluates: Whether the module will never run in training mode.
     """
 
     device: TorchDevice = PROCESSORS
     precision: str = "float32"
     samples: int = SAMPLES
     is_sharded: bool = False
+    only_evaluates: bool = False
 
 
 class _OtherRanks(TorchFunctionMode):  # type: ignore[misc]
@@ -86,7 +89,9 @@ class TrialInput:
         shapes = arguments.fields or {"": self.shape}
         # By truncation integers are 0, the only index that is always valid; booleans are True.
         arrays: dict[str, Any] = {n: draw((samples, *s), np.float32) for n, s in shapes.items()}
-        batch = FieldBatch(arrays) if arguments.fields else arrays[""].astype(self.dtype)
+        batch = (
+            FieldBatch(arrays) if arguments.fields else arrays[""].astype(self.dtype, copy=False)
+        )
         inputs = arguments.tensors(batch, getattr(torch, self.dtype))
         cast = settings.device.autocast(settings.precision, is_sharded=settings.is_sharded)
         with cast, _OtherRanks() if samples == 1 else nullcontext():
@@ -114,7 +119,7 @@ class ModuleTrial:
         has_batch_statistics: Whether the module normalized with statistics of the batch.
         needs_autograd: Whether the module also differentiates in evaluation mode.
         draws_in_backward: Whether the backward pass used Python's `random`.
-        kept: Elements that autograd keeps for a sample.
+        kept: Elements that autograd keeps for a sample; for inference, those that a pass creates.
         flops: Floating-point operations of the forward pass for a sample.
         effects: How the passes changed the module's state.
         evaluation_error: The error in evaluation mode, if any. Only runs that evaluate raise it.
@@ -202,6 +207,8 @@ class _Trial:
         module = self._module
         if has_lazy_tensors(module):
             materialize(module, self._input.first_pass, self._device.kind)
+        if self._input.settings.only_evaluates:
+            return self._run_for_inference()
         module.train()
         module.zero_grad()
         probe, sizes = EffectProbe(module), _sizes(module)
@@ -219,10 +226,9 @@ class _Trial:
         statistics = {id(buffer) for buffer in (*norms.buffers, *layers) if buffer is not None}
         effects = probe.classify(self._pass_or(y), statistics)
         evaluation_error = self._evaluate(y.shape)
-        output = tuple(y.shape[1:])
         trial = ModuleTrial(
             input=self._input,
-            output=(*output[1:], output[0]) if has_channels_second(len(output)) else output,
+            output=_sample_shape(y),
             unused=unused,
             has_batch_statistics=norms.count > 0,
             needs_autograd=self._needs_autograd,
@@ -233,6 +239,36 @@ class _Trial:
             evaluation_error=evaluation_error,
         )
         return self._measure(trial, y)
+
+    def _run_for_inference(self) -> ModuleTrial:
+        probe = EffectProbe(self._module.eval())
+        y = self._first_evaluation()
+        self._check_output(y)
+        y = y.detach()
+        run = self._pass_or(y)
+        effects = probe.classify(lambda number, _: run(number, False), ())
+        counter = _make_flop_counter()
+        with counting_flops(counter), _CreatedElements() as created:
+            run(0, False)
+        return ModuleTrial(
+            input=self._input,
+            output=_sample_shape(y),
+            unused=(),
+            has_batch_statistics=False,
+            needs_autograd=self._needs_autograd,
+            draws_in_backward=False,
+            kept=math.ceil(created.count / self._samples),
+            flops=counter.get_total_flops() / self._samples,
+            effects=effects,
+            evaluation_error=None,
+        )
+
+    def _first_evaluation(self) -> Any:
+        """Run a pass in evaluation mode, with autograd only if it fails without."""
+        with suppress(RuntimeError):
+            return self._pass(0, False)
+        self._needs_autograd = True
+        return self._pass(0, False)
 
     def _pass(self, number: int, train: bool) -> Any:
         self._module.train(train)
@@ -252,13 +288,9 @@ class _Trial:
         return run
 
     def _evaluate(self, shape: Any) -> ConfigError | None:
-        """Test evaluation mode, and return the error if it fails. Retry with autograd if needed."""
+        """Test evaluation mode, and return the error if it fails."""
         try:
-            try:
-                y = self._pass(0, False)
-            except RuntimeError:
-                self._needs_autograd = True
-                y = self._pass(0, False)
+            y = self._first_evaluation()
         except Exception as error:
             if not failures.is_user_error(error):
                 raise
@@ -283,8 +315,7 @@ class _Trial:
                 sizes[tensor.data_ptr()] = tensor.numel()
             return pack_saved(tensor)
 
-        counter = FlopCounterMode(display=False)
-        counter.mod_tracker = _NoTracker()
+        counter = _make_flop_counter()
         hooks = torch.autograd.graph.saved_tensors_hooks(pack, unpack_saved)
         try:
             with counting_flops(counter), hooks:
@@ -336,10 +367,33 @@ class _Trial:
                 )
 
 
+class _CreatedElements(EagerDispatchMode):
+    """Counts the elements of the tensors that operators create."""
+
+    count = 0
+
+    @untraced
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if not (func.is_view or operator_schema(func).is_mutable):
+            self.count += sum(x.numel() for x in tree_leaves(result) if isinstance(x, torch.Tensor))
+        return result
+
+
+def _make_flop_counter() -> FlopCounterMode:
+    counter = FlopCounterMode(display=False)
+    counter.mod_tracker = _NoTracker()
+    return counter
+
+
 class _NoTracker(nullcontext[None]):
     """Replaces the module tracker of `FlopCounterMode`, whose hooks break `autograd.grad`."""
 
     parents = ("Global",)
+
+
+def _sample_shape(batch: torch.Tensor) -> Shape:
+    return tuple(to_channels_last(batch).shape[1:])
 
 
 def _describe(output: Any) -> Any:

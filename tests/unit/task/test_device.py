@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mpidl.nn import LossResult
-from mpidl.task import Metric
+from mpidl.task import Metric, blocks
 from mpidl.task.classification import Classification
 from mpidl.task.device import score_outputs
 from tests.support.tasks import KINDS, case
@@ -27,7 +27,9 @@ def sums_of(task, scored):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("count", [1, 40])
-def test_device_sums_equal_host_sums(device_ops, kind, count):
+@pytest.mark.parametrize("elements", [7, 1 << 20])
+def test_device_sums_equal_host_sums(device_ops, kind, count, elements, monkeypatch):
+    monkeypatch.setattr(blocks, "DEVICE_ELEMENTS", elements)
     task, outputs, arrays, result = case(kind, count, count)
     outputs = np.round(outputs)  # ties
     if kind == "regression":

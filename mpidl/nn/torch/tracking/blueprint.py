@@ -84,6 +84,10 @@ class ModuleBlueprint:
         self.device = PROCESSORS
         self.precision = ""
         self._samples = min(SAMPLES, self.factory.options.samples)
+        # With mixed precisions, only training passes show whether a run converted the module.
+        dtypes = {tensor.dtype for tensor in named_tensors(self.module).values()}
+        is_mixed = dtypes >= {torch.float32, torch.float64}
+        self._only_evaluates = self.factory.options.only_evaluates and not is_mixed
         self.trials: dict[Shape, ModuleTrial] = {}
         self.unstable: frozenset[Path] = frozenset()
         self.ignores_samples = False
@@ -118,6 +122,13 @@ class ModuleBlueprint:
             if self.device.kind != "cpu":
                 gc.collect()  # free the disposable instances before the flat buffers are allocated
         return self.trials[shape]
+
+    def training_trial(self, shape: Shape) -> ModuleTrial:
+        """Return the results of `trial`, with training passes even for inference."""
+        if self._only_evaluates:
+            self._only_evaluates = False
+            self.trials[shape] = self._try(shape)
+        return self.trial(shape)
 
     @contextmanager
     def disposable(self, module: Any = None) -> Iterator[Any]:
@@ -194,7 +205,9 @@ class ModuleBlueprint:
             with self.factory.trying(module):
                 plain = filter(is_plain_parameter, module.parameters())
                 is_sharded = pager is not None and pager.is_large(plain)
-                yield PassSettings(device, precision, self._samples, is_sharded)
+                yield PassSettings(
+                    device, precision, self._samples, is_sharded, self._only_evaluates
+                )
 
     def _first_trial(self, shape: Shape) -> ModuleTrial:
         factory = self.factory
@@ -203,12 +216,16 @@ class ModuleBlueprint:
         try:
             trial = self._try(shape, None if self.is_reused else self._construct_twin())
         except ConfigError as error:
+            if self._only_evaluates:
+                raise  # the caller repeats the trial of the training run
             self.is_reused = False  # the failed passes were not undone
             trial = self._try_in_float32(shape, error)
         self.arguments = trial.input.arguments
         factory.first_pass = partial(_create_lazy, trial.input)
         if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
             self.module = factory.create(self.seed)
+        if factory.options.only_evaluates:
+            return trial
         if trial.effects.advancing and not trial.input.takes_ids:  # made-up ids are all equal
             self.ignores_samples = self._ignores_samples(trial)
         return trial

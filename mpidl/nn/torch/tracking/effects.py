@@ -15,6 +15,8 @@ from mpidl.patches import private
 from mpidl.usercode import generators
 from mpidl.usercode.inspection import is_a
 
+COMPARED_ELEMENTS = 1 << 20  # at once, in float64
+
 
 @dataclass(frozen=True)
 class Effects:
@@ -39,8 +41,17 @@ def are_close(first: Any, second: Any, tolerance: float = 1e-5) -> bool:
     """Return whether two output tensors are equal up to rounding."""
     if first.shape != second.shape:
         return False
-    first, second = first.detach().double().nan_to_num(), second.detach().double().nan_to_num()
-    return not first.numel() or bool((first - second).abs().max() <= tolerance * first.abs().max())
+    if not first.numel():
+        return True
+    tensors = torch.atleast_1d(first.detach(), second.detach())
+    axis = tensors[0].shape.index(max(tensors[0].shape))
+    count = -(-first.numel() // COMPARED_ELEMENTS)
+    error = largest = 0.0
+    for blocks in zip(*(tensor.chunk(count, axis) for tensor in tensors), strict=True):
+        expected, actual = (block.double().nan_to_num() for block in blocks)
+        error = max(error, float((expected - actual).abs().max()))
+        largest = max(largest, float(expected.abs().max()))
+    return error <= tolerance * largest
 
 
 class EffectProbe:

@@ -1,0 +1,70 @@
+"""Loading a run for inference tries its module on one sample, in evaluation mode."""
+
+import sys
+
+import numpy as np
+import pytest
+
+import mpidl
+
+torch = pytest.importorskip("torch")
+
+CODE = """
+import sys, torch
+
+class Net(torch.nn.Module):
+    def __init__(self, kind: str):
+        super().__init__()
+        self.kind, self.linear, self.norm = kind, torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)
+        self.register_buffer("shift", torch.zeros(1))
+
+    def forward(self, x):
+        sys.passes.append((len(x), self.training, torch.is_grad_enabled()))
+        if self.kind == "forces":
+            x = x.detach().requires_grad_()
+            return torch.autograd.grad(self.linear(x).tanh().sum(), x, create_graph=True)[0]
+        if self.kind == "resizes" and self.training:
+            self.shift.resize_(3).copy_(torch.arange(3.0))
+        y = self.norm(self.linear(x)) + self.shift
+        if self.kind == "labels" and not self.training:
+            return y.argmax(1)
+        return y.squeeze() if self.kind == "squeezes" else y
+"""
+X = np.random.default_rng(0).normal(size=(16, 3)).astype(np.float32)
+
+
+@pytest.fixture
+def train(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "passes", [], raising=False)
+    (tmp_path / "net.py").write_text(CODE)
+
+    def run(kind, validation):
+        model = {"name": "net.py:Net", "kind": kind, "kernels": "pytorch"}
+        options = {"epochs": 1, "batch_size": 8, "test": None, "verbose": False}
+        trained = mpidl.fit(X, 2 * X, model=model, validation=validation, **options)
+        sys.passes.clear()
+        return trained
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("kind", "others"),
+    [
+        ("plain", []),
+        ("resizes", []),
+        ("forces", [(1, False, True)]),
+        ("squeezes", [(2, False, False)]),
+    ],
+)
+def test_the_trial_is_as_small_as_the_module_allows(train, context, kind, others):
+    run = train(kind, (X, 2 * X))
+    mpidl.Predictor(run.path, context)
+    assert set(sys.passes) == {(1, False, False), *others}
+    error = np.sqrt(np.mean((run.predict(X) - 2 * X) ** 2))
+    assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)
+
+
+def test_a_module_with_other_outputs_in_evaluation_mode_still_loads(train, context):
+    assert mpidl.Predictor(train("labels", None).path, context).model.output_shape == (3,)
