@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
-from language import BATCH, DEVICE, GPT, OPTIM, STEPS, TOKENS, Outcome, read_windows
+from language import DEVICE, GPT, OPTIM, STEPS, TOKENS, Outcome, draw_batches, read_windows
 from numpy.typing import NDArray
 from torch.distributed.algorithms.ddp_comm_hooks import post_localSGD_hook, powerSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
@@ -71,9 +71,9 @@ def train(method: str, seed: int, warmup: int, steps: int = STEPS) -> Outcome:
         network.register_comm_hook(local, post_localSGD_hook.post_localSGD_hook)
     optimizer = torch.optim.AdamW(module.parameters(), weight_decay=0.0, fused=True)
     rate = LearningRate(OPTIM["lr"], steps, "cosine", OPTIM["warmup_steps"])
-    batches = np.random.default_rng(seed).permutation(windows).reshape(STEPS, BATCH, -1)
+    batches = np.array_split(draw_batches(seed), size, axis=1)[rank]
     outcome = Outcome()
-    for step, batch in enumerate(batches[:steps, rank::size]):
+    for step, batch in enumerate(batches[:steps]):
         optimizer.zero_grad()
         DEVICE.compute(len(batch))
         loss = compute_loss(network, batch)
