@@ -21,6 +21,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.accelerator.cupy_view import CupyName
 
+_PLAIN = frozenset({int, slice, type(...)})  # indices that need no conversion
 _UFUNCS = {"equal": "eq", "power": "pow", "invert": "bitwise_not"}  # PyTorch's other names
 
 
@@ -58,14 +59,14 @@ class TensorArray(NDArrayOperatorsMixin):
     def __init__(self, tensor: Any) -> None:
         self.tensor = tensor
 
-    device = property(lambda self: self.tensor.device)
+    device = property(attrgetter("tensor.device"))  # unlike a lambda, this is no Python call
     dtype = property(lambda self: numpy_dtype(self.tensor.dtype))
     shape = property(lambda self: tuple(self.tensor.shape))
     strides = property(lambda self: tuple(n * self.itemsize for n in self.tensor.stride()))
-    ndim = property(lambda self: self.tensor.dim())
+    ndim = property(attrgetter("tensor.ndim"))
     size = property(lambda self: self.tensor.numel())
-    itemsize = property(lambda self: self.tensor.element_size())
-    nbytes = property(lambda self: self.tensor.nbytes)
+    itemsize = property(attrgetter("tensor.itemsize"))
+    nbytes = property(attrgetter("tensor.nbytes"))
     flags = property(lambda self: SimpleNamespace(c_contiguous=self.tensor.is_contiguous()))
     real = property(lambda self: TensorArray(self.tensor.real))
     T = property(lambda self: self.transpose())
@@ -107,21 +108,27 @@ class TensorArray(NDArrayOperatorsMixin):
 
     def __getitem__(self, index: Any) -> TensorArray:
         """Return a view, or a copy if the index is an array."""
-        return TensorArray(self.tensor[self._operand(index)])
+        if type(index) not in _PLAIN:
+            index = self._operand(index)
+        return TensorArray(self.tensor[index])
 
     def __setitem__(self, index: Any, value: Any) -> None:
         """Assign a number, a host array or a `TensorArray`."""
-        index, value = self._operand(index), self._operand(value)
-        if isinstance(index, int | slice) and isinstance(value, int | float):
+        if type(index) not in _PLAIN:
+            index = self._operand(index)
+        value = self._operand(value)
+        if isinstance(value, (int, float)) and isinstance(index, (int, slice)):
             self.tensor[index].fill_(value)  # the assignment of one element would wait
         else:
             self.tensor[index] = value
 
     def _operand(self, value: Any) -> Any:
         """Convert an argument of a NumPy function to one of a PyTorch function."""
+        if isinstance(value, TensorArray):
+            return value.tensor
         if type(value) is tuple:
             return tuple(map(self._operand, value))
-        if isinstance(value, TensorArray | np.ndarray):
+        if isinstance(value, np.ndarray):
             return tensor_module(self.device).asarray(value).tensor
         return value.item() if isinstance(value, np.generic) else value
 

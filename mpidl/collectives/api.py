@@ -38,7 +38,7 @@ from mpidl.collectives.dispatch import (
 from mpidl.collectives.execute import execute
 from mpidl.collectives.group import PLANS, Group, get_group
 from mpidl.collectives.reduction import as_wire, is_half
-from mpidl.collectives.repeated import prepare_ring
+from mpidl.collectives.repeated import prepare_ring, prepare_tensor_sum, repeat_tensor_sum
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
 from mpidl.comm import journal, mpi, transport
@@ -316,6 +316,10 @@ def all_reduce(
             finally:
                 group.in_progress = before
             return
+    if type(buffer) is TensorArray and op == "sum" and algorithm == "auto":
+        allows_any_order = not exact or group.size == 2
+        if allows_any_order and repeat_tensor_sum(buffer, group, name):
+            return
     if getattr(buffer, "ndim", 1) != 1:
         flat = checks.flatten(buffer, "all_reduce", name)
         all_reduce(flat, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
@@ -337,6 +341,8 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
     call = CollectiveCall("all_reduce", buffer, op, name)
     if type(buffer) is not ndarray and goes_by_nccl(buffer, group, algorithm):
         run_by_nccl(call, group, op, exact=exact, compare=group.guard == "on")
+        if type(buffer) is TensorArray:
+            prepare_tensor_sum(buffer, group)
         return
     chosen = algorithm_for(algorithm, buffer, group, exact)
     if chosen is native and algorithm == "auto" and op in ("min", "max"):

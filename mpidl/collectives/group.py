@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
     from mpidl.collectives.device import Route
+    from mpidl.comm.device.process_group import TensorCommunicator
 
 PLANS = 256  # maximum number of cached plans
 LONGEST = 64  # maximum number of rounds in a cached plan
@@ -128,6 +129,7 @@ class Group(Activity):
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
         rings: The results of `prepare_ring`, by shape, dtype, reduction and name.
+        tensor_sums: The process group that has summed tensors, by their device and dtype.
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
@@ -136,6 +138,7 @@ class Group(Activity):
         watchdog.watch(cast("MPITypes.Intracomm", comm))
         super().__init__(comm, name)
         self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
+        self.tensor_sums: dict[tuple[object, object], TensorCommunicator] = {}
         with self.during(CREATION):
             self._connect(comm)
         self.route: Route | None = None

@@ -1,8 +1,10 @@
-"""Repeats a ring all-reduce whose arguments have been checked once.
+"""Repeats an all-reduce whose arguments have been checked once.
 
 Checks, planning and slicing take several times as long as the `Sendrecv` calls of a small ring. A
 loop makes the same call in each step, so the rounds of `ring.py` are turned into ready arguments of
 `Sendrecv`. The messages are those of `execute`, so each rank may take either path.
+
+Synchronized batch norm likewise sums two small tensors in each layer and step.
 """
 
 from __future__ import annotations
@@ -12,17 +14,39 @@ from typing import cast
 
 import numpy as np
 
+from mpidl.accelerator.array import TensorArray
 from mpidl.collectives.execute import message_tag
 from mpidl.collectives.group import Group, Plan
 from mpidl.collectives.reduction import MEAN, NUMBERS, OPERATIONS, call_hash, is_half
 from mpidl.collectives.ring import sendrecv_ring
 from mpidl.collectives.schedule import Exchange
 from mpidl.collectives.transfer import LARGE
-from mpidl.comm import transport
+from mpidl.comm import losses, transport
 from mpidl.comm.activity import CollectiveCall
 
 COPIED_BYTES = 8 << 10  # up to this size, copying an array twice costs less than slicing it
 Repeat = Callable[[np.ndarray], None]
+
+
+def prepare_tensor_sum(like: TensorArray, group: Group) -> None:
+    """Allow `repeat_tensor_sum` for tensors like one that NCCL has just reduced."""
+    collectives = group.connect_devices(like).by_nccl
+    if collectives is not None and like.dtype.char in "fd":
+        communicator = collectives.communicator
+        group.tensor_sums[communicator.gpu, like.tensor.dtype] = communicator
+
+
+def repeat_tensor_sum(buffer: TensorArray, group: Group, name: str) -> bool:
+    """Enqueue the sum that `run_by_nccl` would, if it needs no checks. Return whether it did."""
+    tensor = buffer.tensor
+    communicator = group.tensor_sums.get((tensor.device, tensor.dtype))
+    if communicator is None or group.guard == "on" or losses.survivable():
+        return False
+    if tensor.ndim != 1 or not tensor.numel() or not tensor.is_contiguous():
+        return False
+    with group.queueing(CollectiveCall("all_reduce", buffer, "sum", name)):
+        communicator.all_reduce(buffer, "sum")
+    return True
 
 
 def prepare_ring(call: CollectiveCall, group: Group) -> Repeat | None:

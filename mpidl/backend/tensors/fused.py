@@ -38,10 +38,11 @@ class FusedStep:
         self._counts: dict[int, Tensor] = {}
         self._scaling: dict[str, Tensor] = {}
         if self._control is not None:
-            gate = self._control.float()
-            self._lr = gate[_CONTROL["rate"]]
-            self._scaling["grad_scale"] = gate[_CONTROL["factor"]].reciprocal()
-        if gate is not None:
+            scalars = self._control.float().unbind()
+            self._lr = scalars[_CONTROL["rate"]]
+            self._scaling["grad_scale"] = scalars[_CONTROL["factor"]].reciprocal()
+            self._scaling["found_inf"] = torch.rsub(scalars[_CONTROL["apply"]], 1)
+        elif gate is not None:
             self._scaling["found_inf"] = 1 - gate[_CONTROL["apply"]].float()
 
     def update(self, group: FusedGroup) -> None:

@@ -7,6 +7,7 @@ use only operators that every device has, and none of them makes the host wait f
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from typing import Any
 
 import torch
@@ -32,6 +33,8 @@ def _chunks(*buffers: Tensor) -> Iterator[tuple[Tensor, ...]]:
 
 def views_of(buffer: Tensor, ranges: Sequence[tuple[int, int]]) -> list[Tensor]:
     """Return the ranges [start, stop) of a vector. This takes less host time than slicing."""
+    if len(ranges) == 1:
+        return [buffer[slice(*ranges[0])]]
     return list(buffer.tensor_split([edge for pair in ranges for edge in pair])[1::2])
 
 
@@ -48,6 +51,14 @@ def join_short(ranges: Sequence[tuple[int, int]]) -> list[list[int]]:
     return groups
 
 
+@lru_cache(maxsize=8)
+def _make_constants(device: torch.device, beta1: float, beta2: float) -> tuple[Tensor, ...]:
+    """Return 0, 1 and both betas on a device. An operator would convert a number in each call."""
+    numbers = (0, 1, beta1, beta2)
+    zero, one, *betas = (torch.full((), n, dtype=torch.float64, device=device) for n in numbers)
+    return zero, one, torch.stack(betas)
+
+
 @_kernel
 def step_control(
     sums: Tensor,
@@ -60,11 +71,13 @@ def step_control(
     interval: int,
 ) -> None:
     """Compute the scalars of an optimizer step; see `DeviceOptimOps.control_step`."""
-    loss, _, failed, _, count, _, _, present = sums.double()
-    (updates, halted, scale, good), (lr, limit) = held, given
-    unscale = torch.where(present > 0, count / present, 1.0) / scale
+    loss, _, failed, _, count, _, _, present = sums.double().unbind()
+    updates, halted, scale, good = held.unbind()
+    lr, limit = given.unbind()
+    zero, one, betas = _make_constants(held.device, beta1, beta2)
+    unscale = torch.where(present > zero, count / present, one) / scale
     norm = squares[0].sqrt() * unscale
-    halts = (halted + failed + (loss - loss)) != 0  # loss - loss is NaN unless the loss is finite
+    halts = (halted + failed + (loss - loss)) != zero  # loss - loss is NaN unless it is finite
     applies = ~halts
     if interval:
         applies = applies & norm.isfinite()
@@ -74,11 +87,11 @@ def step_control(
         changed = torch.where(grows, (scale * 2).clamp(max=2.0**24), changed)
         scale = torch.where(halts, scale, changed)
         good = torch.where(halts, good, streak.masked_fill(grows, 0))
-    updates = updates + applies
-    factor = torch.where((limit > 0) & (norm > limit), limit / norm, 1.0) * unscale
-    # In PyTorch 2.3, `beta**updates` copies beta to the device, and waits for that.
-    fixes = (1 - torch.pow(beta, updates) for beta in (beta1, beta2))
-    torch.stack([applies.double(), factor, lr, *fixes], out=control)
+    applied = applies.double()
+    updates = updates + applied
+    factor = torch.where((limit > zero) & (norm > limit), limit / norm, one) * unscale
+    fixes = (one - torch.pow(betas, updates)).unbind()
+    torch.stack([applied, factor, lr, *fixes], out=control)
     held.copy_(torch.stack([updates, halts.double(), scale, good]))
 
 

@@ -29,7 +29,7 @@ from mpidl.patches.devices import copy_each, has_fused_optimizer
 
 SMALL = 1 << 20  # bytes that `to_device` copies through pinned memory, which PyTorch never frees
 # Inputs whose dtype lacks arithmetic in PyTorch are converted.
-_STAGED = {"bool": np.uint8, "uint16": np.int32, "uint32": np.int64, "uint64": np.float64}
+_STAGED = {"b1": np.uint8, "u2": np.int32, "u4": np.int64, "u8": np.float64}
 
 
 def _tensor(array: Any) -> Any:
@@ -111,6 +111,19 @@ class TorchOps(DeviceOptimOps, Ops):
             product += _tensor(out if accumulate else bias)
         _tensor(out).copy_(product.relu_() if relu else product)
 
+    def sum_into(self, x: Array, out: Array, scale: float = 1.0) -> None:
+        total = _tensor(x).sum(dtype=torch.float64)
+        if type(scale) is not float or scale != 1:  # class weights give a device scalar
+            total = total * _tensor(scale)
+        _tensor(out).copy_(total)
+
+    def scale_float(self, x: Array, out: Array, scale: float, shift: float) -> None:
+        source, target = _tensor(x), _tensor(out)
+        if source.dtype == target.dtype == torch.float32:  # needs none of NumPy's casting rules
+            torch.add(source, shift / scale, out=target).mul_(scale)
+        else:
+            super().scale_float(x, out, scale, shift)
+
     slot_squares, slot_scale = OptimOps.slot_squares, OptimOps.slot_scale
 
     def slots(self, edges: Sequence[tuple[int, int]]) -> Slots:  # type: ignore[override]
@@ -154,7 +167,10 @@ class TorchOps(DeviceOptimOps, Ops):
         else:
             dtype = host.dtype.newbyteorder("=")
             pinned = self.xp.pinned_tensor(host.shape, dtype)
-            pinned.view(-1).view(torch.uint8).numpy().view(dtype).reshape(host.shape)[...] = host
+            if pinned.dtype == torch.bfloat16:  # which `numpy` rejects
+                pinned.view(torch.int16).numpy().view(dtype)[...] = host
+            else:
+                pinned.numpy()[...] = host
         return pinned.to(self.device, non_blocking=True)
 
     def to_device(self, host: NDArray[Any]) -> Array:
@@ -176,7 +192,7 @@ class TorchOps(DeviceOptimOps, Ops):
         return tensor
 
     def stage(self, host: NDArray[Any], slot: str) -> Array:
-        host = host.astype(_STAGED.get(host.dtype.name, host.dtype), copy=False)
+        host = host.astype(_STAGED.get(host.dtype.str[1:], host.dtype), copy=False)
         array = TensorArray(self.send_ahead(host)) if host.size else self.xp.asarray(host)
         return cast(Array, array)
 

@@ -228,7 +228,7 @@ def _reduction(options: Any, op: str) -> Any:
 
 
 def _real(array: TensorArray) -> Any:
-    return array.view(array.real.dtype).tensor if array.dtype.kind == "c" else array.tensor
+    return array.view(array.real.dtype).tensor if array.tensor.is_complex() else array.tensor
 
 
 def _bytes(array: TensorArray) -> Any:

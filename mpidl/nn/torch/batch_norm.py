@@ -191,18 +191,25 @@ class _FusedNormalize(torch.autograd.Function):  # type: ignore[misc]
         else:
             *sums, d_weight, d_bias = mean.new_zeros((4, len(mean))).unbind()
         if needed[0]:
-            total = _weighted_sum(torch.stack(sums), call, mean.dtype)
+            total = torch.stack(sums)
+            if call.weight == 1 and not call.absent:
+                call.reduce(total.view(-1))
+            else:
+                total = _weighted_sum(total, call, mean.dtype)
             if x.numel():
                 weight = None if weight is None else weight.to(mean.dtype).contiguous()
-                dx = torch.batch_norm_backward_elemt(*operands, weight, *total, ctx.counts)
+                dx = torch.batch_norm_backward_elemt(*operands, weight, *total.unbind(), ctx.counts)
         gradients = zip((dx, d_weight, d_bias), needed, strict=True)
-        return *(gradient if is_needed else None for gradient, is_needed in gradients), None, None
+        return *[gradient if is_needed else None for gradient, is_needed in gradients], None, None
 
 
 def _dense(x: Any) -> Any:
     """Return `x` in a layout that the fused operators accept."""
     layouts = torch.channels_last, torch.channels_last_3d
-    return x if any(x.is_contiguous(memory_format=each) for each in layouts) else x.contiguous()
+    for layout in layouts:
+        if x.is_contiguous(memory_format=layout):
+            return x
+    return x.contiguous()
 
 
 def _is_empty(count: Any) -> bool:
@@ -502,7 +509,9 @@ def _prepare_for_compiler() -> None:
 
 def batch_norm(*args: Any, **kwargs: Any) -> Any:
     """Replace `torch.batch_norm`; use all ranks' statistics if a registered module calls it."""
-    values = args + tuple(kwargs[name] for name in ARGUMENTS[len(args) :] if name in kwargs)
+    values = args
+    if kwargs:
+        values += tuple(kwargs[name] for name in ARGUMENTS[len(args) :] if name in kwargs)
     if len(values) == len(ARGUMENTS) and values[5] and not _stays_in_graph():
         output = _train(values[:5], values[6], values[7])
         if output is not None:

@@ -227,7 +227,7 @@ class ParameterBinding:
         self._gradients.finish(counts=not self._absent)
 
     def _observe(self, index: int, gradient: Any) -> None:
-        if self._changes is not None:
+        if self._changes is not None and self._changes.originals:
             self._changes.observe(index, gradient)
 
     def _collect_unfrozen(self, name: str, tensor: Any) -> None:
