@@ -39,6 +39,17 @@ def map_blocks(
     return result
 
 
+def map_rows(function: Callable[[NDArray[Any]], NDArray[Any]], rows: NDArray[Any]) -> NDArray[Any]:
+    """Return `function(rows)` for a function that maps each row of a matrix to another row."""
+    step = max(HOST_ELEMENTS // rows.shape[1], 1)
+    first = function(rows[:step])
+    result = np.empty((len(rows), *first.shape[1:]), first.dtype)
+    result[:step] = first
+    for start in range(step, len(rows), step):
+        result[start : start + step] = function(rows[start : start + step])
+    return result
+
+
 class ScoredBlock(NamedTuple):
     """A block of float64 outputs and targets, on the device that holds the outputs.
 

@@ -54,6 +54,15 @@ class TargetVariable:
         leading = values.shape[: max(len(place), 1)]
         return values[..., self.channels].reshape(*leading, *self.shape[len(leading) - 1 :])
 
+    def select_levels(self, place: BlockIndex) -> slice:
+        """Return the levels that a block of the batch holds."""
+        return place[-1] if self.level_axis == len(place) - 2 else slice(None)
+
+    @property
+    def levels(self) -> int:
+        """The size of `level_axis`, or 1."""
+        return 1 if self.level_axis is None else self.shape[self.level_axis]
+
     @property
     def level_axis(self) -> int | None:
         """The axis of `shape` whose entries `field.levels` names, if any."""
@@ -232,9 +241,7 @@ class VariableErrors(Metric):
                 terms = [term * weights for term in terms]
             totals = [term.sum(axis=others, dtype=np.float64) for term in terms]
             totals_on_host = to_host(xp.concatenate([total.reshape(-1) for total in totals]))
-            levels = slice(None)
-            if variable.level_axis == len(block.place) - 2:  # the blocks split the levels
-                levels = block.place[-1]
+            levels = variable.select_levels(block.place)
             squares[part][levels] += totals_on_host[: len(totals_on_host) // 2]
             counts[part][levels] += totals_on_host[len(totals_on_host) // 2 :]
 

@@ -127,28 +127,28 @@ class PairedTest:
         task = self.task
         if task.spec.tiles:  # the samples may differ in size
             task = regrid(task, {name: array.shape[1:] for name, array in scored.arrays.items()})
-        outputs, targets = scored.resident()
-        xp = array_module(outputs)
-        columns = []
-        for variable in task.locate_variables():
-            true = variable.select(targets)
-            error = abs(variable.select(outputs) - true)
+        weights = task.spec.target.weights
+        variables = task.locate_variables()
+        columns = [np.zeros((scored.count, variable.levels)) for variable in variables]
+        for block in scored._blocks():
+            xp = array_module(block.outputs)
+            error = abs(block.outputs - block.targets)
             if self._metric != "mae":
                 error *= error
-            error = xp.where(xp.isnan(true), 0.0, error)
-            if weights := task.spec.target.weights:
-                spread = xp.broadcast_to(xp.asarray(weights.values), (1, *targets.shape[1:]))
-                error *= variable.select(spread)
-            axis = variable.level_axis
-            before = 1 if axis is None else math.prod(variable.shape[:axis])
-            levels = 1 if axis is None else variable.shape[axis]
-            totals = error.reshape(len(error), before, levels, -1).sum(axis=(1, 3))
-            columns.append(to_host(totals) * levels / math.prod(variable.shape))
+            error = xp.where(xp.isnan(block.targets), 0.0, error)
+            if weights:
+                error *= block.select_weights(weights.values)
+            for variable, column in zip(variables, columns, strict=True):
+                part = variable.select(error, block.place)
+                means = column[:, variable.select_levels(block.place)]
+                before = math.prod(part.shape[1 : 1 + (variable.level_axis or 0)])
+                totals = part.reshape(len(part), before, means.shape[1], -1).sum(axis=(1, 3))
+                means += to_host(totals) * variable.levels / math.prod(variable.shape)
         return np.concatenate(columns, axis=1)
 
     def _count_classes(self, scored: Scored) -> Floats:
         """Return each sample's error rate; or its hits, then its true plus predicted, by class."""
-        outputs = scored.resident()[0]
+        outputs = scored._logits()[0]
         count = scored.count
         if isinstance(self.task, Multilabel):
             metric = next(each for each in self.task.metrics if isinstance(each, MultilabelF1))

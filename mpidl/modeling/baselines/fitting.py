@@ -29,6 +29,7 @@ from mpidl.modeling.baselines.timeline import (
 from mpidl.modeling.fields.survey import read_survey
 from mpidl.nn.losses.base import squeeze
 from mpidl.task import Task
+from mpidl.task.blocks import split_batch
 from mpidl.task.classification import Classification, ClassTask, Multilabel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
@@ -69,24 +70,21 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     names = task.spec.field_names
     if not (is_linear or is_pointwise) and task.spec.target.fields:
         names = [field.name for field in task.spec.target.fields]
-    total: Any = 0.0
-    count: Any = 0.0
+    mean = _MeanTarget(task)
     rows = []
     origins = _find_dates(task, training)
     dated = []
     for pieces, arrays in _read_checked(task, training, names):
-        targets = task._metric_targets(arrays)
+        targets = task._stored_targets(arrays)
         if origins is not None:
             times = read_label_times(origins, list_indices(pieces))
             dated.append((times, linear_targets(task, targets)))
-        batch_total, batch_count = _sum_targets(task, targets)
-        total += batch_total
-        count += batch_count
+        mean.add(targets)
         if is_linear:
             rows.append((flatten_features(task, arrays), linear_targets(task, targets)))
         elif is_pointwise:
             rows.append(_thin_out(task, list_points(task, arrays), targets))
-    constant = _average(task, total, count)
+    constant = mean.finish()
     season = None
     if origins is not None:
         seconds, values = (np.concatenate(parts) for parts in zip(*dated, strict=True))
@@ -141,7 +139,7 @@ def _thin_out(task: Task, x: NDArray[Any], targets: NDArray[Any]) -> tuple[Any, 
     """Return some points of a batch, so that even `MIN_FRAMES` large fields have few of them."""
     excess = -(-MIN_FRAMES * math.prod(task.input_shape) // MAX_VALUES)
     stride = (MIN_POINT_STRIDE + 1) * excess - 1  # odd, unlike most widths of grids
-    return x[::stride].astype(np.float64), targets.reshape(len(x), -1)[::stride].copy()
+    return x[::stride].astype(np.float64), targets.reshape(len(x), -1)[::stride].astype(np.float64)
 
 
 def flatten_features(task: Task, arrays: Arrays) -> NDArray[np.float64]:
@@ -180,22 +178,41 @@ def _read_checked(
         yield pieces, arrays
 
 
-def _sum_targets(task: Task, targets: NDArray[Any]) -> tuple[Any, Any]:
-    """Return the numerator and the denominator of `FittedBaselines.constant` for a batch."""
-    if isinstance(task, ClassTask):
-        known = targets[targets >= 0]
-        return np.bincount(known, minlength=task.classes), len(known)
-    axes = (0, 1) if isinstance(task, Rollout) else (0,)
-    return np.nansum(targets, axes, np.float64), (~np.isnan(targets)).sum(axes)
+class _MeanTarget:
+    """Accumulates `FittedBaselines.constant` in place, because a field may be large."""
 
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._total: NDArray[np.float64] = np.zeros(0)
+        self._count: NDArray[np.int32] = np.zeros(0, np.int32)
 
-def _average(task: Task, total: Any, count: Any) -> NDArray[np.float64]:
-    """Divide the sums. A point that never has a value gets the mean of its channel."""
-    mean = np.array(total / np.maximum(count, 1), np.float64)
-    if isinstance(task, Regression) and not np.all(count):
-        totals, counts = (np.reshape(sums, (-1, task.channels)).sum(0) for sums in (total, count))
-        mean = np.where(count > 0, mean, np.resize(totals / np.maximum(counts, 1), mean.shape))
-    return mean
+    def add(self, targets: NDArray[Any]) -> None:
+        task = self._task
+        if isinstance(task, ClassTask):
+            counts = np.bincount(targets[targets >= 0], minlength=task.classes)
+            self._total = np.resize(self._total, task.classes) + counts
+            return
+        axes = (0, 1) if isinstance(task, Rollout) else (0,)
+        if not self._total.size:
+            self._total = np.zeros(targets.shape[len(axes) :])
+            self._count = np.zeros(self._total.shape, np.int32)
+        for index in split_batch(targets, len(axes)):
+            block = np.ascontiguousarray(targets[index], np.float64)
+            self._total[index[len(axes) :]] += np.nansum(block, axes)
+            self._count[index[len(axes) :]] += (~np.isnan(block)).sum(axes)
+
+    def finish(self) -> NDArray[np.float64]:
+        """Divide the sums. A point that never has a value gets the mean of its channel."""
+        task = self._task
+        total = self._total
+        count = self._count
+        if isinstance(task, ClassTask):
+            return total / max(float(total.sum()), 1)
+        if isinstance(task, Regression) and not count.all():
+            totals, counts = (sums.reshape(-1, task.channels) for sums in (total, count))
+            np.copyto(totals, totals.sum(0) / np.maximum(counts.sum(0), 1), where=counts == 0)
+        np.divide(total, count, out=total, where=count > 0)
+        return total
 
 
 def linear_targets(task: Task, targets: NDArray[Any]) -> NDArray[np.float64]:
@@ -205,4 +222,4 @@ def linear_targets(task: Task, targets: NDArray[Any]) -> NDArray[np.float64]:
         return np.where(rows == np.arange(task.classes), 1.0, -1.0)
     if isinstance(task, Multilabel):
         return np.where(rows > 0.5, 1.0, -1.0)
-    return rows
+    return rows.astype(np.float64)

@@ -34,7 +34,7 @@ def find_persistence(task: Task) -> Forecast | None:
         pasts[label.name] = partial(_last_known, label, *past)
 
     def forecast(arrays: Arrays) -> NDArray[Any]:
-        values = task._metric_targets({name: read(arrays) for name, read in pasts.items()})
+        values = task._stored_targets({name: read(arrays) for name, read in pasts.items()})
         if isinstance(task, ClassTask):
             return np.asarray(values[..., None] == np.arange(task.classes), np.float32)
         return values

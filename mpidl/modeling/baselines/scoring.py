@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context
 from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.ranges import Ranges
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.modeling.baselines.evidence import PairedInterval, PairedTest
 from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
@@ -23,11 +24,14 @@ from mpidl.modeling.baselines.persistence import Forecast, find_persistence
 from mpidl.modeling.baselines.ridge import LinearModel
 from mpidl.modeling.baselines.timeline import Floats, SampleTimeline
 from mpidl.modeling.baselines.user_metrics import isolate_metrics
-from mpidl.modeling.evaluate import CheckedSamples, read_pieces
+from mpidl.modeling.evaluate import CheckedSamples
+from mpidl.modeling.fields.survey import READ_VALUES, cut_pieces, join_pieces
 from mpidl.modeling.transforms.skip import LINEAR_PATH, predict_with_skip
 from mpidl.nn import LossResult
 from mpidl.task import Evaluation, Scored, Task, regrid
+from mpidl.task.blocks import map_rows
 from mpidl.task.classification import Classification, ClassTask, Multilabel
+from mpidl.task.device import is_built_in
 from mpidl.task.metrics import ConfusionMatrix, Sums
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
@@ -148,7 +152,7 @@ class BaselineScorer:
                 shapes = {name: array.shape[1:] for name, array in arrays.items()}
                 task = isolate_metrics(regrid(task, shapes))
                 predictors = _list_predictors(task, self._fitted)
-            targets = task._metric_targets(arrays)
+            targets = task._stored_targets(arrays)
             for sums, (name, terms) in zip(self._sums, self._terms.items(), strict=True):
                 if name in predictors:
                     outputs = predictors[name](arrays)
@@ -157,6 +161,7 @@ class BaselineScorer:
                 scored = _pair(task, outputs, targets, arrays)
                 task.add(sums, scored)
                 self._test.add(terms, start, scored)
+                del outputs, scored  # before the next baseline allocates its field
 
     def add_all(
         self, samples: CheckedSamples, context: Context, should_stop: Callable[[], bool]
@@ -170,7 +175,8 @@ class BaselineScorer:
         pieces = list(contiguous_batches(len(samples), context.rank, context.size, batch))
         with self.noting_failure():
             pieces = pieces if self._terms else []
-            for (start, _), arrays in zip(pieces, read_pieces(samples, pieces), strict=True):
+            most = 1 if spec.tiles else READ_VALUES // size
+            for (start, _), arrays in _read_joined(samples, pieces, most):
                 if should_stop():
                     raise DataError("the job was asked to stop")
                 self.add(start, arrays)
@@ -202,6 +208,14 @@ class BaselineScorer:
                 if name == "majority" and (expected := _guess(self._task, sums)):
                     baselines.append(Baseline.of("random", expected))
             return [with_evidence(b, self._test, model, terms.get(b.name)) for b in baselines]
+
+
+def _read_joined(
+    samples: CheckedSamples, pieces: Ranges, max_samples: int
+) -> Iterator[tuple[tuple[int, int], Arrays]]:
+    """Yield consecutive ranges with their samples. Without prefetching, which would double them."""
+    for group in join_pieces(pieces, max_samples):
+        yield from cut_pieces(samples.read(group[0][0], group[-1][1]), group)
 
 
 def with_evidence(
@@ -296,7 +310,7 @@ def _fit_to_grid(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def _predict_points(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[Any]:
-    return model.predict(list_points(task, arrays)).reshape(-1, *task.spec.target.shape)
+    return map_rows(model.predict, list_points(task, arrays)).reshape(-1, *task.spec.target.shape)
 
 
 def _predict_linear(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[Any]:
@@ -311,6 +325,9 @@ def _predict_linear(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[A
 def _pair(task: Task, outputs: NDArray[Any], targets: NDArray[Any], arrays: Arrays) -> Scored:
     """Return the input of the metrics. The loss may be the user's code, so it is left at 0."""
     count, correct = len(targets), None
+    if isinstance(task, Regression | Rollout) and not is_built_in(task):
+        outputs = np.asarray(outputs, np.float64)  # built-in metrics convert each block
+        targets = targets.astype(np.float64, order="C")
     if isinstance(task, Classification):
         outputs = np.broadcast_to(outputs.reshape(-1, task.classes), (count, task.classes))
         correct = outputs.argmax(axis=1) == targets.reshape(-1)

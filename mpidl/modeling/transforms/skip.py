@@ -17,6 +17,7 @@ from mpidl.modeling.baselines.logistic import fit_linear_classifier
 from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge, group_by_mask
 from mpidl.nn.layers.skip_path import SkipArrays
 from mpidl.task import Task
+from mpidl.task.blocks import map_rows, split_batch
 from mpidl.task.classification import Classification, Multilabel
 from mpidl.task.regression import Regression
 from mpidl.task.rollout import Rollout
@@ -87,37 +88,61 @@ def find_linear_obstacle(task: Task) -> str:
 
 def list_rows(task: Task, arrays: Arrays, stride: int = 1) -> tuple[Matrix, Matrix]:
     """Return the normalized inputs and targets of every `stride`-th sample or point."""
-    inputs, outputs = count_row_values(task)
+    outputs = count_row_values(task)[1]
     if isinstance(task, Rollout):
         targets = task.targets(arrays)[:, 0]
     elif isinstance(task, Regression):
         targets = task.targets(arrays)
     else:
         targets = linear_targets(task, task._metric_targets(arrays))
-    parts = [
-        (values - np.array(field.mean)) / field.std
-        for field, values in zip(task.input_fields, task.features(arrays), strict=True)
-    ]
-    x = _join(task, parts).reshape(-1, inputs)[::stride]
-    return x.copy(), targets.reshape(-1, outputs)[::stride].astype(np.float64)
+    x, mean, std = _list_raw_rows(task, arrays)
+    return (x[::stride] - mean) / std, targets.reshape(-1, outputs)[::stride].astype(np.float64)
+
+
+def _list_raw_rows(task: Task, arrays: Arrays) -> tuple[NDArray[Any], Matrix, Matrix]:
+    """Return the rows of inputs in their stored dtype, and the mean and std of each column."""
+    inputs = count_row_values(task)[0]
+    *space, channels = task.input_shape or (1,)
+    parts = task.features(arrays)
+    widths = [math.prod(part.shape[1:]) // math.prod(space) for part in parts]
+
+    def by_column(numbers: list[Sequence[float]]) -> Matrix:
+        joined = np.concatenate(list(map(np.resize, numbers, widths)), dtype=np.float64)
+        return np.resize(joined[:channels], inputs)
+
+    mean = by_column([field.mean for field in task.input_fields])
+    std = by_column([field.std for field in task.input_fields])
+    return _join(task, parts).reshape(-1, inputs), mean, std
 
 
 def predict_with_skip(task: Task, arrays: Arrays) -> NDArray[Any]:
     """Return the outputs of the linear path alone, in the units of the targets."""
     assert task.spec.fitted.skip is not None
     path = task.spec.fitted.skip.unpack()
-    x = list_rows(task, arrays)[0]
-    rows = path.bias + path.subtract_latest(x) @ path.weights.reshape(path.width, -1)
-    if path.origin is not None:
-        rows += path.gain * x[:, path.origin]
-    samples = len(arrays[task.spec.features[0].name])
-    return np.asarray(task._restore_outputs(rows.reshape(samples, -1)))
+    raw, mean, std = _list_raw_rows(task, arrays)
+
+    def predict(block: NDArray[Any]) -> Matrix:
+        x = (block - mean) / std
+        rows: Matrix = path.bias + path.subtract_latest(x) @ path.weights.reshape(path.width, -1)
+        if path.origin is not None:
+            rows += path.gain * x[:, path.origin]
+        return rows
+
+    outputs = map_rows(predict, raw).reshape(len(arrays[task.spec.features[0].name]), -1)
+    if not isinstance(task, Regression):
+        return np.asarray(task._restore_outputs(outputs))
+    outputs = outputs.reshape(-1, *task.shape)
+    for index in split_batch(outputs):
+        outputs[index] = task._restore_block(outputs[index])
+    return outputs
 
 
 def _join(task: Task, parts: Sequence[NDArray[Any]]) -> NDArray[Any]:
     """Concatenate input fields as `Inputs` does, without the later forcings of a rollout."""
     *space, channels = task.input_shape or (1,)
-    return np.concatenate([p.reshape(len(p), *space, -1) for p in parts], axis=-1)[..., :channels]
+    parts = [part.reshape(len(part), *space, -1) for part in parts]
+    joined = parts[0] if len(parts) == 1 else np.concatenate(parts, axis=-1)
+    return joined[..., :channels]
 
 
 def _locate_steps(task: Task) -> _Steps:

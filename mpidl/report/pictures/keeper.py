@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import Any, Literal
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.field import is_cut
+from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.data.schema.ranges import Ranges, spread_ranges
 from mpidl.errors import wrap
 from mpidl.modeling.baselines.persistence import find_persistence
 from mpidl.task import Scored, Task
 from mpidl.task.classification import ClassTask
+from mpidl.task.metrics import to_host
 from mpidl.task.rollout import Rollout
 from mpidl.task.variables import Quantity, TargetVariable, list_quantities
 
@@ -70,12 +72,15 @@ class SampleKeeper:
 
     def add(self, start: int, scored: Scored) -> None:
         """Keep the wanted values of a batch that begins with the sample `start`."""
+        fields = cache(partial(self._read_fields, scored))
         try:
             for number, view in enumerate(self.views):
                 for low, high in view.samples:
                     low, high = max(low, start), min(high, start + scored.count)
                     if low < high:
-                        values = self._cut(view, scored, slice(low - start, high - start))
+                        values = self._cut(
+                            view, fields(), scored.arrays, slice(low - start, high - start)
+                        )
                         self._rows[number, low] = KeptRows(number, low, *values)
         except Exception as error:
             self.problem = self.problem or str(wrap(error, "keeping samples").what)
@@ -86,13 +91,22 @@ class SampleKeeper:
         self._rows = {}
         return rows
 
-    def _cut(self, view: View, scored: Scored, rows: slice) -> list[NDArray[Any]]:
-        """Return the view's part of the predictions, the truth, and for a series of persistence."""
-        parts = [scored.outputs[rows], scored.targets[rows]]
+    def _read_fields(self, scored: Scored) -> Sequence[NDArray[Any]]:
+        """Return the predictions and the truth of a batch."""
         if isinstance(self.task, ClassTask):
-            parts = [parts[0].argmax(axis=-1), np.where(parts[1] < 0, np.nan, parts[1])]
-        elif view.kind == "series" and (forecast := find_persistence(self.task)):
-            parts.append(forecast(scored.arrays)[rows])
+            classes = to_host(scored._logits()[0].argmax(axis=-1))
+            return classes, np.where(scored.targets < 0, np.nan, scored.targets)
+        with np.errstate(over="ignore"):
+            return scored._rounded()
+
+    def _cut(
+        self, view: View, fields: Sequence[NDArray[Any]], arrays: Arrays, rows: slice
+    ) -> list[NDArray[Any]]:
+        """Return the view's part of the predictions, the truth, and for a series of persistence."""
+        parts = [field[rows] for field in fields]
+        is_series = view.kind == "series" and not isinstance(self.task, ClassTask)
+        if is_series and (forecast := find_persistence(self.task)):
+            parts.append(forecast(arrays)[rows])
         index = (slice(None), *view.index)
         with np.errstate(over="ignore"):
             return [view.variable.select(part)[index].astype(np.float32) for part in parts]

@@ -21,7 +21,8 @@ from mpidl.task.spec import TargetSpec
 xr = pytest.importorskip("xarray")
 
 FORECAST = "--feature t --label t --frames 2 --ahead 1"
-UNET = 'model = {name = "unet", channels = [4]}\ndata.layout = "axes"\n'
+UNET = 'model.name = "unet"\nmodel.channels = [8]\ndata.layout = "axes"\n'
+BOTH = 'data.feature = ["t_past", "p_past"]\ndata.label = ["t", "p"]\ntask.linear_path = true'
 
 
 def prepare(options, settings, levels=3, **encoding):
@@ -56,9 +57,9 @@ def train(folder):
     ("options", "settings", "levels"),
     [
         (FORECAST, UNET + 'data.spatial_weights = "latitude"', 3),
-        (f"{FORECAST} --feature p --label p", UNET + 'defaults = "0.9"', 3),
+        (f"{FORECAST} --feature p --label p", UNET + BOTH, 3),
         (FORECAST, 'model.name = "mlp"', 9),  # the levels are the longest axis
-        ("--feature t --feature p --frames 3", UNET + 'task.name = "rollout"', 3),
+        ("--feature t --feature p --frames 3", UNET + 'task.name = "rollout"\ndata.feature = ["t", "p"]', 3),
     ],
     ids=["weights", "variables", "levels", "rollout"],
 )
