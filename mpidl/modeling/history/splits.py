@@ -108,6 +108,9 @@ def _list_means(folder: Path) -> set[tuple[float, ...]]:
 
 def _has_same_statistics(meta: Meta, checkpoint: Path, training: Path) -> bool:
     """Return whether the training samples have only been sharded again."""
-    features = read_input_spec(meta, str(checkpoint)).features if meta.inputs else ()
+    if not meta.inputs:
+        return False
+    spec = read_input_spec(meta, str(checkpoint))
+    fields = (*spec.features, *spec.target.fields)  # `data.mean` replaces the features' means
     means = _list_means(training) - {(0.0,)}
-    return any((field.center or field.mean) in means for field in features)
+    return any((field.center or field.mean) in means for field in fields)
