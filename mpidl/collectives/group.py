@@ -129,7 +129,6 @@ class Group(Activity):
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
         rings: The results of `prepare_ring`, by shape, dtype, reduction and name.
-        tensor_sums: The process group that has summed tensors, by their device and dtype.
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
@@ -138,6 +137,7 @@ class Group(Activity):
         watchdog.watch(cast("MPITypes.Intracomm", comm))
         super().__init__(comm, name)
         self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
+        # For `repeat_tensor_sum`, by device and dtype
         self.tensor_sums: dict[tuple[object, object], TensorCommunicator] = {}
         with self.during(CREATION):
             self._connect(comm)

@@ -59,7 +59,11 @@ def train(folder):
         (FORECAST, UNET + 'data.spatial_weights = "latitude"', 3),
         (f"{FORECAST} --feature p --label p", UNET + BOTH, 3),
         (FORECAST, 'model.name = "mlp"', 9),  # the levels are the longest axis
-        ("--feature t --feature p --frames 3", UNET + 'task.name = "rollout"\ndata.feature = ["t", "p"]', 3),
+        (
+            "--feature t --feature p --frames 3",
+            UNET + 'task.name = "rollout"\ndata.feature = ["t", "p"]',
+            3,
+        ),
     ],
     ids=["weights", "variables", "levels", "rollout"],
 )
