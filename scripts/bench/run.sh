@@ -53,6 +53,7 @@ bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench sparse 900 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
 bench shards 600 python scripts/bench/data/shards.py
+bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
 extra writer 300 python scripts/bench/data/writer.py
@@ -60,6 +61,9 @@ bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench accuracy 3600 python scripts/bench/accuracy.py
 bench first-step 600 python scripts/bench/first_step.py
+bench whole-command 300 python scripts/bench/overhead/command.py
+bench host-step 300 python scripts/bench/overhead/host_step.py
+bench ring 300 env OMPI_MCA_mpi_yield_when_idle=0 mpirun -n 2 python scripts/bench/overhead/ring.py
 bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
 bench loop-apis 300 bash -c 'for api in horovod paddle; do
     mpirun -n 2 python scripts/bench/collectives/loop_apis.py "$api" || exit
