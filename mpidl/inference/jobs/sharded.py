@@ -236,11 +236,15 @@ class ChunkLoop:
                 return
             for item in work.compute(claim.rows, claim.inputs):
                 self._accept(claim, item)
+                del item
                 if claim.left and stop.stop_requested:
                     return
                 self._counter.serve()
                 phases.note_progress()
             yield claim
+            # It is stored now, and large fields must be freed before the next are computed.
+            claim.inputs = None
+            claim.results.clear()
             seconds = (time.monotonic() - begin) / len(claim.numbers)
             left = len(store.pending) - claim.numbers.stop
             self._most = limit_claim(work, seconds, left, self._context.size)

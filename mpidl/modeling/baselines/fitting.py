@@ -85,6 +85,9 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
         elif is_pointwise:
             rows.append(_thin_out(task, list_points(task, arrays), targets))
     constant = mean.finish()
+    stored = {training.manifest.fields[name].dtype for name in names}
+    if constant.size > MAX_VALUES and "float64" not in stored:
+        constant = constant.astype(np.float32)  # storing and broadcasting it make several copies
     season = None
     if origins is not None:
         seconds, values = (np.concatenate(parts) for parts in zip(*dated, strict=True))
@@ -201,7 +204,7 @@ class _MeanTarget:
             self._total[index[len(axes) :]] += np.nansum(block, axes)
             self._count[index[len(axes) :]] += (~np.isnan(block)).sum(axes)
 
-    def finish(self) -> NDArray[np.float64]:
+    def finish(self) -> NDArray[Any]:
         """Divide the sums. A point that never has a value gets the mean of its channel."""
         task = self._task
         total = self._total

@@ -306,7 +306,7 @@ def _fit_to_grid(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:
     if mean.shape == (task.frame if isinstance(task, Rollout) else task.shape):
         return mean
     channels = task.frame[-1] if isinstance(task, Rollout) else task.channels
-    return np.asarray(mean.reshape(-1, channels).mean(axis=0))
+    return np.asarray(mean.reshape(-1, channels).mean(axis=0, dtype=np.float64))
 
 
 def _predict_points(task: Task, model: LinearModel, arrays: Arrays) -> NDArray[Any]:

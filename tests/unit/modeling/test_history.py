@@ -58,6 +58,13 @@ def test_a_new_split_gets_a_warning(run, file, seed, first, folder, warns):
         assert "validation set" in run("runs")
 
 
+def test_the_same_split_gets_no_warning_with_a_given_mean(run):
+    train = "train run.toml --set data.mean=0.5 --set data.std=2 --set train.output=runs/b"
+    run(train)
+    run(f"shard a.csv {SPLIT} --shards 3 --out data")
+    assert "--like" not in run(f"{train} --resume")
+
+
 def test_an_independent_test_set_gets_no_warning(run):
     write_rows("new.csv", 1)
     run("shard new.csv --like data/train --out data/test --overwrite")

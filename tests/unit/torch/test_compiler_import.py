@@ -11,7 +11,7 @@ PROGRAM = """
 import sys, torch, mpidl
 from mpidl.nn.torch.batch_norm import NormReduction, synchronize_batch_norm
 from mpidl.nn.torch.module import TorchModule
-from mpidl.patches.lookup import torch_at_least
+from mpidl.patches.private import TorchDispatchMode
 
 class Net(torch.nn.Module):
     def __init__(self):
@@ -28,7 +28,7 @@ module, reduction, sums = Net(), NormReduction(), []
 reduction.reduce = sums.append
 synchronize_batch_norm(module, reduction)
 expected = module(x)
-assert "torch._dynamo" not in sys.modules or not torch_at_least("2.6")
+assert "torch._dynamo" not in sys.modules or not hasattr(TorchDispatchMode, "_should_skip_dynamo")
 torch.testing.assert_close(torch.compile(module, backend="eager")(x), expected)
 assert len(sums) == 2, "a compiler that is imported later must synchronize too"
 torch.compile(module.eval(), backend="eager", fullgraph=True)(x)
