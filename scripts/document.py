@@ -419,7 +419,7 @@ def default(field: Any) -> str:
 
 def meaning(text: str, kind: Any) -> str:
     """Return the description, plus the choices if it does not name them all."""
-    listed = re.findall(r"'([^']+)'", describe(kind)) if "one of" in describe(kind) else []
+    listed = re.findall(r"'([^']*)'", describe(kind)) if "one of" in describe(kind) else []
     missing = [name for name in listed if name not in text]
     return f"{text} {choices(listed)}" if missing else text
 
