@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import mpidl
+from mpidl.cli.main import main
 
 torch = pytest.importorskip("torch")
 
@@ -25,6 +26,8 @@ class Net(torch.nn.Module):
             return torch.autograd.grad(self.linear(x).tanh().sum(), x, create_graph=True)[0]
         if self.kind == "resizes" and self.training:
             self.shift.resize_(3).copy_(torch.arange(3.0))
+        if self.kind == "caches" and self.training:
+            self.latest = x.detach().mean()
         y = self.norm(self.linear(x)) + self.shift
         if self.kind == "labels" and not self.training:
             return y.argmax(1)
@@ -64,6 +67,13 @@ def test_the_trial_is_as_small_as_the_module_allows(train, context, kind, others
     assert set(sys.passes) == {(1, False, False), *others}
     error = np.sqrt(np.mean((run.predict(X) - 2 * X) ** 2))
     assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)
+
+
+def test_an_export_does_not_miss_a_cache_of_training(train, capfd):
+    assert not main(
+        ["export", str(train("caches", None).path), "--names=module", "--out=a.safetensors"]
+    )
+    assert (1, True, True) in sys.passes and "latest" not in "".join(capfd.readouterr())
 
 
 def test_a_module_with_other_outputs_in_evaluation_mode_still_loads(train, context):
