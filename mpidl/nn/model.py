@@ -225,6 +225,7 @@ class Model:
             layer.defers_gradients or layer.name not in self.parameters.holders
             for layer in self.walk()
         )
+        self.parameters._updates.on_change = self.runtime._note_update
         is_plain = type(self).forward is Model.forward
         claims = vars(type(self))  # of a subclass with its own forward pass
         self.capturable = claims.get("capturable", is_plain) and all(

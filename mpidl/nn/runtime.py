@@ -195,7 +195,7 @@ class Runtime:
     _written: MaskKey | None = None
     _replica: int | None = None  # the data-parallel rank, if the model is split over ranks
     _is_sampling: bool = False  # whether dropout is active in an evaluation pass
-    _seed_used: int | None = None  # in the previous training pass
+    _updated_key: MaskKey = 0, 0, 0  # when an optimizer last set its count
     _repeats: tuple[MaskKey | None, int] = None, 0  # of the latest backward passes: key and count
 
     @property
@@ -211,13 +211,17 @@ class Runtime:
         """Before a training pass, set the parts of the key that the program leaves alone."""
         if type(self.step) is not _Automatic:
             return
-        has_new_seed = self._seed_used not in (None, self.seed)  # that gives new masks already
-        self._seed_used = self.seed
-        if not has_new_seed:
-            self.step = _Automatic(updates)
+        seed, _, micro_batch = self._updated_key
+        counts_passes = type(self.micro_batch) is not _Automatic and self.micro_batch > micro_batch
+        if self.seed != seed or counts_passes:
+            return  # the program has chosen new masks since the update
+        self.step = _Automatic(updates)
         if type(self.micro_batch) is _Automatic:
             rank = this_process.find_rank() if self._replica is None else self._replica
             self.micro_batch = _Automatic(rank)
+
+    def _note_update(self) -> None:
+        self._updated_key = self.key
 
     def _unset_key(self) -> None:
         self.step = self.micro_batch = _UNSET

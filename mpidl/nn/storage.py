@@ -107,6 +107,12 @@ class UpdateCount:
     """The number of optimizer steps on a model's parameters, or on this rank's shard of them."""
 
     steps: int = 0
+    on_change: Callable[[], None] | None = None
+
+    def add(self, steps: int) -> None:
+        self.steps += steps
+        if self.on_change is not None:
+            self.on_change()
 
 
 @dataclass

@@ -231,6 +231,7 @@ class Optimizer(ABC):
         self.parameters = parameters
         self._model_updates = getattr(parameters, "_updates", None)
         self.__count = 0
+        self.count = 0  # notifies the model
         self.missed: Counter[str] = Counter()
         self._skipped: Set[str] = frozenset()
         self.state: dict[str, Array] = {
@@ -246,7 +247,7 @@ class Optimizer(ABC):
     @count.setter
     def count(self, count: int) -> None:
         if self._model_updates is not None:
-            self._model_updates.steps += count - self.__count
+            self._model_updates.add(count - self.__count)
         self.__count = count
 
     @property

@@ -39,6 +39,20 @@ def test_masks_follow_the_updates_also_after_a_resume():
     assert draw_mask(model) == masks[0]
 
 
+@pytest.mark.parametrize("first", [0, 5])
+@pytest.mark.parametrize("part", ["seed", "micro_batch"])
+def test_a_loop_that_advances_another_part_of_the_key_keeps_its_masks(part, first):
+    model, optimizer = build()
+    optimizer.count = first
+    for number in range(first, first + 3):
+        setattr(model.runtime, part, number)
+        key = model.runtime.key
+        mask = draw_mask(model)
+        assert model.runtime.key == key
+        optimizer.step(0.0)
+    assert draw_mask(model) != mask
+
+
 def test_a_loop_without_an_optimizer_is_warned_once(capfd):
     model, _ = build()
     for _ in range(25):
