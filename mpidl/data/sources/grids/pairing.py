@@ -90,6 +90,10 @@ def pair_rows(source: Source, partner: Source) -> Source:
         return source
     blocks = source.places.blocks
     others = partner.places.blocks
+    if blocks.paths != others.paths and set(blocks.paths) == set(others.paths):
+        # As in Noise2Noise. Times and names would pair each file with itself.
+        pairs = _describe_pairs(others.paths, blocks.paths)
+        return source.with_notes([WarningText(f"the files label each other as given: {pairs}")])
     ours = _find_distinct_rows(source)
     theirs = _find_distinct_rows(partner)
     if ours is None or theirs is None:

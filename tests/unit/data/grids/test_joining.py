@@ -161,6 +161,15 @@ def test_files_without_coordinates_are_paired_by_name(name, capfd):
     assert "y_011.h5" in list_warnings(capfd)[0]
 
 
+@both
+def test_files_that_label_each_other_keep_their_order(name):
+    for number in (1, 2):
+        write_plain(f"{number}.h5", "x", number, 1)
+    labels = "--label-files 2.h5 --label-files 1.h5"
+    command(f"{name} 1.h5 2.h5 {labels} --feature x --label x --out data")
+    np.testing.assert_array_equal(read("data")["x_label"], read("data")["x"][::-1])
+
+
 def test_patterns_warn_of_decimals_and_hidden_folders(capfd):
     for path in ("a/u_0.25.h5", "a/u_0.5.h5", ".old/u_0.5.h5"):
         write_plain(path, "t", 1)
