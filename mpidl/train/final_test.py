@@ -68,9 +68,15 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
     Returns:
         None if the run has no separate test set, or if the checkpoint cannot be read back.
     """
-    evaluator = None if validation is None else validation.final_test
+    if validation is None or validation.final_test is None:
+        return None
+    return evaluate_best(saver, step, validation.final_test, "test")
+
+
+def evaluate_best(saver: Saver, step: int, evaluator: Evaluator, split: str) -> FinalTest | None:
+    """Evaluate the best checkpoint on any split, as `run_final_test` describes. Collective."""
     last, context = saver.files.saved, saver.context
-    if evaluator is None or last is None:
+    if last is None:
         return None
     phases.enter("checkpoint")
     try:
@@ -84,7 +90,7 @@ def run_final_test(validation: Evaluator | None, saver: Saver, step: int) -> Fin
             raise  # a resume runs the test
         # Training is complete and saved. A job may lack the key for its own encrypted files.
         logger.routed_warning(
-            f"data.test was not evaluated: {error.where}: {error.what}; "
+            f"data.{split} was not evaluated: {error.where}: {error.what}; "
             f"evaluate it with 'mpidl evaluate {saver.output}'"
         )
         phases.enter("finish")

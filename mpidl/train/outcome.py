@@ -41,12 +41,14 @@ from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
 from mpidl.storage import current_operation
 from mpidl.task import Evaluation, Scored, Task
+from mpidl.task.device import is_built_in
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.evaluator import Evaluator
-from mpidl.train.final_test import find_best
+from mpidl.train.final_test import evaluate_best, find_best
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, SavedRecord
 from mpidl.train.observers.metrics import METRICS
+from mpidl.train.state.saver import Saver
 
 
 class _Evaluated(NamedTuple):
@@ -61,7 +63,7 @@ class _Evaluated(NamedTuple):
 class OutcomeObserver(Observer):
     """Follows the evaluations on every rank, and judges the model when the run has finished.
 
-    It runs neither the model nor a user's dataset. Any failure ends in one note.
+    Judging runs neither the model nor a user's dataset. Any failure of it ends in one note.
     """
 
     def __init__(self, context: Context) -> None:
@@ -119,12 +121,15 @@ class OutcomeObserver(Observer):
             self._errors[self._split].add(start, scored)
 
     def evaluated(self, record: EvaluationRecord) -> None:
+        self._latest = self._take_evaluation(record.step, record.result)
+        self._unsaved.append(self._latest)
+
+    def _take_evaluation(self, step: int, result: Evaluation) -> _Evaluated:
         rows = self._keeper.take() if self._keeper else []
         errors = None
         if summed := self._errors.get(self._split):
             errors = summed.test.combine(summed.take(), self._context)
-        self._latest = _Evaluated(record.step, record.result, rows, errors)
-        self._unsaved.append(self._latest)
+        return _Evaluated(step, result, rows, errors)
 
     def saved(self, record: SavedRecord) -> None:
         if record.best:
@@ -137,7 +142,7 @@ class OutcomeObserver(Observer):
         best = self._best
         may_store = self._config.train.report_samples and not self._config.privacy.is_on
         if self._context.is_root and may_store and best is not None and best.errors is not None:
-            with suppress(Exception):  # that job then has no intervals for the validation set
+            with suppress(Exception):  # that job then evaluates the checkpoint again
                 ERRORS.write(self._folder, StoredErrors(best.step, self._identify(""), best.errors))
 
     def _find_errors(self, step: int) -> Floats | None:
@@ -148,6 +153,25 @@ class OutcomeObserver(Observer):
         if stored is not None and (stored.step, stored.source) == (step, self._identify("")):
             return stored.sums
         return None
+
+    def recover_errors(self, result: RunResult, saver: Saver) -> None:
+        """Evaluate the best checkpoint again if an earlier job has left no errors. Collective."""
+        evaluator = self._parts.evaluator
+        if not self._errors or evaluator is None or self._config.privacy.is_on:
+            return
+        if self._split in self._config.data.custom_splits or not is_built_in(self._parts.task):
+            return  # a user's dataset or metric gets no extra call
+
+        def are_missing() -> bool:
+            step, _ = self._find_best(result)
+            evaluated = [each.step for each in (self._latest, self._best) if each]
+            return step not in evaluated and self._find_errors(step) is None
+
+        if not self._context.on_root(are_missing, f"reading {ERRORS.name}", bool):
+            return
+        if best := evaluate_best(saver, result.steps, evaluator, self._split):
+            self._best = self._take_evaluation(best.checkpoint_step, best.quality)
+            self._store_errors()
 
     def judge(
         self, result: RunResult, should_stop: Callable[[], bool]

@@ -345,6 +345,7 @@ class Trainer:
                 result = dataclasses.replace(result, test=test)
                 self.context.on_root(partial(store_ranges, self.parts), "measuring the columns")
                 for judge in judges:  # after the last checkpoint, so that it can lose no work
+                    judge.recover_errors(result, self.saver)
                     comparison = judge.judge(result, lambda: loop.stop_requested)
                     result = dataclasses.replace(result, comparison=comparison)
             self.callbacks.finish(result)

@@ -159,6 +159,9 @@ def test_a_later_job_has_the_intervals_of_the_best_checkpoint():
     first = verdict()
     train(resume=True)
     assert verdict() == first and first["baselines"]["mean"]["interval"]
+    Path("run/errors.bin").unlink()  # as in a run of 0.8.0
+    train(resume=True)
+    assert verdict() == first
 
 
 def test_runs_are_ranked_by_the_metric_and_not_by_a_rescaled_loss():
