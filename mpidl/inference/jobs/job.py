@@ -292,13 +292,14 @@ class PredictionJob:
             if settings.ids == "source":
                 logger.notice(f"--ids source has no effect: {reason}")
             return None
-        return SourceColumns.of(
+        sources = SourceColumns.of(
             origins,
             self.predictor.task,
             work.grids,
             work.forecast_steps,
             is_netcdf=out.suffix == NETCDF,
         )
+        return replace(sources, keeps_axis_names=self.predictor.config.defaults in (None, "0.8"))
 
     def _conclude(
         self,

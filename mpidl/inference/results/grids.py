@@ -54,6 +54,17 @@ class OutputGrids:
         grid = self._find(output, shape)
         return grid.aligned(grid.restoration)
 
+    def without_new_names(self, output: str, grid: FieldGrid) -> FieldGrid:
+        """Remove the names of the axes that 0.8.0 has numbered. Their coordinates remain."""
+        if self._steps or isinstance(self._task, Rollout):
+            return grid
+        selected = {axis.picked_as for each in self._given.values() for axis in each.axes}
+        guessed = self._guess(grid.shape, output.removeprefix("value_"))
+        for number, axis in enumerate(guessed.axes):
+            if not axis.name or (axis.name in selected and not axis.picked_as):
+                grid = grid.with_axis(number, GridAxis("", axis.size))
+        return grid
+
     def has_sizes_of_field(self, shape: Shape) -> bool:
         """Return whether an array has the sizes of some named axes, whatever its axes mean."""
         return any(self._guess(shape, "").names)

@@ -45,6 +45,7 @@ class SourceColumns:
         steps: The number of forecast steps in the arrays value_NAME; 0 if they have no such axis.
         ahead: The time steps between a model's last input and its target.
         interval: The length of such a step in training; 0 if it is unknown.
+        keeps_axis_names: Whether the dimensions that 0.8.0 has called NAME_axis_N keep that name.
     """
 
     origins: SampleOrigins
@@ -54,6 +55,7 @@ class SourceColumns:
     steps: int = 0
     ahead: int = 0
     interval: float = 0.0
+    keeps_axis_names: bool = False
 
     @staticmethod
     def of(
@@ -144,6 +146,8 @@ class SourceColumns:
         if self.is_netcdf or any(is_gridded):
             taken = {*file, *(name for grid in grids.values() for name in grid.names)}
             names += self._write_times(file, np.asarray(kept, np.int64), taken)
+            if self.keeps_axis_names:
+                grids = {name: self.grids.without_new_names(name, g) for name, g in grids.items()}
             self._attach_dimensions(file, grids, names)
 
     def _write_times(self, file: Any, samples: Indices, taken: Collection[str]) -> list[str]:
