@@ -27,6 +27,7 @@ from mpidl.nn.losses.base import squeeze
 from mpidl.nn.specs import to_torch_order
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
+from mpidl.task.spec import InputSpec, Shape
 from mpidl.task.transforms import NO_TRANSFORMS, InputTransforms
 
 Levels = Mapping[str, Statistics]
@@ -91,17 +92,26 @@ def fit_run_transforms(
     return context.on_root(fit, "setting up the model", InputTransforms)
 
 
+def list_label_orders(spec: InputSpec) -> list[Shape]:
+    """Return the order in which the model has the axes of each label."""
+    return [tuple(map(int, field.order)) for field in spec.target.fields]
+
+
 def build_task_and_model(
     config: Config,
     reader: Reader | Mixture,
     levels: Levels,
     build: Callable[[Task], Model],
     transforms: InputTransforms = NO_TRANSFORMS,
+    resumed_orders: Sequence[Shape] = (),
 ) -> tuple[Task, Model]:
     """Return the task and the result of `build` for it.
 
     A field without a named channel axis has its channels last, unless the module shows that this
     axis is space: it fails, or it returns that axis in the place of the first spatial one.
+
+    Args:
+        resumed_orders: The `list_label_orders` of the run to resume, which keeps them.
     """
     manifest, first = reader.manifest, readers_of(reader)[0]
     features, labels = choose_model_fields(manifest, config)
@@ -130,11 +140,15 @@ def build_task_and_model(
         if explained is error:
             raise
         raise explained from error
+    keeps_order = resumed_orders == list_label_orders(task.spec)
+    checks_planes = keeps_order or config.data.named_axes is not False
     if volumes and _moves_last_axis(*built, is_certain=bool(config.data.named_axes)):
         built = build_for_volumes() or built
-    elif config.data.named_axes is not False and _returns_planes_first(*built, manifest.fields):
-        # A module that adds the channel axis itself keeps its inputs.
-        corrected = build_for_volumes([*features, *labels]) or build_for_volumes(labels)
+    elif checks_planes and _returns_planes_first(*built, manifest.fields):
+        corrected = None
+        if not keeps_order:
+            # A module that adds the channel axis itself keeps its inputs.
+            corrected = build_for_volumes([*features, *labels]) or build_for_volumes(labels)
         if corrected:
             logger.info(f"the module takes the channels of its input for space; {AS_SPACE}")
         else:
@@ -188,7 +202,7 @@ def _returns_planes_first(task: Task, model: Model, fields: Mapping[str, Field])
 def _warn_of_planes(task: Task) -> None:
     text = (
         f"the module gets the channel axis of {task.spec.feature_names!r} first and returns a "
-        f"volume, but the label has that axis last; {AS_SPACE}"
+        f"volume, but the label has that axis last; {AS_SPACE}, and start a new run"
     )
     logger.info(WarningText(text))
 

@@ -13,7 +13,7 @@ Three groups of ranks appear here. Without model parallelism (`division` is None
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -403,7 +403,9 @@ def _build_standard_model(
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        return _match_task_and_model(config, reader, division, ops, loss, levels, transforms)
+        return _match_task_and_model(
+            config, reader, division, ops, loss, levels, transforms, saved.label_orders
+        )
 
 
 def _connect_model(
@@ -460,6 +462,7 @@ def _match_task_and_model(
     loss: LossConfig | None,
     levels: Levels,
     transforms: InputTransforms,
+    resumed_orders: Sequence[tuple[int, ...]],
 ) -> tuple[Task, Model]:
     def build(task: Task) -> Model:
         if division is None:
@@ -470,7 +473,7 @@ def _match_task_and_model(
         precision = config.train.precision
         return build_for_data(config.model, task, ops, precision, division.divide, loss)
 
-    task, model = build_task_and_model(config, reader, levels, build, transforms)
+    task, model = build_task_and_model(config, reader, levels, build, transforms, resumed_orders)
     if task.spec.tiles and "patch" not in config.augment.entries:
         prepare_model(model, config.model, task)  # training takes whole samples
     reader.select(task.spec.field_names)

@@ -26,6 +26,7 @@ from mpidl.config.transforms import settle_transforms
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
+from mpidl.modeling.matching import list_label_orders
 from mpidl.step import passes_per_rank
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
@@ -40,6 +41,7 @@ from mpidl.train.state.former_release import (
     follow_seeds,
     has_former_axes,
     read_kept_settings,
+    read_label_orders,
     read_other_transforms,
     read_resumed_transforms,
 )
@@ -69,6 +71,7 @@ class Assembler:
         self._saved_micro_batches = 0  # replaces the choice of `assemble`
         self._saved_transforms: InputTransforms | None = None
         self._active_transforms: dict[str, int] | None = None  # of the run to resume, for "auto"
+        self._label_orders: list[tuple[int, ...]] = []  # of the run to resume
         self._has_built = False
         if may_resume:
             self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
@@ -86,7 +89,7 @@ class Assembler:
             config = replace(config, data=replace(config.data, named_axes=False))
         if self._active_transforms is not None:
             config = settle_transforms(config, self._active_transforms, self._original)
-        saved = SavedChoices(self._saved_micro_batches, self._saved_transforms)
+        saved = SavedChoices(self._saved_micro_batches, self._saved_transforms, self._label_orders)
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
         if not self._has_built:
@@ -119,6 +122,9 @@ class Assembler:
         self._active_transforms = read_resumed_transforms(self._original, self._context, file)
         has_others = self._active_transforms not in (None, parts.task.spec.fitted.settings)
         is_outdated = self._revise(parts, count, saved)
+        if len(parts.task.spec.target.shape) > 2:  # 0.8.0 has transposed some cubes
+            self._label_orders = read_label_orders(self._original, self._context, file)
+            is_outdated |= self._label_orders not in ([], list_label_orders(parts.task.spec))
         return is_outdated or self._has_former_axes or bool(transforms) or has_others
 
     def revise_for_memory(self, parts: Parts) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -22,12 +23,13 @@ from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
 from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
+from mpidl.modeling.matching import list_label_orders
 from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
 from mpidl.task import InputSpec
-from mpidl.task.spec import one_hot_columns
+from mpidl.task.spec import Shape, one_hot_columns
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.feed.batches import Feed
 from mpidl.train.micro_batches import with_micro_batches
@@ -226,6 +228,18 @@ def has_former_axes(config: Config, context: Context, file: Path | None) -> bool
     return context.on_root(read, "looking for checkpoints", bool)
 
 
+def read_label_orders(config: Config, context: Context, file: Path | None) -> list[Shape]:
+    """Return the axis order of each label of the run to resume, if there is one. Collective."""
+
+    def read() -> list[Shape]:
+        meta, is_new_run = _read_start(config, resumes=True, file=file)
+        if meta is None or is_new_run or not meta.inputs:
+            return []
+        return list_label_orders(ckpt.read_input_spec(meta, config.train.output))
+
+    return context.on_root(read, "looking for checkpoints", list[Shape])
+
+
 @dataclass(frozen=True)
 class SavedChoices:
     """The choices of the run to resume.
@@ -233,10 +247,12 @@ class SavedChoices:
     Attributes:
         micro_batches: If not 0, it replaces the automatic choice of `train.micro_batches`.
         transforms: If given, they are not fitted again.
+        label_orders: The result of `read_label_orders`.
     """
 
     micro_batches: int = 0
     transforms: InputTransforms | None = None
+    label_orders: Sequence[Shape] = ()
 
 
 NEW_RUN = SavedChoices()

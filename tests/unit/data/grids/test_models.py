@@ -153,6 +153,21 @@ def test_outputs_have_the_targets_levels_and_the_new_region(name, levels):
     np.testing.assert_array_equal(actual.nav_lat, degrees[:, 1:5])
 
 
+@pytest.mark.parametrize(
+    ("release", "dimension", "coordinate"),
+    [("0.8", "value_q_axis_3", "level_q"), ("0.9", "level", "level")],
+)
+def test_only_new_defaults_rename_a_numbered_dimension(release, dimension, coordinate):
+    surface = weather()[:, 0].drop_vars("level")
+    save("a.nc", t=surface, q=weather())
+    command("shard a.nc --feature t --label q --out data")
+    model = "model.rank = 2; model.inputs = 1; model.outputs = 3"
+    train("net.py:Local", f'defaults = "{release}"; {model}', defaults=False)
+    actual = predict(t=surface).value_q
+    assert actual.dims == ("sample", "lat", "lon", dimension)
+    assert actual[coordinate].values.tolist() == [500, 700, 850]
+
+
 def test_forecasts_have_initial_and_valid_times():
     train_forecast(weather())
     new = weather(steps=12).drop_isel(time=[7])
@@ -221,6 +236,21 @@ def test_cubes_meet_their_labels(body, defaults):
     np.testing.assert_allclose(
         load("out.nc").value_v.transpose("sample", ..., "y", "x"), values, atol=0.6
     )
+
+
+def test_a_run_with_transposed_cubes_resumes_with_a_warning(monkeypatch, capfd):
+    with h5py.File("a.h5", "w") as file:
+        file["u"] = file["v"] = np.random.default_rng(0).normal(size=(4, 4, 4, 4)).astype("f4")
+    source = Path("net.py").read_text()
+    Path("net.py").write_text(source.replace("return x + 0", "return x[:, None] + 0"))
+    command("index a.h5 --feature u --label v --axes sample,z,y,x --out data")
+    with monkeypatch.context() as earlier:  # as in 0.8.0
+        earlier.setattr("mpidl.modeling.matching._returns_planes_first", lambda *_: False)
+        before = train()["r2"]
+    assert train(options="--resume --set train.epochs=2")["r2"] == pytest.approx(before)
+    assert "start a new run" in capfd.readouterr().err
+    train()
+    assert train(options="--resume --set train.epochs=2")["r2"] > 0.95
 
 
 @pytest.mark.parametrize("name", ["index", "shard"])
