@@ -238,7 +238,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         is_itself = self.rival.name == START and not self.step
         if (interval := self.rival.interval) and math.isfinite(interval.low) and not is_itself:
             limits = f"{interval.low:.3g} to {interval.high:.3g}"
-            text += f"; difference in {interval.error} {limits} (95 % interval)"
+            text += f"; 95 % interval of the difference in {interval.error}: {limits}"
         if self.verdict == "ties" and self.rival.name == START:
             text += "; the network did not help"
         if self.at_chance:

@@ -104,7 +104,9 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     else:
         scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), 1.0)
         x /= scale
-        scaled = fit_linear_classifier(x, y, is_multilabel=isinstance(task, Multilabel))
+        scaled = fit_linear_classifier(
+            x, y, is_multilabel=isinstance(task, Multilabel), is_quick=True
+        )
         model = LinearModel(scaled.center * scale, scaled.weights / scale[:, None], scaled.bias)
     return FittedBaselines(constant, model, is_pointwise, season)
 

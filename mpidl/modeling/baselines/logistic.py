@@ -8,6 +8,9 @@ from mpidl.modeling.baselines.ridge import LinearModel, Matrix, cross_validate_r
 
 PENALTY = 1.0  # as in scikit-learn
 ITERATIONS = 150
+FEWEST_ITERATIONS = 30
+QUICK_VALUES = 1 << 27  # that the iterations of a quick fit pass over
+PASSES = 8  # of an iteration over the logits
 MAX_PRODUCTS = 1 << 25  # of an iteration
 CURVATURE = 0.5  # bounds the cross-entropy's second derivative by the logits (Böhning, 1992)
 LOGIT_FACTORS = np.geomspace(0.25, 8, 21)
@@ -20,43 +23,56 @@ def _log_normalizer(logits: Matrix, is_multilabel: bool) -> Matrix:
     return np.asarray(largest + np.log(np.exp(logits - largest).sum(axis=1, keepdims=True)))
 
 
-def fit_logistic(x: Matrix, signs: Matrix, *, is_multilabel: bool) -> LinearModel:
+def fit_logistic(
+    x: Matrix, signs: Matrix, *, is_multilabel: bool, is_quick: bool = False
+) -> LinearModel:
     """Fit L2-regularized logistic regression, by preconditioned steps with Nesterov momentum.
 
     Args:
         signs: (n, outputs), +1 for each class or label of a sample, otherwise -1.
+        is_quick: Bound the time of a large fit, with fewer iterations in float32.
     """
     center = x.mean(axis=0)
     eigenvalues, basis = decompose_gram(x - center)
     design = np.c_[(x - center) @ basis, np.ones(len(x))]  # its columns are orthogonal
     penalties = np.r_[np.full(len(eigenvalues), PENALTY), 0][:, None]
     step = 1 / (CURVATURE * np.r_[eigenvalues, len(x)][:, None] + penalties)
-    weights = previous = np.zeros((design.shape[1], signs.shape[1]))
-    for iteration in range(ITERATIONS):
+    iterations = ITERATIONS
+    affordable = QUICK_VALUES // (design.size + PASSES * signs.size)
+    if is_quick and affordable < ITERATIONS:
+        iterations = max(affordable, FEWEST_ITERATIONS)
+        design, penalties, step = (each.astype(np.float32) for each in (design, penalties, step))
+    is_true = signs > 0
+    weights = previous = np.zeros((design.shape[1], signs.shape[1]), design.dtype)
+    for iteration in range(iterations):
         ahead = weights + iteration / (iteration + 3) * (weights - previous)
         logits = design @ ahead
-        errors = np.exp(logits - _log_normalizer(logits, is_multilabel)) - (signs > 0)
+        errors = np.exp(logits - _log_normalizer(logits, is_multilabel)) - is_true
         previous = weights
         weights = ahead - step * (design.T @ errors + penalties * ahead)
     return LinearModel(center, basis @ weights[:-1], weights[-1])
 
 
-def fit_linear_classifier(x: Matrix, signs: Matrix, *, is_multilabel: bool) -> LinearModel:
+def fit_linear_classifier(
+    x: Matrix, signs: Matrix, *, is_multilabel: bool, is_quick: bool = False
+) -> LinearModel:
     """Return logistic regression, or the scaled ridge classifier if that is clearly better.
 
     Ridge regression neglects rare classes, but its penalty adapts, as collinear spectra need.
 
     Args:
         x: Standardized inputs.
+        is_quick: See `fit_logistic`.
     """
 
     def cross_entropy(logits: Matrix) -> float:
         return float(_log_normalizer(logits, is_multilabel).sum() - logits[signs > 0].sum())
 
     ridge, held_out = cross_validate_ridge(x, signs, shares_penalty=True)
-    loss, factor = min((cross_entropy(factor * held_out), factor) for factor in LOGIT_FACTORS)
+    factors = LOGIT_FACTORS[::4] if is_quick else LOGIT_FACTORS
+    loss, factor = min((cross_entropy(factor * held_out), factor) for factor in factors)
     if x.size * signs.shape[1] <= MAX_PRODUCTS:
-        logistic = fit_logistic(x, signs, is_multilabel=is_multilabel)
+        logistic = fit_logistic(x, signs, is_multilabel=is_multilabel, is_quick=is_quick)
         if cross_entropy(logistic.predict(x)) < loss:
             return logistic
     return LinearModel(ridge.center, factor * ridge.weights, factor * ridge.bias)
