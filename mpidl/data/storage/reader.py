@@ -40,9 +40,7 @@ from mpidl.data.storage.shard_file import ShardFile
 from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
 from mpidl.errors import DataError, outage_code
-from mpidl.files.outages import (
-    retrying,
-)
+from mpidl.files.outages import retrying
 from mpidl.log import logger
 from mpidl.storage import MAGIC, current_operation
 

@@ -1,4 +1,4 @@
-"""Reads overlap if the file system is slow, and opening a dataset does not visit all files."""
+"""Reads overlap if the file system is slow, and a run's start does not visit all files."""
 
 import os
 import threading
@@ -14,6 +14,7 @@ from mpidl.data.storage import shard_checks
 from mpidl.data.storage.arrays import latency
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.shard_file import ShardFile
+from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import DataError
 from tests.support.raising import raises
 from tests.support.threads import TIMEOUT
@@ -64,7 +65,7 @@ def many_files(request, make_dataset, tmp_path, context):
 def test_a_file_is_checked_once_before_its_first_read(many_files, monkeypatch, verify):
     checked, stat = [], shard_checks._stat_file
     monkeypatch.setattr(shard_checks, "_stat_file", lambda path: checked.append(path) or stat(path))
-    with Reader(many_files, verify=verify) as reader:
+    with Reader(many_files, verify=verify, verification=ChecksumPolicy(1 << 30, None)) as reader:
         assert len(checked) == 8
         reader.read([(1, 2)])
         reader.read([(1, 2)])
