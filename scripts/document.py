@@ -486,11 +486,11 @@ def code(text: str) -> str:
 
 
 def formats() -> str:
-    """Return one row for each version of a format that a release has written."""
-    lines = ["| format | files | version | first written by |", "| --- | --- | --- | --- |"]
+    """Return one row for each format, with the versions that releases have written."""
+    lines = ["| format | files | versions (first written by) |", "| --- | --- | --- |"]
     for name, item in FORMATS.items():
-        for version, release in item.versions.items():
-            lines.append(f"| {name} | {item.files} | {version} | {release} |")
+        versions = ", ".join(f"{number} ({release})" for number, release in item.versions.items())
+        lines.append(f"| {name} | {item.files} | {versions} |")
     return "\n".join(lines) + "\n"
 
 
