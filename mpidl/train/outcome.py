@@ -21,7 +21,12 @@ from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.errors import DataError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.baselines.evidence import ModelErrors, PairedTest, StoredErrors
-from mpidl.modeling.baselines.fitting import FittedBaselines, fit_baselines, has_baselines
+from mpidl.modeling.baselines.fitting import (
+    FittedBaselines,
+    fit_baselines,
+    fit_median,
+    has_baselines,
+)
 from mpidl.modeling.baselines.scoring import (
     Baseline,
     BaselineScorer,
@@ -42,6 +47,7 @@ from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
 from mpidl.storage import current_operation
 from mpidl.task import Evaluation, Scored, Task
 from mpidl.task.device import is_built_in
+from mpidl.task.regression import Regression
 from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.evaluator import Evaluator
@@ -292,6 +298,9 @@ class OutcomeObserver(Observer):
         fitted = FittedBaselines()
         if not reason:
             fitted = fit_baselines(self._parts.task, self._parts.data.train)
+            if self._metric == "mae" and isinstance(self._parts.task, Regression):
+                median = fit_median(self._parts.task, self._parts.data.train)
+                fitted = msgspec.structs.replace(fitted, median=median)
         FITTED.write(self._folder, fitted)
         return fitted
 

@@ -49,12 +49,14 @@ class FittedBaselines(msgspec.Struct, frozen=True):
         linear: None if the samples or the targets are neither small vectors nor fields on one grid.
         is_pointwise: Whether `linear` maps the channels of each point of a field.
         season: None unless the samples are forecasts with dates, which cover a whole cycle.
+        median: The median target of each channel, if the absolute error decides.
     """
 
     constant: np.ndarray | None = None
     linear: LinearModel | None = None
     is_pointwise: bool = False
     season: SeasonalMeans | None = None
+    median: np.ndarray | None = None
 
 
 def has_baselines(task: Task) -> bool:
@@ -109,6 +111,19 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
         )
         model = LinearModel(scaled.center * scale, scaled.weights / scale[:, None], scaled.bias)
     return FittedBaselines(constant, model, is_pointwise, season)
+
+
+def fit_median(task: Regression, training: Reader | Mixture) -> NDArray[np.float64]:
+    """Return `FittedBaselines.median`. Not collective."""
+    names = [field.name for field in task.spec.target.fields] or task.spec.field_names
+    stride = 2 * (MIN_FRAMES * math.prod(task.shape) // MAX_VALUES) + 1
+    rows = [
+        task._stored_targets(arrays).reshape(-1, task.channels)[::stride].astype(np.float64)
+        for arrays in read_training_sample(task, training, names)
+    ]
+    values = np.concatenate(rows)
+    values[:, np.isnan(values).all(axis=0)] = 0
+    return np.asarray(np.nanmedian(values, axis=0))
 
 
 def _find_dates(task: Task, training: Reader | Mixture) -> SampleOrigins | None:

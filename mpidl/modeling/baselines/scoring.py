@@ -44,8 +44,12 @@ LINEAR = "linear"
 START = "linear_path"
 SEASON = "season"
 PAST_CLASS = "past_class"
-LATER_KINDS = (START, SEASON, PAST_CLASS)  # which the JSON keys of 0.8.0 do not include
+# The JSON keys of 0.8.0 do not include these.
+LATER_KINDS = (START, SEASON, PAST_CLASS, "all_labels", "median", "channel_mean")
 TITLES = {
+    "all_labels": "predicting every label",
+    "median": "the training median",
+    "channel_mean": "the mean of each channel",
     START: "its own linear path (step 0)",
     SEASON: "the seasonal mean",
     PAST_CLASS: "persistence of the class",
@@ -278,7 +282,21 @@ def _list_predictors(task: Task, fitted: FittedBaselines) -> dict[str, Forecast]
         predictors[LINEAR] = partial(_predict_linear, task, fitted.linear)
     if fitted.constant is not None and LINEAR_PATH in task.spec.fitted.settings:
         predictors[START] = partial(predict_with_skip, task)
-    return predictors
+    return predictors | _list_other_constants(task, fitted)
+
+
+def _list_other_constants(task: Task, fitted: FittedBaselines) -> dict[str, Forecast]:
+    """Return the constants with which a model that ignores its inputs could beat the others."""
+    if fitted.constant is None:
+        return {}
+    if isinstance(task, Multilabel):  # no guess has a higher F1
+        return {"all_labels": lambda arrays: np.array(CERTAIN)}
+    if (median := fitted.median) is not None:
+        return {"median": lambda arrays: median}
+    if fitted.linear is None and fitted.constant.ndim > 1:  # few samples give a noisy mean field
+        means = _average_points(task, fitted.constant)
+        return {"channel_mean": lambda arrays: means}
+    return {}
 
 
 def _list_dated(
@@ -305,6 +323,11 @@ def _fit_to_grid(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:
     assert isinstance(task, Regression | Rollout)
     if mean.shape == (task.frame if isinstance(task, Rollout) else task.shape):
         return mean
+    return _average_points(task, mean)
+
+
+def _average_points(task: Task, mean: NDArray[np.float64]) -> NDArray[np.float64]:
+    assert isinstance(task, Regression | Rollout)
     channels = task.frame[-1] if isinstance(task, Rollout) else task.channels
     return np.asarray(mean.reshape(-1, channels).mean(axis=0, dtype=np.float64))
 

@@ -152,6 +152,23 @@ def test_leaks_stand_beside_the_verdict(words):
     assert words in page() and words in verdict()["leaks"][0]
 
 
+def test_learning_the_median_of_skewed_noise_is_no_win():
+    a, noise = np.random.default_rng(0).normal(size=(2, 1000))
+    shard_table({"a": a, "y": np.exp(1.5 * noise)})
+    train(loss={"name": "mae"}, optim={"lr": 0.03})
+    expected = abs(read_labels("validation") - np.median(read_labels("train"))).mean()
+    assert verdict()["baselines"]["median"]["metrics"]["mae"] == pytest.approx(expected, rel=1e-5)
+    assert verdict()["verdict"] != "beats"
+
+
+def test_an_untrained_model_does_not_win_on_rare_labels():
+    x, noise = np.random.default_rng(0).normal(size=(2, 2000, 4)).astype("f4")
+    shard_arrays({"x": x, "y": (noise > 1).astype("u1")}, 64)
+    train(task={"name": "multilabel"})
+    assert verdict()["baselines"]["random"]["verdict"] == "beats"
+    assert verdict()["verdict"] != "beats"
+
+
 def test_a_later_job_has_the_intervals_of_the_best_checkpoint():
     x = np.random.default_rng(0).normal(size=(90, 2)).astype("f4")
     shard_arrays({"x": x, "y": x.prod(axis=1)}, 40)
