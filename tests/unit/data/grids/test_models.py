@@ -207,7 +207,7 @@ def test_a_stack_with_as_many_channels_as_planes_is_not_transposed():
     raw = xarray.DataArray(values, dims=("sample", "channel", "z", "y", "x"))
     save("a.nc", raw=raw, mask=(raw[:, 1] > 0).astype("u1"))
     command("index a.nc --feature raw --label mask --out data")
-    train("net.py:Local", "model.inputs = 2; model.outputs = 2")
+    train("net.py:Local", 'defaults = "0.9"; model.inputs = 2; model.outputs = 2', defaults=False)
     command("predict run data --out stored.nc")
     actual = predict(raw=raw).probability
     np.testing.assert_array_equal(actual, load("stored.nc").probability)
