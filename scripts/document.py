@@ -249,7 +249,7 @@ def arguments(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
             continue
         shown = ", ".join(f"`{item}`" for item in option_names(parser, action))
         text = parser._get_formatter()._expand_help(action) if action.help else ""
-        listed = [item for item in action.choices or () if isinstance(item, str)]
+        listed = [item for item in action.choices or () if item and isinstance(item, str)]
         if any(item not in text for item in listed):
             text += f"{text and '; '}one of {', '.join(listed)}"
         yield shown, linked(text)

@@ -82,4 +82,6 @@ def test_a_step_waits_once_and_costs_no_more_than_ddp(context, tmp_path, monkeyp
     assert [cost.waits.total() for cost in (audited, *steady)] == [1, 1, 1], steady[-1].waits
     for cost in steady:
         assert cost.operators <= 1.1 * ddp.operators
+        # With a custom dataset, the hosts also agree that each has read its batch.
+        assert cost.collectives.pop("host smallest") == 1
         assert cost.collectives.total() <= ddp.collectives.total() + 2, cost.collectives
