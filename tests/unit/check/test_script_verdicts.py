@@ -63,10 +63,10 @@ def simulate(state, last, *, jitter=0.0, plateau=True, scale=1.0):
     return job, saved
 
 
-def restart(changes, **options):
+def restart(changes, last=STEPS, **options):
     reference, repeat = (simulate(fresh(), STEPS, **options)[0] for _ in range(2))
     earlier, saved = simulate(fresh(), SAVED + 1, **options)
-    restarted, _ = simulate(saved | changes, STEPS, **options)
+    restarted, _ = simulate(saved | changes, last, **options)
     restarted.add(TrialEvent("read", 0, 1, "last.pt"))
     tolerance = RunTolerance([(reference.root, repeat.root)])
     return check_restart(reference, earlier, restarted, tolerance, "killed")
@@ -94,6 +94,11 @@ def test_lost_state_is_named_with_its_first_step(changes, step, term, jitter):
     result = restart(changes, jitter=jitter)
     assert result.status == "failed" and term in result.cause + result.remedy
     assert (result.difference and result.difference.step) == step
+
+
+@pytest.mark.parametrize("last", [STEPS - 1, STEPS + 1])
+def test_a_restart_must_end_at_the_same_step(last):
+    assert restart({}, last).status == "failed"
 
 
 def test_wrong_weights_come_first_and_are_reported_at_the_step_of_the_checkpoint():

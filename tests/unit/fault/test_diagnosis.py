@@ -50,6 +50,14 @@ def test_only_the_lost_node_is_blamed(first: dict[str, Any]) -> None:
     assert (found.what, found.ranks, found.nodes) == ("killed", (2, 3), ("lost",))
 
 
+def test_the_first_of_several_errors_is_named():
+    ends = {0: NOW, 1: NOW - 2, 2: NOW - 1}
+    found = verdict(
+        [rank(n, end="error", reason=f"E{n}", ended=at, causes=(n,)) for n, at in ends.items()]
+    )
+    assert found.ranks == (1,) and "E1" in found.sentence
+
+
 def test_lost_ranks_are_the_cause_of_the_errors_of_others() -> None:
     lost = {"end": "error", "reason": "Exception: MPI_ERR_PROC_FAILED", "ended": NOW}
     found = verdict([rank(0, causes=(0,), **lost), rank(1, causes=(1,), **lost), rank(3)])

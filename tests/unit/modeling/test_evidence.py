@@ -90,6 +90,15 @@ def test_the_interval_of_macro_f1_agrees_with_a_bootstrap(samples):
     assert found == pytest.approx(expected, abs=0.1 * np.ptp(expected))
 
 
+@pytest.mark.parametrize("samples", [1, 9, 17])
+def test_the_score_includes_a_last_batch_of_one_sample(samples):
+    x = np.random.default_rng(0).normal(size=(16 + samples, 2)).astype("f4")
+    shard_arrays({"x": x, "y": x.prod(axis=1)}, 16)
+    quality = train()[0].quality
+    expected = rmse(mpidl.load("run").predict(x[16:]), x[16:].prod(axis=1))
+    assert quality.samples == samples and quality.metrics["rmse"] == pytest.approx(expected, 1e-5)
+
+
 def test_few_samples_leave_the_verdict_open():
     x = np.random.default_rng(0).normal(size=(43, 2)).astype("f4")
     shard_arrays({"x": x, "y": x.prod(axis=1)}, 40)

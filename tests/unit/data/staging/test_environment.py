@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from mpidl.comm import mpi
 from mpidl.comm.context import hold_environment, init
 from mpidl.data.staging import environment
 from mpidl.data.staging.environment import PACK, stage_environment
@@ -76,7 +77,7 @@ def test_conda_environment(tmp_path, context):
 def test_programs_of_users_hold_their_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     monkeypatch.setattr("mpidl.comm.context.hold_environment", lambda: calls.append("held"))
-    init()
+    init(mpi.load().COMM_WORLD)  # another test may have opened the default context
     assert calls == ["held"]
 
 

@@ -21,6 +21,7 @@ class Rank:
 
     def __init__(self, rank: int, size: int, shared: list[Any], barrier: Barrier) -> None:
         self.rank, self.size = rank, size
+        self.is_root = rank == 0
         self._shared, self._barrier = shared, barrier
 
     def _exchange(self, value: Any) -> list[Any]:
