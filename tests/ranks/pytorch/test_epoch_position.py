@@ -88,6 +88,14 @@ class Positioned(EpochCounter):
         self.epoch += 1
 
 
+class Seeding(Positioned):
+    """Draws a seed when an iteration begins, as a DataLoader does."""
+
+    def __iter__(self):
+        torch.rand(1)
+        return super().__iter__()
+
+
 class BatchCounter(EpochCounter):
     """Has a state that looks like a position, but is none."""
 
@@ -123,6 +131,7 @@ CUSTOM = {
     "skipping": lambda: hvd.share_batches(shuffled(Skipping)),
     "epoch": EpochCounter,
     "position": Positioned,
+    "seeding": Seeding,
 }
 WRAPPERS = {
     "bare": each_epoch(lambda loader: loader),
