@@ -84,7 +84,7 @@ train-config: $(call if_config_reads,fashion-mnist,shards) \
 	$(MPIRUN) mpidl train $(CONFIG) --overwrite
 
 # tests/README.md describes the parts of the plan, and tests/costs.tsv has the tests of each.
-test: setup-tests ## the core of the tests, in five minutes (SEED=N: random order)
+test: setup-tests ## the core of the tests, within six minutes (SEED=N: random order)
 	@scripts/test.sh core
 
 test-full: setup setup-tests ## every test but the largest matrices; continues if interrupted
