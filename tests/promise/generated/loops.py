@@ -3,8 +3,8 @@
 Each program gets a copy of this file, which must work with all releases from 0.6.0 on.
 """
 
-import faulthandler
 import json
+import signal
 import sys
 from random import Random
 
@@ -109,7 +109,7 @@ if __name__ == "__main__":
     generators = Random(seed), np.random.default_rng([seed, MPI.COMM_WORLD.rank])
     results = []
     for _ in range(CASES):
-        faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
+        signal.alarm(HANG_SECONDS)  # 0.8.0 hangs if ranks with sparse gradients join
         results.append(KINDS[sys.argv[1]](*generators))
     if gathered := MPI.COMM_WORLD.gather(results):
         print(json.dumps({"ranks": gathered}))
