@@ -194,7 +194,8 @@ class SourceColumns:
                 file[name].make_scale(f"{_NO_VARIABLE}{len(file[name]):10}")
                 arrays.remove(name)
         file[SAMPLE].make_scale(SAMPLE)
-        writer = _CoordinateWriter(file, self._describe_steps())
+        dimensions = {axis.title for grid in grids.values() for axis in grid.axes}
+        writer = _CoordinateWriter(file, self._describe_steps(), dimensions)
         for name in sorted(arrays, key=lambda name: name not in grids):
             shape = file[name].shape
             if name in grids:
@@ -250,10 +251,14 @@ class _CoordinateWriter:
 
     Args:
         defaults: The coordinates of dimensions for which a grid has none.
+        reserved: The dimensions of all arrays. No auxiliary coordinate takes one of these names.
     """
 
-    def __init__(self, file: Any, defaults: Mapping[str, GridCoordinate]) -> None:
+    def __init__(
+        self, file: Any, defaults: Mapping[str, GridCoordinate], reserved: Collection[str]
+    ) -> None:
         self._file = file
+        self._reserved = reserved
         self._defaults = defaults
         self._contents: dict[str, object] = {}  # what has been written under each name
 
@@ -278,7 +283,10 @@ class _CoordinateWriter:
         for key, coordinate in grid.coordinates.items():
             if key not in grid.names and plain_name(key):
                 along = [dimensions[leading + axis] for axis in coordinate.axes]
-                chosen = self._choose([key, f"{key}_{variable}"], (along, coordinate.values))
+                names = [f"{key}_{variable}"]
+                if key not in self._reserved:
+                    names.insert(0, key)
+                chosen = self._choose(names, (along, coordinate.values))
                 if chosen not in self._file:
                     shape = [grid.shape[axis] for axis in coordinate.axes]
                     self._attach_scales(self._write(chosen, coordinate, shape), along)
