@@ -25,7 +25,8 @@ def clone(terminal):
 @checks(PAGE, same="make train", compare="fashion-slow")
 def test_make_train_and_compare(terminal, train, shown, same, compare):
     terminal.draw_curves()
-    terminal.assert_shown(shown, terminal.run(train.text.splitlines()[0]))  # without `make test`
+    command = terminal.text(train).splitlines()[0]  # without `make test`
+    terminal.assert_shown(shown, terminal.run(command))
     assert terminal.text(same).split() == train.text.partition("#")[0].split()
     for name in ("checkpoints/best.h5", "metrics.jsonl", "config.json", "training.png"):
         assert (terminal.folder / "runs/fashion-cnn" / name).is_file()
