@@ -107,7 +107,7 @@ def test_revisions_shards_and_a_lost_network(monkeypatch: Any, tmp_path: Path) -
     old = {"config.json": '{"layers": 1}', "pytorch_model.bin": "", "model.py": ""}
     new = old | shards | {"config.json": '{"layers": 2}', f"{FILE}.index.json": index}
     hub = MockHub(tmp_path, {"main": new | {"onnx/config.json": ""}, "v1": old})
-    monkeypatch.setattr(library.constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     for name in ("model_info", "hf_hub_download"):
         monkeypatch.setattr(library, name, getattr(hub, name))
 
