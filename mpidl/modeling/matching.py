@@ -18,7 +18,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
-from mpidl.log import WarningText, logger, route_messages
+from mpidl.log import logger, route_messages
 from mpidl.modeling.fields.arrangement import arrange_fields, find_volumes, takes_maps
 from mpidl.modeling.inputs import choose_model_fields, choose_task
 from mpidl.nn import Model
@@ -204,7 +204,7 @@ def _warn_of_planes(task: Task) -> None:
         f"the module gets the channel axis of {task.spec.feature_names!r} first and returns a "
         f"volume, but the label has that axis last; {AS_SPACE}, and start a new run"
     )
-    logger.info(WarningText(text))
+    logger.routed_warning(text)
 
 
 def _would_change(

@@ -101,7 +101,7 @@ class TrainingLoop:
             epoch = AsynchronousEpoch(run.parts, run.position, run.observers, run.callbacks)
             self.is_stopped = epoch.run(end, self._report, run.saver.files, self._save_mid_epoch)
             if self.is_stopped:
-                with self._reading_together():
+                with self._saving_on_failure():
                     epoch.raise_read_error()
         else:
             self.is_stopped = self._run_epoch(end)
@@ -126,7 +126,7 @@ class TrainingLoop:
         for index in range(first, first + end - run.position.step):
             step = run.position.step
             if is_guarded and batches.depends_on_read(step):
-                with self._reading_together(steps):
+                with self._saving_on_failure(steps):
                     batches.read(step)
             run.saver.skips.before_step()
             lr = parts.rate.at(step)
@@ -159,7 +159,7 @@ class TrainingLoop:
         return stopped
 
     @contextmanager
-    def _reading_together(self, pending: PendingSteps | None = None) -> Iterator[None]:
+    def _saving_on_failure(self, pending: PendingSteps | None = None) -> Iterator[None]:
         """If a `with` block fails on any rank, save the finished steps, and raise on all ranks."""
         run = self._run
         step = run.position.step

@@ -113,7 +113,7 @@ class OutcomeObserver(Observer):
         return self._config.data.selection_split
 
     def _follow_errors(self, split: str, evaluator: Evaluator) -> None:
-        task = self._parts.task if evaluator.inputs.rows is not None else evaluator.inputs.task
+        task = self._task_of(evaluator)
         timeline = NO_TIMELINE
         if count_steps_ahead(task) and split not in self._config.data.custom_splits:
             timeline = share_timeline(partial(read_timeline, task, evaluator.reader), self._context)
@@ -221,8 +221,10 @@ class OutcomeObserver(Observer):
 
     @property
     def _task(self) -> Task:
-        """The task for whole validation samples, whose grid may differ from that of training."""
-        evaluator = self._parts.evaluator
+        return self._task_of(self._parts.evaluator)
+
+    def _task_of(self, evaluator: Evaluator | None) -> Task:
+        """Return the task for whole held-out samples, whose grid may differ from training's."""
         if evaluator is None or evaluator.inputs.rows is not None:
             return self._parts.task
         return evaluator.inputs.task

@@ -13,7 +13,7 @@ from mpidl.data.loading.sampler import LaneSampler
 from mpidl.data.loading.training import read_label_range
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
-from mpidl.log import WarningText, logger
+from mpidl.log import logger
 
 PROBED_LANES = 64  # one block of each is measured
 PROBED_SAMPLES = 32  # of a block
@@ -59,7 +59,7 @@ def warn_if_sorted(reader: Reader | Mixture, sampler: LaneSampler, context: Cont
             "mix it, repeat its 'mpidl shard' command with --shuffle --overwrite, or train with "
             "--set data.order=uniform, with which ranks read from the whole dataset"
         )
-        logger.info(WarningText(text))
+        logger.routed_warning(text)
 
 
 def measure_clustering(blocks: list[NDArray[np.float64]], *, is_categorical: bool) -> float:
