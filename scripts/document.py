@@ -28,7 +28,7 @@ import tomllib
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
-from itertools import groupby, zip_longest
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -169,26 +169,30 @@ def strategy_features() -> dict[str, ActiveFeatures]:
 
 
 def strategy_matrix() -> str:
-    """Return a row for each feature that some strategy excludes."""
+    """Return the features that some strategy excludes; equal rows are joined."""
     columns = strategy_features()
-    lines = [f"| | {' | '.join(columns)} |", "| --- " * (len(columns) + 1) + "|"]
+    rows: dict[str, list[str]] = {}
     for name, feature in FEATURES.items():
         active = dict.fromkeys([name, *IMPLIED.get(name, ())], True)
         cells = ["no" if find_conflicts(each | active) else "" for each in columns.values()]
         if any(cells):
-            lines.append(f"| {plain_brackets(feature.title)} | {' | '.join(cells)} |")
+            rows.setdefault(" | ".join(cells), []).append(plain_brackets(feature.title))
+    lines = [f"| | {' | '.join(columns)} |", "| --- " * (len(columns) + 1) + "|"]
+    lines += [f"| {'; '.join(titles)} | {marks} |" for marks, titles in rows.items()]
     return "\n".join(lines) + "\n"
 
 
 def conflicts() -> str:
-    """Return the conflicts that the matrix does not show, with one row for each reason."""
+    """Return the conflicts that the matrix does not show, grouped by their second feature."""
     shown = {name for each in strategy_features().values() for name in each if each[name]}
     shown.remove("altered_sums")  # options of allreduce have it too
     rows = [row for row in CONFLICTS if shown.isdisjoint(row[:2])]
-    lines = ["| these | conflict with | because |", "| --- | --- | --- |"]
-    for (second, reason), group in groupby(rows, lambda row: row[1:3]):
-        firsts = "; ".join(FEATURES[row.first].title for row in group)
-        lines.append(plain_brackets(f"| {firsts} | {FEATURES[second].title} | {reason} |"))
+    partners: dict[str, list[str]] = {}
+    for row in rows:
+        partners.setdefault(FEATURES[row.second].title, []).append(FEATURES[row.first].title)
+    lines = ["| feature | conflicts with |", "| --- | --- |"]
+    for title, others in partners.items():
+        lines.append(plain_brackets(f"| {title} | {'; '.join(others)} |"))
     return "\n".join(lines) + "\n"
 
 
@@ -440,7 +444,7 @@ def paragraph(text: str | None) -> str:
 
 def linked(text: str) -> str:
     """Replace the paths of manual pages with links."""
-    return re.sub(r"docs/((?:[\w-]+/)*[\w-]+)/([\w-]+)\.md", r"[\2](../\1/\2.md)", text)
+    return re.sub(r"docs/((?:[\w-]+/)*[\w-]+)/([\w-]+)\.md(#[\w-]+)?", r"[\2](../\1/\2.md\3)", text)
 
 
 def table(entries: Iterable[Row]) -> str:

@@ -189,7 +189,7 @@ def _compare(first: Model, second: Model, state: RunState) -> set[str]:
 def _reject(config: Config, what: str, setting: str, where: str) -> None:
     what += ", and a resumed run keeps the checkpoint's values"
     if config.checkpoint.accept_changes:
-        logger.routed_warning(f"{what}")
+        logger.routed_warning(what)
         return
     remedy = f"restore {setting}, start a new run, or set {ACCEPT} = true to resume anyway"
     raise ConfigError(what, where=where, setting=setting, file=where, remedy=remedy)

@@ -161,17 +161,20 @@ def _short(verdict: Verdict) -> tuple[str, tuple[int, ...], str]:
 
 
 def table(found: Iterable[tuple[Row, list[Outcome]]]) -> str:
-    """A Markdown table."""
+    """Return a Markdown table with one row for each cause that `mpidl why` must report."""
+    by_cause: dict[str, list[Outcome]] = {}
+    for row, outcomes in found:
+        by_cause.setdefault(row.verdict[0] if row.verdict else "", []).extend(outcomes)
     lines = [
-        "| fault | times | finished, no sample lost | `mpidl why` | jobs | longest job |",
+        "| cause | runs | finished, no sample lost | `mpidl why` | most jobs | longest job |",
         "| --- | --- | --- | --- | --- | --- |",
     ]
-    for row, outcomes in found:
+    for cause, outcomes in by_cause.items():
         why = sum(any("mpidl why" in text for text in one.problems) for one in outcomes)
         bad = sum(any("mpidl why" not in text for text in one.problems) for one in outcomes)
-        named = f"{len(outcomes) - why} right" if row.verdict else "-"
+        named = f"{len(outcomes) - why} right" if cause else "-"
         lines.append(
-            f"| {row.name} | {len(outcomes)} | {len(outcomes) - bad} | {named} | "
+            f"| {cause or 'other'} | {len(outcomes)} | {len(outcomes) - bad} | {named} | "
             f"{max(one.jobs for one in outcomes)} | {max(one.slowest for one in outcomes):.0f} s |"
         )
     return "\n".join(lines)

@@ -49,10 +49,13 @@ def rows() -> Iterator[str]:
     """The table of docs/how-to/security/policy.md."""
     yield "| command | rights | record |"
     yield "| --- | --- | --- |"
+    commands = {}
     for name, duty in duties().items():
         asked, record = ", ".join(rights(duty)), "yes" if duty.about is not None else "no"
         if asked or record == "yes":
-            yield f"| `{name}` | {asked or '-'} | {record} |"
+            commands.setdefault((asked or "-", record), []).append(f"`{name}`")
+    for (asked, record), names in commands.items():
+        yield f"| {', '.join(names)} | {asked} | {record} |"
 
 
 def test_the_page_says_the_same() -> None:
