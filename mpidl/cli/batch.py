@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
@@ -14,6 +14,7 @@ from mpidl.cli.command import Flag, JsonObject
 from mpidl.comm.context import Context
 from mpidl.errors import STOPPED
 from mpidl.extras import load_extra
+from mpidl.files.outages import running_job
 from mpidl.log import logger
 
 if TYPE_CHECKING:
@@ -61,7 +62,8 @@ def use_model(
     opening = (
         _opened_shards(args, context, int(shards[1])) if shards else opened_model(args, context)
     )
-    with opening as opened:
+    waiting = running_job(lambda: False) if args.out else nullcontext()
+    with waiting, opening as opened:
         if opened is not None:
             args.audit.add_model(opened[0].loaded.files)
             result = function(*opened)

@@ -17,6 +17,7 @@ from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_checks import verify_shard
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.files import read_limited, reading
+from mpidl.files.outages import retrying
 from mpidl.log import logger
 from mpidl.storage import Access, SecurityConfig, is_sealed, unseal_bytes
 
@@ -197,6 +198,7 @@ def manifest_digest(folder: Path | str) -> str:
     return _read(folder)[1]
 
 
+@retrying
 def _read(folder: Path | str) -> tuple[Manifest, str, str]:
     """Return a manifest, the SHA-256 of its plaintext, and the SHA-256 of its stored file.
 

@@ -9,7 +9,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.data.schema.axes import channels_of
-from mpidl.data.schema.field import WHOLE, Arrays, Field, LevelMoments, Statistics
+from mpidl.data.schema.field import WHOLE, Arrays, Field, LevelMoments, Statistics, list_step_shapes
 from mpidl.data.schema.grid import FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     GridComparison,
@@ -59,7 +59,7 @@ def align_reader(
         expected = expected.with_fields({n: _with_channels_of(*grids) for n, *grids in pairs})
     alignments, findings = _compare_dataset(manifest, actual, expected)
     where = str(reader.folder) if reader.copy is None else reader.place
-    shapes = {name: field.shape for name, field in reader.fields.items() if field.role != "other"}
+    shapes = list_step_shapes(reader.fields)
     for name, alignment in alignments.items():
         names = alignment.permute(actual.fields[name].names)
         moved = {names[axis]: positions.length for axis, positions in alignment.picks}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -16,11 +17,17 @@ from mpidl.config import Config, DataConfig
 from mpidl.data.schema.axes import FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, Statistics, is_cut
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
+from mpidl.data.schema.grid_comparison import GridComparison, compare_grids, compare_steps
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
 from mpidl.data.storage.described.origins_file import find_grids
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import ConfigError, DataError
+from mpidl.errors import (
+    UNDECODABLE,
+    ConfigError,
+    DataError,
+)
+from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
 from mpidl.modeling.fields.arrangement import Arrangement, arrange_fields, as_stack, takes_maps
 from mpidl.modeling.fields.given_scales import KEYS, read_given, scale_targets
@@ -251,11 +258,27 @@ def read_checkpoint_spec(path: Path) -> InputSpec | None:
 
 
 def read_learned_grids(config: Config) -> StoredGrids | None:
-    """Return the grids of the checkpoint `model.weights`, if it has any."""
+    """Return the grids of `model.weights`, if that checkpoint or export has any."""
     if not Path(config.model.weights or "").is_file():  # a resumed run may not need it any more
         return None
+    if config.model.weights.endswith(".safetensors"):
+        from mpidl.models.weights.safetensors import read_preprocessing
+
+        with suppress(*UNDECODABLE, KeyError):
+            return decode_tree(read_preprocessing(config.model.weights)["grids"], StoredGrids)
     learned = read_learned_spec(config)
     return learned.grids or None if learned else None
+
+
+def warn_of_other_grids(now: InputSpec, before: InputSpec, owner: str = "the checkpoint") -> None:
+    """Log a warning if the training data has other coordinates than a trained model."""
+    if not (now.grids and before.grids):
+        return
+    findings = GridComparison(different=compare_steps(now.grids, before.grids))
+    for name, grid in now.grids.fields.items():
+        findings.include(compare_grids(grid, before.grids.fields.get(name, grid), aligns=False))
+    for text in findings.warnings("data.train", owner):
+        logger.info(text)
 
 
 def _as_learned(spec: InputSpec, config: Config) -> InputSpec:

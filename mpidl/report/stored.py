@@ -6,14 +6,13 @@ They are encrypted like all results. A reader treats a file that it cannot use a
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from mpidl.comm.codec import pack, unpack
 from mpidl.errors import MpidlError
-from mpidl.files.outages import (
-    try_twice,
-)
+from mpidl.files.outages import retry_io, try_twice
 from mpidl.modeling.baselines.evidence import StoredErrors
 from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.modeling.history.ranges import ColumnRanges
@@ -27,23 +26,33 @@ VERSION = 1
 
 @dataclass(frozen=True)
 class RunFile(Generic[T]):
-    """A MessagePack file with the format version and a value of type `kind`."""
+    """A MessagePack file with the format version and a value of type `kind`.
+
+    Attributes:
+        waits: Whether a write waits for the end of an outage.
+    """
 
     name: str
     kind: type[T]
+    waits: bool = True
 
     def write(self, folder: Path, content: T | None) -> None:
         """Write the file, or delete it if `content` is None; raise OSError or MpidlError."""
         if content is None:
-            (folder / self.name).unlink(missing_ok=True)
+            retry_io(lambda: (folder / self.name).unlink(missing_ok=True))
+            return
+        attempt = partial(write_output, folder / self.name, pack((VERSION, content)))
+        if self.waits:
+            retry_io(attempt)
         else:
-            try_twice(lambda: write_output(folder / self.name, pack((VERSION, content))))
+            try_twice(attempt)
 
     def read(self, folder: Path) -> T | None:
         """Return the content; None if it is absent, damaged, newer, or encrypted for others."""
         kind: Any = self.kind
         try:
-            version, content = unpack(read_bytes(folder / self.name), tuple[int, kind])
+            stored = retry_io(partial(read_bytes, folder / self.name))
+            version, content = unpack(stored, tuple[int, kind])
         except (OSError, MpidlError):
             return None
         return content if version == VERSION else None
@@ -58,5 +67,5 @@ COMPARISON = RunFile("comparison.bin", BaselineComparison)
 FITTED = RunFile("baselines.bin", FittedBaselines)
 PICTURES = RunFile("pictures.bin", Pictures)
 RANGES = RunFile("ranges.bin", ColumnRanges)
-ERRORS = RunFile("errors.bin", StoredErrors)
+ERRORS = RunFile("errors.bin", StoredErrors, waits=False)  # it is written during training
 RESULT_FILES = (COMPARISON.name, FITTED.name, PICTURES.name, RANGES.name, ERRORS.name)

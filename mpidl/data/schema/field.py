@@ -72,6 +72,15 @@ def is_cut(field: FieldMeaning) -> bool:
     return "frames" in (field.reference or {})
 
 
+def list_step_shapes(fields: Mapping[str, Field]) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the features and labels that may be on a grid, without a window axis."""
+    shapes = {}
+    for name, field in fields.items():
+        if field.role != "other" and not field.columns:
+            shapes[name] = field.shape[1:] if is_cut(field) else field.shape
+    return shapes
+
+
 def brief(reference: Reference) -> dict[str, float | str]:
     """Return the attributes with each long string shortened to a prefix and a digest."""
     return {name[:LONGEST]: _brief(value) for name, value in reference.items()}

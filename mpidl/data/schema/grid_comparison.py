@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, combinations
 from typing import Any
 
 import msgspec
@@ -34,6 +34,7 @@ from mpidl.log import WarningText
 BY_POSITION = "--by-position"
 TRAINING_DATA = "the training data"
 ROUNDING = 2 * float(np.finfo(np.float32).eps)  # relative to the largest value of a coordinate
+FAR_FROM_ZERO = 0.01  # the range of such values, relative to their size
 STEP_TOLERANCE = 0.11  # months differ by this fraction
 SHOWN = 6  # values in a message
 DIMENSIONS = "the dimensions"
@@ -56,11 +57,20 @@ def are_same_values(actual: Values, expected: Values, *, is_cyclic: bool = False
     if is_cyclic:
         distance = np.abs((distance + 180) % 360 - 180)
         tolerance = ROUNDING * 360
-    steps = np.diff(values)
-    if expected.squeeze().ndim == 1 and ((steps > 0).all() or (steps < 0).all()) and len(steps):
-        # Far from zero, as with dates, neighbors may be closer than float32 resolves.
-        tolerance = np.minimum(tolerance, np.abs(np.append(steps, steps[-1])) / 4)
+    if expected.squeeze().ndim == 1 and len(values) > 1:
+        tolerance = np.minimum(tolerance, _find_gaps(values) / 4)
     return bool((distance <= tolerance).all())
+
+
+def _find_gaps(values: Values) -> Values:
+    """Return the distance of each value to its neighbor, which float32 may not resolve."""
+    steps = np.diff(values)
+    if (steps > 0).all() or (steps < 0).all():
+        return np.abs(np.append(steps, steps[-1]))
+    if 0 < np.ptp(values) < FAR_FROM_ZERO * np.abs(values).max():  # unsorted dates
+        distinct, places = np.unique(values, return_inverse=True)
+        return _find_gaps(distinct)[places]
+    return np.full(len(values), np.inf)  # cells of a mesh, which may differ only by rounding
 
 
 def find_order(actual: Values, expected: Values, *, is_cyclic: bool = False) -> Indices | None:
@@ -327,25 +337,41 @@ def check_all_follow(
     where: str,
     option: str = BY_POSITION,
 ) -> None:
-    """Reject an alignment that would turn some maps against one without dimension names.
+    """Reject an alignment that would turn some fields against one without coordinates.
 
     Args:
         moved: The length of each axis whose positions change, by name.
-        shapes: The shapes of the features and labels.
+        shapes: The result of `list_step_shapes`.
     """
     for name, shape in shapes.items():
-        if len(shape) < 2 or any(grids.get(name, NO_GRID).names):
-            continue
         for axis, size in moved.items():
-            if size in shape:
+            if _may_stay_behind(grids.get(name, NO_GRID), shape, axis, size):
                 raise DataError(
                     f"{axis!r} is in another order, but cannot be aligned: {name!r} {shape} may "
-                    "have this axis too, and has no dimension names",
+                    "have this axis too, without its coordinate",
                     file=where,
                     column=name,
                     remedy=f"attach the coordinates to {name!r}, or keep the stored positions by "
                     f"repeating the command with {option}",
                 )
+
+
+def _may_stay_behind(grid: FieldGrid, shape: tuple[int, ...], axis: str, size: int) -> bool:
+    """Return whether a field may have an axis, but has no coordinate by which to align it."""
+    described = {number for each in grid.coordinates.values() for number in each.axes}
+    if axis in grid.names:
+        number = grid.names.index(axis)
+        return grid.shape[number] == size and number not in described
+    return size in shape and all(map(_NUMBERED.fullmatch, grid.names))
+
+
+def compare_axis_order(actual: FieldGrid, expected: FieldGrid) -> Sides:
+    """Return both sides if two fields swap axes that differ only in their names."""
+    for first, second in combinations(sorted(match_axes(actual, expected).items()), 2):
+        kinds = {(actual.axes[axis].size, actual.axes[axis].meaning) for axis, _ in (first, second)}
+        if first[1] > second[1] and len(kinds) == 1:
+            return {DIMENSIONS: (", ".join(actual.names), ", ".join(expected.names))}
+    return {}
 
 
 class JoinedGrid(msgspec.Struct):

@@ -23,6 +23,7 @@ from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import check_file_size, meant, read_error, read_limited, reading, write_value
 from mpidl.files.decoding import decode_tree
+from mpidl.files.outages import retrying
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.storage import unseal_bytes, write_sealed
 
@@ -285,6 +286,7 @@ def new_manifest(
     return with_described_version(manifest) if extended else manifest
 
 
+@retrying
 def load_manifest(folder: Path | str) -> Manifest:
     """Read and validate `folder`/manifest.json.
 

@@ -56,6 +56,8 @@ def describe_preprocessing(predictor: Predictor) -> dict[str, str]:
         "tiles": msgspec.to_builtins(spec.tiles or None),
         "transforms": _describe_transforms(spec.fitted),
     }
+    if spec.grids:
+        description["grids"] = msgspec.to_builtins(spec.grids)
     return {"preprocessing": json.dumps(description)}
 
 

@@ -30,6 +30,7 @@ from mpidl.inference.jobs.work import (
 )
 from mpidl.inference.outputs import Output, Passed, compute
 from mpidl.inference.predict import Predictor
+from mpidl.inference.results.begun import BegunJob
 from mpidl.inference.results.grids import OutputGrids
 from mpidl.inference.results.layout import PredictionLayout
 from mpidl.inference.variables import Variables, has_variables
@@ -130,6 +131,13 @@ class ArrayWork(ChunkWork):
         )
         sums = 0 if self._loss is None else self.predictor.task.sums
         self.layout = PredictionLayout(len(samples), self._chunk, columns, sums, about, notes)
+
+    def follow(self, begun: BegunJob) -> None:
+        if begun.chunk and begun.chunk != self._chunk:  # another release or device has chosen it
+            self._chunk = begun.chunk
+            self._batch = math.gcd(self._batch, begun.chunk)
+            self.at_once = 1
+            self.layout = replace(self.layout, chunk=begun.chunk)
 
     def add_variables(self) -> None:
         if has_variables(self.predictor.task):

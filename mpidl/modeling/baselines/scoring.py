@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from mpidl.data.loading.sampler import contiguous_batches
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import Ranges
 from mpidl.errors import DataError, MpidlError, wrap
+from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.modeling.baselines.evidence import PairedInterval, PairedTest
 from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
 from mpidl.modeling.baselines.persistence import Forecast, find_persistence
@@ -109,11 +110,13 @@ def failing_together(context: Context, activity: str) -> Iterator[None]:
 
 def share_timeline(read: Callable[[], SampleTimeline], context: Context) -> SampleTimeline:
     """Return the timeline that rank 0 reads, or an empty one if that fails. Collective."""
-    timeline = SampleTimeline()
-    if context.is_root:
-        with suppress(MpidlError, OSError):  # the evaluation reports unreadable data
-            timeline = read()
-    return context.bcast_object(timeline, SampleTimeline)
+
+    def try_read() -> SampleTimeline:
+        with ignoring_all_but_outages(MpidlError, OSError):  # the evaluation reports bad data
+            return read()
+        return SampleTimeline()
+
+    return context.on_root(try_read, "reading the times of the samples", SampleTimeline)
 
 
 class BaselineScorer:

@@ -177,11 +177,15 @@ def check_model(path: Path | str) -> str:
     return assumed and f"{path} does not record its architecture; assuming {assumed}"
 
 
+def read_preprocessing(path: Path | str) -> dict[str, Any]:
+    """Return the metadata "preprocessing" of an export; raise one of `UNDECODABLE` if invalid."""
+    return decode_json(_describe(path)[1].get("preprocessing", "{}"), dict[str, Any])
+
+
 def read_transform_settings(path: Path | str) -> dict[str, int]:
     """Return the settings of the fitted transforms that exported weights were trained with."""
     with suppress(*UNDECODABLE, KeyError):
-        described = decode_json(_describe(path)[1]["preprocessing"], dict[str, Any])
-        transforms = decode_tree(described["transforms"], dict[str, Any])
+        transforms = decode_tree(read_preprocessing(path)["transforms"], dict[str, Any])
         return decode_tree(transforms["settings"], dict[str, Annotated[int, Meta(ge=1, le=256)]])
     return {}
 

@@ -29,6 +29,7 @@ from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
 from mpidl.patches.dispatch import EagerDispatchMode, counting_flops
 from mpidl.patches.private import buffer_table, operator_schema, tree_leaves
 from mpidl.patches.untraced import untraced
+from mpidl.usercode.generators import fingerprint, host_fingerprints
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
 SETTING = "model.name"
@@ -202,6 +203,7 @@ class _Trial:
         self._samples = candidate.settings.samples
         self._where = where
         self._needs_autograd = False
+        self._draws = False  # whether the last pass for inference has drawn random numbers
 
     def run(self) -> ModuleTrial:
         module = self._module
@@ -248,8 +250,11 @@ class _Trial:
         run = self._pass_or(y)
         effects = probe.classify(lambda number, _: run(number, False), ())
         counter = _make_flop_counter()
-        with counting_flops(counter), _CreatedElements() as created:
+        with counting_flops(counter), _CreatedElements() as created, BatchNormCalls() as norms:
             run(0, False)
+        if norms.count or self._draws:
+            # `build_for_inference` then repeats the run's trial, which gives validation's batches.
+            raise self._rejected("its outputs depend on the batch size", "try it in training mode")
         return ModuleTrial(
             input=self._input,
             output=_sample_shape(y),
@@ -273,7 +278,15 @@ class _Trial:
     def _pass(self, number: int, train: bool) -> Any:
         self._module.train(train)
         with self._device.seeded(0), torch.set_grad_enabled(train or self._needs_autograd):
-            return self._input.call(self._module, number)
+            before = self._list_random_states()
+            y = self._input.call(self._module, number)
+            self._draws = self._list_random_states() != before
+        return y
+
+    def _list_random_states(self) -> list[bytes]:
+        if not self._input.settings.only_evaluates:
+            return []
+        return [*host_fingerprints().values(), *map(fingerprint, self._device.generators)]
 
     def _pass_or(self, fallback: Any) -> Callable[[int, bool], Any]:
         """Return a version of `_pass` that returns `fallback` instead of raising."""

@@ -22,7 +22,7 @@ from mpidl.errors import CheckpointError, ConfigError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.frozen import as_saved, read_external
-from mpidl.modeling.inputs import Inputs, Scale
+from mpidl.modeling.inputs import Inputs, Scale, warn_of_other_grids
 from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layers.containers import FieldBatch
@@ -57,6 +57,7 @@ class Teacher:
         spec = ckpt.read_input_spec(saved.meta, where)
         _check_transforms(spec.fitted, task.spec.fitted, where)
         _check(spec, task.spec, where)
+        warn_of_other_grids(task.spec, spec, "the teacher")
         teacher_task = self.config.task.create(spec)
         self.ops = model.ops
         with as_saved(saved.meta):

@@ -27,12 +27,13 @@ from mpidl.files.outages import (
 from mpidl.log import logger
 from mpidl.messages import MessageText, SettingName
 from mpidl.modeling.history.splits import LIKE, find_validation_digest, warn_of_new_split
+from mpidl.modeling.inputs import warn_of_other_grids
 from mpidl.optim import RunState
 from mpidl.task import Evaluation
 from mpidl.train.assemble import Parts
 from mpidl.train.state.changes import changed_settings, check_initial_values, check_same_weights
 from mpidl.train.state.position import Position
-from mpidl.train.state.same_data import LoadWeights, reproduces_best, warn_of_other_grids
+from mpidl.train.state.same_data import LoadWeights, reproduces_best
 
 
 class Restorer:

@@ -10,10 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 
 from mpidl import checkpoint as ckpt
-from mpidl.data.schema.grid_comparison import GridComparison, compare_grids, compare_steps
 from mpidl.errors import CheckpointError, SecurityError
-from mpidl.log import logger
-from mpidl.task import InputSpec
 from mpidl.train.evaluator import Evaluator
 
 TOLERANCE = 1e-5  # of the loss; other kernels and rank counts round differently
@@ -40,14 +37,3 @@ def reproduces_best(
     loss = evaluator.run(best.meta.step).loss
     load_weights(resumed)
     return math.isclose(loss, best.meta.metrics.get("loss", math.nan), rel_tol=TOLERANCE)
-
-
-def warn_of_other_grids(now: InputSpec, before: InputSpec) -> None:
-    """Log a warning if the training data has other coordinates than the checkpoint."""
-    if not (now.grids and before.grids):
-        return
-    findings = GridComparison(different=compare_steps(now.grids, before.grids))
-    for name, grid in now.grids.fields.items():
-        findings.include(compare_grids(grid, before.grids.fields.get(name, grid), aligns=False))
-    for text in findings.warnings("data.train", "the checkpoint"):
-        logger.info(text)

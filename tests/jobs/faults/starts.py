@@ -42,7 +42,7 @@ KNOWN = re.compile(
     r"checkpoints/(step-\d{8}|best)\.h5(\.partial|\.superseded(-\d+)?|\.bad)?|checkpoints/"
     r"(restarts|attempts)\.json(\.partial)?|config\.json|metrics\.jsonl|training\.png|"
     r"report\.html|confusion\.json|simulated-faults-\d+\.txt|tensorboard/events\..*|"
-    r"flight/limits\.json|"
+    r"(errors|ranges|baselines|comparison|pictures)\.bin|flight/limits\.json|"
     r"flight/[\d-]+/node-\d{5}\.flight|\.mpidl\.lock"  # the next job takes it over
 )
 

@@ -1,6 +1,10 @@
 """A verdict rests on intervals that equal independent ones, and on fair baselines."""
 
+import errno
 import json
+import pkgutil
+import shutil
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -199,3 +203,29 @@ def test_runs_are_ranked_by_the_metric_and_not_by_a_rescaled_loss():
     command("report worse better --out both.html")
     table = Path("both.html").read_text().split("<table")[1]
     assert table.index("better") < table.index("worse")
+
+
+@pytest.mark.parametrize(
+    "target",
+    ["report.stored.write_output", "data.storage.described.origins_file.read_limited"],
+)
+def test_an_outage_does_not_change_the_verdict(target, monkeypatch):
+    hours = np.arange(300)
+    dates = np.datetime64("2024-01-01T00:00") + 60 * hours
+    shard_table({"date": dates, "y": np.sin(hours * np.pi / 12)}, "--frames 1 --ahead 1")
+    train()
+    expected = verdict()
+    shutil.rmtree("run")
+    function = pkgutil.resolve_name(f"mpidl.{target}")
+    calls = Counter()
+
+    def fail_twice(path, *arguments):
+        calls[path] += 1
+        if calls[path] < 3:
+            raise OSError(errno.ESTALE, "Stale file handle")
+        return function(path, *arguments)
+
+    monkeypatch.setenv("MPIDL_RETRY_SECONDS", "60")
+    monkeypatch.setattr(f"mpidl.{target}", fail_twice)
+    train()
+    assert calls and verdict() == expected

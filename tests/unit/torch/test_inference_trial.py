@@ -29,6 +29,8 @@ class Net(torch.nn.Module):
         if self.kind == "caches" and self.training:
             self.latest = x.detach().mean()
         y = self.norm(self.linear(x)) + self.shift
+        if self.kind == "samples":
+            return y + torch.randn(len(x), 8, 64).add(0).add(0).add(0).mean((1, 2))[:, None]
         if self.kind == "labels" and not self.training:
             return y.argmax(1)
         return y.squeeze() if self.kind == "squeezes" else y
@@ -78,3 +80,10 @@ def test_an_export_does_not_miss_a_cache_of_training(train, capfd):
 
 def test_a_module_with_other_outputs_in_evaluation_mode_still_loads(train, context):
     assert mpidl.Predictor(train("labels", None).path, context).model.output_shape == (3,)
+
+
+def test_a_module_that_samples_gets_the_batches_of_its_validation(train, monkeypatch):
+    monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
+    run = train("samples", (X, 2 * X))
+    error = np.sqrt(np.mean((run.predict(X) - 2 * X) ** 2))
+    assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)

@@ -13,12 +13,14 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import FieldSlice
+from mpidl.data.schema.field import list_step_shapes
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     BY_POSITION,
     TRAINING_DATA,
     GridComparison,
     check_all_follow,
+    compare_axis_order,
     compare_grids,
     compare_steps,
     describe_sides,
@@ -56,8 +58,12 @@ def report_joined(source: Source, where: str) -> Source:
 
 def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:
     moved = {grid.names[axis]: positions.length for axis, positions in alignment.picks}
-    shapes = {name: field.shape for name, field in source.fields.items() if field.role != "other"}
-    check_all_follow(moved, shapes, {name: source.grid(name) for name in shapes}, where)
+    shapes = list_step_shapes(source.fields)
+    grids = {name: source.grid(name) for name in shapes}
+    for name, known in source.metadata.items():
+        if "joined" in known and known["joined"].alignments:  # with the coordinates that vary
+            grids[name] = known["joined"].first.without(known["joined"].sample_axis)
+    check_all_follow(moved, shapes, grids, where)
 
 
 def align_and_pick(
@@ -97,6 +103,7 @@ def _report_fields(
         result = GridComparison()
         if compares_grids:
             result = _compare_fields(source, name, other, picks, aligns=False)
+            result.different |= compare_axis_order(source.grid(name), source.grid(other))
         here = _locate(source, name)
         there = _locate(source, other)
         axes = [axis for axis in source.grid(name).names if repr(axis) in result.different]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import takewhile
+from itertools import takewhile, zip_longest
 from typing import NamedTuple
 
 import numpy as np
@@ -31,6 +31,7 @@ class _Rows(NamedTuple):
 
     name: str
     times: Times
+    is_time: bool
 
 
 def _read_rows(known: FieldMetadata) -> _Rows | None:
@@ -46,7 +47,9 @@ def _read_rows(known: FieldMetadata) -> _Rows | None:
     else:
         return None
     times = read_row_coordinate(known, names[0]) if len(names) == 1 else None
-    return None if times is None else _Rows(names[0], times)
+    if times is None:
+        return None
+    return _Rows(names[0], times, axis is None or grid.axes[axis].meaning == "time")
 
 
 def compare_rows(actual: FieldMetadata, expected: FieldMetadata) -> Sides:
@@ -101,6 +104,8 @@ def pair_rows(source: Source, partner: Source) -> Source:
     order = find_order(ours.times.values, theirs.times.values)
     if order is None or not is_reordered(order):
         return source
+    if ours.name != theirs.name and not (ours.is_time and theirs.is_time):
+        return source  # shuffled ids beside a row counter; `compare_rows` reports them
     result = GridComparison(reordered=_describe_difference(ours, theirs))
     warnings = result.warnings(name_files(blocks.paths), name_files(others.paths))
     return _with_rows(source, order).with_notes(warnings)
@@ -110,13 +115,18 @@ def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str])
     paths = blocks.paths
     if len(paths) != len(partners) or len(paths) < 2:
         return source
-    ours = find_varying_parts(paths)
-    theirs = find_varying_parts(partners)
+    ours, titles = _find_varying_parts(paths)
+    theirs, wanted = _find_varying_parts(partners)
+    has_titles = bool(titles) and sorted(set(titles)) == sorted(titles) == sorted(wanted)
+    if has_titles:  # x_run1_seed2.h5 matches y_seed2_run1.h5
+        ours = [tuple(key[titles.index(title)] for title in wanted) for key in ours]
     if ours == theirs:
         return source.with_notes([_describe_pairs(partners, paths)])
     first = next(number for number, key in enumerate(ours) if key != theirs[number])
     mismatch = f"{partners[first]} and {paths[first]}"
-    if sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
+    # x_1_2.h5 beside y_2_1.h5: the given order may be right, with the parts in another order.
+    is_plausible = not has_titles and set(zip_longest(*ours)) == set(zip_longest(*theirs))
+    if is_plausible or sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
         text = f"the names of {mismatch} do not match; {_describe_pairs(partners, paths)}"
         return source.with_notes([WarningText(text)])
     places = {key: number for number, key in enumerate(theirs)}
@@ -134,16 +144,24 @@ def _describe_pairs(first: Sequence[str], second: Sequence[str]) -> str:
     return f"paired {first[0]} with {second[0]}, ..., {first[-1]} with {second[-1]}"
 
 
-def find_varying_parts(paths: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return the words and numbers that distinguish paths: ("1",) for x_01.h5 beside x_02.h5."""
+def _find_varying_parts(paths: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str]]:
+    """Return the words and numbers that distinguish paths, and the fixed word before each.
+
+    For x_01.h5 and x_02.h5, these are [("1",), ("2",)] and ["x"].
+    """
     parts = [re.findall(r"[1-9][0-9]*|0(?![0-9])|[^\W\d_]+", path) for path in paths]
-    if len(set(map(len, parts))) == 1:
-        columns = [column for column in zip(*parts, strict=True) if len(set(column)) > 1]
-        distinct = dict.fromkeys(columns)  # a folder may repeat the number of its file
-        return list(zip(*distinct, strict=True)) or [()] * len(paths)
-    start = _count_common(parts)
-    end = _count_common([words[::-1] for words in parts])
-    return [tuple(words[start : len(words) - end]) for words in parts]
+    if len(set(map(len, parts))) > 1:
+        start = _count_common(parts)
+        end = _count_common([words[::-1] for words in parts])
+        return [tuple(words[start : len(words) - end]) for words in parts], []
+    titles = {}  # by column, because a folder may repeat the number of its file
+    title = ""
+    for column in zip(*parts, strict=True):
+        if len(set(column)) == 1:
+            title = column[0]
+        else:
+            titles[column] = title
+    return list(zip(*titles, strict=True)) or [()] * len(paths), list(titles.values())
 
 
 def _count_common(parts: Sequence[Sequence[str]]) -> int:

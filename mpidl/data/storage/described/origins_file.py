@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,6 +16,7 @@ from mpidl.data.schema.manifest import Manifest, with_described_version
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import check_file_size, read_limited, reading
 from mpidl.files.decoding import decode_msgpack
+from mpidl.files.outages import ignoring_all_but_outages, retrying
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, check_version
 from mpidl.storage import content_sha256, unseal_bytes, write_sealed
@@ -62,6 +62,7 @@ def note_missing_origins(folder: Path, manifest: Manifest) -> None:
         logger.notice(f"{folder / ORIGINS} is missing, so predictions get no source columns")
 
 
+@retrying
 def load_origins(folder: Path, manifest: Manifest) -> SampleOrigins | None:
     """Return the origins of a dataset's samples; None if it has none, or was copied without them.
 
@@ -105,7 +106,7 @@ def find_grids(folder: Path, manifest: Manifest) -> StoredGrids:
     """Return the grids of a dataset; for a release up to 0.8.0, what its origins have of them."""
     if manifest.grids:
         return manifest.grids
-    with suppress(MpidlError, OSError):
+    with ignoring_all_but_outages(MpidlError, OSError):
         if origins := load_origins(folder, manifest):
             return NO_GRIDS.with_fields(list_grids(origins, NO_GRIDS, manifest.fields))
     return NO_GRIDS
@@ -113,9 +114,7 @@ def find_grids(folder: Path, manifest: Manifest) -> StoredGrids:
 
 def find_origins(reader: Reader) -> SampleOrigins | None:
     """Return the origins of an open dataset for labels and names; None if they are unusable."""
-    try:
-        return (
-            load_origins(Path(reader.place), reader.manifest) if reader.manifest.origins else None
-        )
-    except (MpidlError, OSError):
-        return None
+    if reader.manifest.origins:
+        with ignoring_all_but_outages(MpidlError, OSError):
+            return load_origins(Path(reader.place), reader.manifest)
+    return None

@@ -262,3 +262,54 @@ def test_trajectories_are_aligned_within_their_steps(name, capfd):
     capfd.readouterr()
     command("index a.nc c.nc --feature t --out backward")
     assert "'time'" in list_warnings(capfd)[0]
+
+
+@pytest.mark.parametrize(("run", "seed"), [("run", "seed"), ("", "")])
+def test_names_may_have_their_numbers_in_another_order(run, seed):
+    inputs = labels = ""
+    for value, (r, s) in enumerate(np.ndindex(2, 2)):
+        write_plain(x := f"x_{run}{r}_{seed}{s}.h5", "x", value)
+        write_plain(y := f"y_{seed}{s}_{run}{r}.h5", "y", value)
+        inputs += f" {x}"
+        labels += f" --label-files {y}"
+    for given in [labels, "--label-files 'y_*.h5'"] if run else [labels]:
+        command(f"index {inputs} {given} --feature x --label y --overwrite --out data")
+        np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
+
+
+def test_ids_are_not_paired_with_a_counter_of_another_name(capfd):
+    values = np.arange(8.0).reshape(4, 2)
+    save("x.nc", x=xarray.DataArray(values, {"case": [2, 0, 3, 1]}, ["case", "k"]))
+    save("y.nc", y=xarray.DataArray(values, {"index": range(4)}, ["index", "k"]))
+    command("index x.nc --label-files y.nc --feature x --label y --out data")
+    np.testing.assert_array_equal(read("data")["y"], values)
+    assert "'index'" in list_warnings(capfd)[0]
+
+
+def test_unsorted_seconds_are_paired_by_time():
+    array = weather().assign_coords(time=np.datetime64("2024-05-01", "ns") + np.arange(8) * 10**9)
+    save("a.nc", t=array[4:])
+    save("b.nc", t=array[:4])
+    save("q.nc", q=array)
+    command("index a.nc b.nc --label-files q.nc --feature t --label q --out data")
+    np.testing.assert_array_equal(read("data")["q"], read("data")["t"])
+
+
+@pytest.mark.parametrize("kind", ["named", "profile"])
+def test_a_label_without_coordinates_cannot_follow(kind, capfd):
+    for number, array in enumerate([weather(), flipped(weather(), "lat")]):
+        save(f"x{number}.h5", t=array)
+        if kind == "named":
+            save(f"y{number}.h5", q=array.drop_vars(array.coords))
+        else:
+            write_plain(f"y{number}.h5", "q", array[:, 0, :, 0], len(array))
+    command("index x0.h5 x1.h5 --label-files 'y?.h5' --feature t --label q --out data", 1)
+    assert "--by-position" in capfd.readouterr().err
+
+
+def test_swapped_axes_of_a_label_are_reported(capfd):
+    array = xarray.DataArray(np.ones((3, 6, 6)), dims=["time", "r", "theta"])
+    save("x.nc", x=array)
+    save("y.nc", y=array.transpose("time", "theta", "r"))
+    command("index x.nc --label-files y.nc --feature x --label y --out data")
+    assert "theta, r" in list_warnings(capfd)[0]

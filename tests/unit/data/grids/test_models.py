@@ -119,12 +119,14 @@ def test_validation_and_mixed_datasets_are_aligned(name, capfd):
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
 
 
-def test_fine_tuning_follows_the_order_of_the_weights():
+@pytest.mark.parametrize("suffix", ["h5", "safetensors"])
+def test_fine_tuning_follows_the_order_of_the_weights(suffix):
     train_forecast(weather())
+    command("export run first.safetensors")
     shutil.copy("run/checkpoints/best.h5", "first.h5")
     save("b.nc", t=flipped(weather(), "level").transpose("time", "level", "lon", "lat"))
     command(f"index b.nc {FORECAST} --out other")
-    more = f'{LOCAL}; model.weights = "first.h5"'
+    more = f'{LOCAL}; model.weights = "first.{suffix}"'
     expected = train("net.py:Local", more)["loss"]
     forecast = predict(t=weather()).value_t
     assert train("net.py:Local", more, data="other")["loss"] == expected
@@ -335,3 +337,13 @@ def test_axes_that_the_user_has_named_apply_to_unrecognized_dimensions(capfd):
     command("predict run data --out stored.nc")
     np.testing.assert_array_equal(predict(t=cubes).value, load("stored.nc").value)
     assert not list_warnings(capfd)
+
+
+def test_a_teacher_on_another_grid_is_reported(capfd):
+    train_forecast(weather())
+    shutil.move("run", "teacher")
+    save("b.nc", t=flipped(weather(), "lat"))
+    command(f"index b.nc {FORECAST} --out other")
+    capfd.readouterr()
+    train("net.py:Local", f'{LOCAL}; task.distill.run = "teacher"', data="other")
+    assert any("'lat'" in text and "teacher" in text for text in list_warnings(capfd))
