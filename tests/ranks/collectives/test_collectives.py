@@ -300,3 +300,17 @@ def test_a_message_in_memory_that_all_map_is_reduced_where_it_lies(
         memory[:] = own
         all_reduce(memory, comm=group, op="max")
         np.testing.assert_array_equal(memory, np.max(draws, axis=0))
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_uneven_blocks_of_each_dtype(context, dtype):
+    for length in (1, 7, 1001):
+        own = slice(*block_range(context.rank, context.size, length))
+        expected = wanted(context.size, length, dtype)
+        buffer = draw(context.rank, length, dtype)
+        collectives.reduce_scatter(buffer, comm=context.comm)
+        gathered = np.full(length, 99 + 99j if dtype is np.complex64 else 99, dtype)
+        gathered[own] = buffer[own]
+        collectives.all_gather(gathered, comm=context.comm)
+        np.testing.assert_array_equal(gathered.astype(np.complex128), expected)

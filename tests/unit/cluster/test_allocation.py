@@ -58,6 +58,14 @@ def test_an_attempt_that_has_died_with_its_supervisor_counts(progress, status):
     assert SubmittedJob(options("echo {}"), deque()).run() == (status, "")
 
 
+def test_a_lost_attempt_counts_toward_the_limit_of_later_ones(tmp_path):
+    state = allocation.SupervisorState(AttemptHistory(9, MAX_IDLE - 3), running_from="chunk")
+    JobNotes("job").write("attempts", msgspec.json.encode(state).decode())
+    JobNotes("job").write("progress", "chunk")
+    assert SubmittedJob(options("echo >>starts; exit 137"), deque()).run() == (137, "")
+    assert len((tmp_path / "starts").read_text()) == 2
+
+
 @pytest.mark.parametrize("helps", [True, False])
 def test_the_newest_checkpoint_stays_aside_only_if_that_helps(helps, tmp_path):
     newest = checkpoint_path(tmp_path, 2)

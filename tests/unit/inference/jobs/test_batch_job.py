@@ -12,8 +12,10 @@ import pyarrow as arrow
 import pytest
 from pyarrow import parquet
 
+import mpidl
 from mpidl.data.records.reader import TextCursor
 from mpidl.data.storage.hdf5 import open_file
+from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.sharded import ChunkCounter
 from mpidl.storage import is_sealed
 from tests.support.inference.jsonl import read_jsonl, write_jsonl
@@ -199,3 +201,26 @@ def test_module_without_a_run_is_evaluated_and_resumed(command):
     assert command(line)["loss"] == pytest.approx(np.mean(values) / 2)
     data = write_input("jsonl", values)
     assert command(f"evaluate net.py:Echo --data {data}")["loss"] == pytest.approx(74.75)
+
+
+def test_a_begun_job_keeps_its_chunks_with_another_default_batch(command, monkeypatch):
+    x = np.random.default_rng(0).normal(size=(COUNT, 3)).astype("f4")
+    np.savez("in.npz", x=x, y=x[:, 0])
+    mpidl.fit(x, x[:, 0], model="mlp", epochs=1, output="run", verbose=False)
+    line = "predict run in.npz --metrics --out"
+    expected = command(f"{line} whole.npz")
+    predict = ArrayWork._predict
+
+    def fail_late(self, rows, arrays):
+        if 90 in rows:
+            raise mpidl.errors.DataError("late")
+        return predict(self, rows, arrays)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("mpidl.inference.jobs.arrays.pass_size", lambda *_: 2)
+        patch.setattr(ArrayWork, "_predict", fail_late)
+        command(f"{line} out.npz", fails=True)
+    assert list(Path().glob("out.npz.*"))
+    resumed = command(f"{line} out.npz")
+    assert resumed["loss"] == pytest.approx(expected["loss"])
+    np.testing.assert_allclose(np.load("out.npz")["value"], np.load("whole.npz")["value"], 1e-5)

@@ -1,0 +1,39 @@
+"""The loader delivers the stored samples that the sampler has drawn, on any number of ranks."""
+
+import itertools
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from mpidl.data import LaneSampler, Loader, Reader, ShardWriter
+
+X = np.random.default_rng(0).normal(size=(37, 3)).astype("f4")
+
+
+def read_epochs(reader, rank, ranks, start, **options):
+    """Return the samples of each step from `start` on, after comparing their values."""
+    steps = {}
+    with closing(Loader(reader, LaneSampler(len(X), 6, rank, ranks, **options))) as loader:
+        for epoch in range(start[0], 3):
+            for batch in loader.epoch(epoch, start[1] if epoch == start[0] else 0):
+                for each in filter(None, (batch, batch.partner)):
+                    assert np.array_equal(each.arrays["x"], X[each.samples])
+                steps[epoch, batch.step] = batch.samples.tolist()
+    return steps
+
+
+@pytest.mark.parametrize("order", ["blocks", "uniform", "lanes"])
+def test_batches_depend_on_neither_ranks_nor_resuming(tmp_path, order):
+    with ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=X)
+    with Reader(tmp_path / "data") as reader:
+        for window, pairs in itertools.product([None, 3], [False, True]):
+            options = {"order": order, "window": window, "pairs": pairs}
+            whole = read_epochs(reader, 0, 1, (0, 0), **options)
+            epochs = np.concatenate(list(whole.values())).reshape(3, -1)
+            assert (np.sort(epochs) == np.arange(len(X))).all()
+            assert len(np.unique(epochs, axis=0)) == 3
+            parts = [read_epochs(reader, rank, 4, (1, 4), **options) for rank in range(4)]
+            joined = {step: [n for part in parts for n in part[step]] for step in parts[0]}
+            assert joined == {step: whole[step] for step in whole if step >= (1, 4)}
