@@ -123,7 +123,7 @@ class Run:
     def baselines(self) -> dict[str, Any]:
         """Return how the best checkpoint compares with simple baselines on the validation set.
 
-        "verdict" is "beats", "ties" or "loses", and "warning" is True if the model has not learned.
+        "verdict" is "beats", "ties" or "loses", and "warning" is True if no learning is evident.
         "best" names the best baseline by "metric". "model" has the model's metrics, and "scores"
         the metrics of each baseline. Empty if the run has not finished, or has no baselines.
 

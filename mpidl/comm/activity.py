@@ -114,6 +114,7 @@ _activities: weakref.WeakSet[Activity] = weakref.WeakSet()
 _lock = threading.Lock()
 # The key and the final number of collectives of the activities that were forgotten last
 retired: deque[tuple[tuple[Any, ...], int]] = deque(maxlen=64)
+PROGRAM_ENDED = "its program has ended"
 CREATION = "making the group"  # the first collective of a group
 ANY_PEER = -1
 
@@ -359,3 +360,53 @@ def _recording(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
             return method(self, *args, **kwargs)
 
     return call
+
+
+class RankActivity(NamedTuple):
+    """A rank's state in a group, as reported to another rank's watchdog.
+
+    Attributes:
+        begun: Number of collectives that the rank has started.
+        call: Description of the collective in progress, or "".
+        stack: Top of its stack, or `PROGRAM_ENDED`; "" if the rank has arrived at the collective.
+        collectives: How many of the `begun` operations involve all ranks; -1 if it is not known.
+        peer: See `Activity.peer`.
+    """
+
+    begun: int
+    call: str
+    stack: str
+    collectives: int = -1
+    peer: int | None = None
+
+
+def find_abandoned(states: dict[int, RankActivity], size: int) -> Iterator[tuple[int, int]]:
+    """Yield (waiting rank, ended rank) for each operation that cannot complete.
+
+    A rank may well end after its part of a gather, or while two others exchange messages.
+
+    Args:
+        states: The ranks of a group of `size` that have replied.
+    """
+    ended = {rank: state for rank, state in states.items() if state.stack == PROGRAM_ENDED}
+    if not ended:
+        return
+    first = min(ended, key=lambda rank: (ended[rank].collectives, rank))
+    done = ended[first]
+    is_stuck = sum(rank in ended or bool(state.call) for rank, state in states.items()) == size
+    for rank, state in states.items():
+        if not state.call or rank == first:
+            continue
+        if state.peer is None:
+            if done.collectives < 0:
+                is_abandoned = state.call == CREATION
+            elif state.collectives == done.collectives:
+                is_abandoned = done.call not in ("", state.call)
+            else:
+                is_abandoned = state.collectives > done.collectives
+            if is_abandoned:
+                yield rank, first
+        elif state.peer in ended:
+            yield rank, state.peer
+        elif state.peer == ANY_PEER and is_stuck:
+            yield rank, first

@@ -29,14 +29,14 @@ from mpidl.accelerator.process import current_cupy_gpu, this_process
 from mpidl.comm import binding, launcher, losses, mpi, objects, watchdog
 from mpidl.comm.activity import Activity, numbers_in_world, watched
 from mpidl.comm.binding import Cores
-from mpidl.comm.mpi import ABORT_LIMIT, PATIENCE, ends_process, say_waiting, set_limit
+from mpidl.comm.mpi import ABORT_LIMIT, ends_process, set_limit
 from mpidl.comm.nodes import handshake
 from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS
+from mpidl.comm.rendezvous import barrier_at_start
 from mpidl.compat import with_former_names
 from mpidl.environment import CHANNEL, SECURITY
 from mpidl.errors import (
-    LOST,
     ConfigError,
     MissedCollectiveError,
     MpidlError,
@@ -60,83 +60,6 @@ def hold_environment(prefix: str = sys.prefix) -> None:
     with suppress(OSError):  # no copy
         using = os.open(f"{Path(prefix).parent}.use", os.O_RDWR | os.O_CLOEXEC)
         fcntl.flock(using, fcntl.LOCK_SH)
-
-
-STAGGER = 2.0  # seconds between the reports of ranks 1, 2 to 3, 4 to 7, ... if rank 0 is missing
-PAUSE = 0.005  # polling interval in seconds
-NAMED = 20  # maximum number of ranks listed in a message
-
-
-class _Rendezvous:
-    """Tracks which ranks have called `init`, using non-blocking collectives.
-
-    Point-to-point messages are avoided because they could be confused with the user's messages on
-    the same communicator. Rank 0 exchanges one byte with every rank. The other ranks only learn
-    whether rank 0 has arrived.
-    """
-
-    def __init__(self, comm: MPITypes.Intracomm) -> None:
-        MPI, size, rank = mpi.load(), comm.Get_size(), comm.Get_rank()
-        layout = [1] * size, list(range(size)), MPI.BYTE
-        self.rank = rank
-        self._ones, self._arrived = np.ones(size, np.uint8), np.zeros(size, np.uint8)
-        self._called = np.zeros(1, np.uint8)
-        self._requests = [
-            comm.Iscatterv((self._ones, *layout) if rank == 0 else None, self._called, root=0),
-            comm.Igatherv(self._ones[:1], (self._arrived, *layout) if rank == 0 else None, root=0),
-            comm.Ibarrier(),
-        ]
-
-    def is_complete(self) -> bool:
-        return bool(mpi.load().Request.Testall(self._requests))
-
-    @property
-    def missing(self) -> list[int]:
-        """Ranks that this rank has not seen arrive."""
-        known = self._arrived if self.rank == 0 else self._called
-        return [int(rank) for rank in np.flatnonzero(known == 0)]
-
-    @property
-    def knows_best(self) -> bool:
-        """Whether this rank should report missing ranks: it is rank 0, or rank 0 is missing."""
-        return self.rank == 0 or not self._called[0]
-
-
-def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
-    """Block until all ranks of `comm` have called this function.
-
-    Args:
-        limit: Seconds after which missing ranks are reported. The job is aborted after `PATIENCE *
-            limit` seconds. If 0, return without waiting.
-    """
-    if comm.Get_size() == 1 or not limit:
-        return
-    rendezvous, start, warned = _Rendezvous(comm), time.monotonic(), False
-    longest = PATIENCE * limit + STAGGER * max(rendezvous.rank.bit_length() - 1, 0)
-    while not rendezvous.is_complete():
-        waited = time.monotonic() - start
-        if waited > limit and not warned:
-            warned = True
-            if rendezvous.knows_best and rendezvous.rank <= 1:
-                _say_missing(comm, rendezvous.missing, limit, "warning")
-        if waited > longest and rendezvous.knows_best:
-            _say_missing(comm, rendezvous.missing, PATIENCE * limit, "error")
-            with ends_process(ABORT_LIMIT):
-                comm.Abort(LOST)
-        time.sleep(0 if waited < PAUSE else PAUSE)
-
-
-def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kind: str) -> None:
-    MPI, size = mpi.load(), comm.Get_size()
-    world = MPI.Group.Translate_ranks(comm.Get_group(), missing, MPI.COMM_WORLD.Get_group())
-    part = size < MPI.COMM_WORLD.Get_size()
-    names = [
-        f"{rank} (rank {world_rank} of the job)" if part else str(rank)
-        for rank, world_rank in zip(missing[:NAMED], world[:NAMED], strict=True)
-    ]
-    more = f" and {len(missing) - NAMED} others" if len(missing) > NAMED else ""
-    who = f"rank{'s' * (len(missing) > 1)} {', '.join(names)}{more} of {size}"
-    logger.notice(f"init {say_waiting(limit, who, kind)}", f"{kind} on rank {comm.Get_rank()}")
 
 
 CLOCK_TAG = 77

@@ -196,6 +196,7 @@ def neighbors() -> dict[int, bool]:
 # Process-wide as MPI is: a library that failed to load is not tried again, and MPI ends once.
 _failure: Exception | None = None
 _hooks: list[Callable[[], None]] = []
+_last_hooks: list[Callable[[], None]] = []
 after_finalize: list[Callable[[], None]] = []  # these make no MPI call
 _finalizes = True
 _initialized = False  # `initialize` was called
@@ -268,7 +269,7 @@ def initialize(limit: float = 0.0) -> Any:
         init_thread(mpi, limit)
         atexit.register(_finalize_at_exit)
     elif not _initialized:
-        atexit.register(_run_hooks)  # whoever has initialized it finalizes it
+        atexit.register(_ExitHandler())  # whoever has initialized it finalizes it
     if not _initialized:
         _restore_signal()
         # MPI_Finalize first deletes the attributes of COMM_SELF, while MPI is still usable.
@@ -306,13 +307,17 @@ def before_finalize(hook: Callable[[], None], *, last: bool = False) -> None:
 
     Hooks run in reverse order of registration, except that `last` runs it after all others.
     """
-    _hooks.insert(0 if last else len(_hooks), hook)
+    if last:
+        _last_hooks.append(hook)
+    else:
+        _hooks.append(hook)
 
 
 def cancel_hook(hook: Callable[[], None]) -> None:
     """Remove a hook of `before_finalize`, if it is still registered."""
-    with suppress(ValueError):
-        _hooks.remove(hook)
+    for hooks in (_hooks, _last_hooks):
+        with suppress(ValueError):
+            hooks.remove(hook)
 
 
 def never_finalize() -> None:
@@ -324,6 +329,7 @@ def never_finalize() -> None:
     global _finalizes
     _finalizes = False
     _hooks.clear()  # some of them wait for other ranks
+    _last_hooks.clear()
 
 
 def _disable_ucx_windows() -> None:
@@ -401,11 +407,32 @@ def finalize() -> None:
         mpi.Finalize()
 
 
-def _run_hooks() -> None:
+def _run_hooks(*, with_last: bool = True) -> None:
     global _ending
     _ending = True
     while _hooks:
         _hooks.pop()()
+    while with_last and _last_hooks:
+        _last_hooks.pop()()
+
+
+class _ExitHandler:
+    """Runs the hooks at exit, in a program that has initialized MPI itself.
+
+    The last hooks wait for all ranks, which may in turn wait for a message from an exit handler of
+    the program. `atexit` releases its handlers after all have run, so these hooks run only then.
+    """
+
+    _was_called = False  # a forked process may release the handlers without calling them
+
+    def __call__(self) -> None:
+        self._was_called = True
+        if _hooks:
+            _run_hooks(with_last=False)
+
+    def __del__(self) -> None:
+        if self._was_called:
+            _run_hooks()
 
 
 def _finalize_at_exit() -> None:

@@ -26,23 +26,26 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from mpidl.comm import losses, mpi, objects, phases
 from mpidl.comm.activity import (
     ANY_PEER,
-    CREATION,
+    PROGRAM_ENDED,
     Activity,
     CollectiveCall,
+    RankActivity,
     activities,
+    find_abandoned,
     numbers_in_world,
     retired,
 )
 from mpidl.comm.journal import reports
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.comm.protected import clone, is_protected, start_barrier
+from mpidl.comm.rendezvous import await_first_collective
 from mpidl.environment import WATCHDOG
 from mpidl.errors import LOST
 from mpidl.log import logger
@@ -51,7 +54,6 @@ if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
 HEAD_START = 5.0  # the coordinator keeps a lease if its own timeout expires within these seconds
-ENDED = "its program has ended"
 LEFT = 5.0  # seconds between checks whether a collective waits for a rank that has ended
 PAUSE = 0.01  # seconds between two polls for a reply
 HELPER_POLL = 0.25  # seconds between two checks of a helper process
@@ -65,24 +67,6 @@ _limit: Callable[[], float] | None = None  # the timeout, once `start` has set o
 _tick = 1.0  # seconds between checks
 _helper_limit: Callable[[], float] | None = None  # of the latest `start`, even on a single rank
 _awaited_helpers: list[Callable[[], str]] = []  # describe the processes that this rank waits for
-
-
-class RankActivity(NamedTuple):
-    """A rank's state in a group, as reported to another rank's watchdog.
-
-    Attributes:
-        begun: Number of collectives that the rank has started.
-        call: Description of the collective in progress, or "".
-        stack: Top of its stack, or `ENDED`; "" if the rank has arrived at the collective.
-        collectives: How many of the `begun` operations involve all ranks; -1 if it is not known.
-        peer: See `Activity.peer`.
-    """
-
-    begun: int
-    call: str
-    stack: str
-    collectives: int = -1
-    peer: int | None = None
 
 
 # The tag and the type of the reply to a query and to a request
@@ -116,6 +100,8 @@ def _cover(comm: MPITypes.Intracomm, world: set[int], *, encrypt: bool) -> None:
     for thread in _watchdogs:
         if thread.world >= world and (is_protected(thread.comm) or not must_encrypt):
             return
+    if not encrypt and not is_protected(comm):  # other callers have just synchronized the ranks
+        await_first_collective(comm, _direct_timeout())
     new = Watchdog(clone(comm))
     for thread in list(_watchdogs):
         if thread.world <= world:
@@ -126,6 +112,11 @@ def _cover(comm: MPITypes.Intracomm, world: set[int], *, encrypt: bool) -> None:
     mpi.cancel_hook(_leave)
     mpi.before_finalize(_leave, last=True)
     new.start()
+
+
+def _direct_timeout() -> float:
+    """Return the timeout that the user has set for a program without `start`, or 0."""
+    return set_limit(None) if WATCHDOG.value and _helper_limit is None else 0.0
 
 
 def _leave() -> None:
@@ -263,38 +254,6 @@ def _format_missing(missing: dict[int, str]) -> list[str]:
     """Return the report lines for the first `NAMED` missing ranks."""
     rest = len(missing) - NAMED
     return [*islice(missing.values(), NAMED), *[f"and {rest} more ranks"] * (rest > 0)]
-
-
-def find_abandoned(states: dict[int, RankActivity], size: int) -> Iterator[tuple[int, int]]:
-    """Yield (waiting rank, ended rank) for each operation that cannot complete.
-
-    A rank may well end after its part of a gather, or while two others exchange messages.
-
-    Args:
-        states: The ranks of a group of `size` that have replied.
-    """
-    ended = {rank: state for rank, state in states.items() if state.stack == ENDED}
-    if not ended:
-        return
-    first = min(ended, key=lambda rank: (ended[rank].collectives, rank))
-    done = ended[first]
-    is_stuck = sum(rank in ended or bool(state.call) for rank, state in states.items()) == size
-    for rank, state in states.items():
-        if not state.call or rank == first:
-            continue
-        if state.peer is None:
-            if done.collectives < 0:
-                is_abandoned = state.call == CREATION
-            elif state.collectives == done.collectives:
-                is_abandoned = done.call not in ("", state.call)
-            else:
-                is_abandoned = state.collectives > done.collectives
-            if is_abandoned:
-                yield rank, first
-        elif state.peer in ended:
-            yield rank, state.peer
-        elif state.peer == ANY_PEER and is_stuck:
-            yield rank, first
 
 
 class Watchdog(threading.Thread):
@@ -461,8 +420,8 @@ class Watchdog(threading.Thread):
             return self.limit()
         if _limit is not None:
             return group.timeout or self.limit()
-        if group.is_direct and WATCHDOG.value and _helper_limit is None:
-            return set_limit(None) or math.inf
+        if group.is_direct and (timeout := _direct_timeout()):
+            return timeout
         return self.limit()
 
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
@@ -480,7 +439,7 @@ class Watchdog(threading.Thread):
         """Return this rank's state; include its stack if it has not reached collective `wanted`."""
         group = _find_group(group_id)
         count, call = group.awaited() if group is not None else (-1, None)
-        stack = ENDED if mpi.is_ending() else ""
+        stack = PROGRAM_ENDED if mpi.is_ending() else ""
         frame = sys._current_frames().get(self.main or 0)
         if wanted >= 0 and not stack and frame is not None and (call is None or count < wanted):
             # `extract_stack` would look up each source file, on a file system that may hang
@@ -652,7 +611,11 @@ class Watchdog(threading.Thread):
             elif state.call and not group.is_lockstep:
                 continue  # it waits too
             elif state.begun < count or not state.call:
-                where = f"; it is in {state.stack}" if state.stack != ENDED else f": {ENDED}"
+                where = (
+                    f"; it is in {state.stack}"
+                    if state.stack != PROGRAM_ENDED
+                    else f": {PROGRAM_ENDED}"
+                )
                 missing[rank] = f"rank {rank} has not arrived{where}"
             elif state.call != call:
                 missing[rank] = f"rank {rank} is in another collective: {state.call}"

@@ -39,7 +39,7 @@ def convert_table(
     """Encode imputed rows as `TableEncoding.encode` does; `fill` has each column's replacement."""
     is_missing = _apply(graph, "Equal", rows, fill)
     center, scale, flagged = table.column_arrays
-    rows = _apply(graph, "Sub", rows, center)
+    rows = _apply(graph, "Sub", rows, center.astype(np.float32))
     rows = _apply(graph, "Sub", rows, center - center.astype(np.float32))  # constants are float32
     rows = graph.node("Where", [is_missing, graph.constant(np.zeros(1)), rows])
     scaled = _apply(graph, "Mul", rows, scale)

@@ -27,7 +27,7 @@ from mpidl.nn import Model
 from mpidl.nn.layer import Shape
 from mpidl.nn.specs import has_channels_second
 from mpidl.nn.torch.tensors import Arguments
-from mpidl.task import Task
+from mpidl.task import FieldSpec, Task
 
 NETWORK = "network"
 _OPERATORS: dict[str, Callable[..., Proxy]] = {
@@ -56,7 +56,13 @@ _OPERATORS: dict[str, Callable[..., Proxy]] = {
 
 
 class TorchGraph(OperatorGraph):
-    """Records operators around a module."""
+    """Records operators around a module.
+
+    Attributes:
+        precision: The dtype that stands for float32 in the next operators.
+    """
+
+    precision = torch.float32
 
     def __init__(self, network: torch.nn.Module) -> None:
         self._graph = Graph()
@@ -99,7 +105,7 @@ class TorchGraph(OperatorGraph):
         values = torch.tensor(self._constants[name], device=self._device)
         # A linear path keeps float64: collinear inputs have large weights that cancel.
         if values.is_floating_point() and operator != "MatMul":
-            values = values.float()
+            values = values.to(self.precision)
         self._root.register_buffer(name, values)
         return self._tracer.create_proxy("get_attr", name, (), {})
 
@@ -111,7 +117,10 @@ class TorchGraph(OperatorGraph):
         return self._record(self._tensors[name].reshape(shape))
 
     def cast(self, name: str, dtype: DTypeLike) -> str:
-        return self._record(self._tensors[name].to(getattr(torch, np.dtype(dtype).name)))
+        kind = getattr(torch, np.dtype(dtype).name)
+        if kind == torch.float32:
+            kind = self.precision
+        return self._record(self._tensors[name].to(kind))
 
     def call_network(self, model: Model, x: Value) -> Value:
         """Call the module as mpidl does. Its inputs and the result have their channels last."""
@@ -154,6 +163,11 @@ class TorchGraph(OperatorGraph):
         return module.eval()
 
 
+def _is_far_from_zero(field: FieldSpec) -> bool:
+    """Return whether float32 would lose the differences between its values, as with timestamps."""
+    return bool((np.abs(field.mean) > 1000 * np.array(field.std)).any())
+
+
 def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
     """Return a module from raw inputs to values or probabilities. It shares `model`'s module.
 
@@ -165,8 +179,12 @@ def build_whole_module(model: Model, task: Task) -> torch.nn.Module:
         field.name: "int64" if model.takes_ids or field.is_integer else "float32"
         for field in task.spec.features
     }
+    if any(map(_is_far_from_zero, task.spec.features)):
+        graph.precision = torch.float64
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
+    graph.precision = torch.float32
     if skip := task.spec.fitted.skip:
+        x = x._replace(name=graph.cast(x.name, np.float32))
         outputs = convert_skip(graph, x, skip, partial(graph.call_network, model))
     else:
         outputs = graph.call_network(model, x)

@@ -104,6 +104,8 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     fits_table = has_table and transforms.table is None
     fits_skip = CHANGE in settings or LINEAR_PATH in settings
     RunFeatures(config).check({"fitting": fits_table or fits_skip})
+    if config.model.weights and (fits_table or fits_skip):
+        _warn_of_refitting(config.model.weights)
     if fits_table:
         batches = list(_read_batches(task, training))
         arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
@@ -117,6 +119,16 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
             skip = fit_skip(task, x, y, change=CHANGE in settings, linear=LINEAR_PATH in settings)
         transforms = replace(transforms, skip=skip)
     return transforms
+
+
+def _warn_of_refitting(weights: str) -> None:
+    from mpidl.models.weights.safetensors import read_transform_settings
+
+    if not weights.endswith(".h5") and (settings := read_transform_settings(weights)):
+        logger.routed_warning(
+            f"the normalization and {', '.join(settings)} are fitted again, so the run does not "
+            f"start from the model of {weights}; set model.weights to its run to keep them"
+        )
 
 
 def _inherit(learned: InputSpec, spec: InputSpec, settings: dict[str, int]) -> InputTransforms:

@@ -251,8 +251,8 @@ class _Trial:
         effects = probe.classify(lambda number, _: run(number, False), ())
         counter = _make_flop_counter()
         with counting_flops(counter), _CreatedElements() as created, BatchNormCalls() as norms:
-            run(0, False)
-        if norms.count or self._draws:
+            again = run(0, False)
+        if norms.count or self._draws or not are_close(y, again, self._tolerance):
             # `build_for_inference` then repeats the run's trial, which gives validation's batches.
             raise self._rejected("its outputs depend on the batch size", "try it in training mode")
         return ModuleTrial(
@@ -340,13 +340,17 @@ class _Trial:
             kept=math.ceil(sum(sizes.values()) / self._samples),
             flops=counter.get_total_flops() / self._samples,
         )
-        # A GPU's sums have no fixed order, which 16-bit results show in their last digits.
-        is_coarse = self._device.kind != "cpu" and self._input.settings.precision in PRECISIONS
-        tolerance = 2e-2 if is_coarse else 1e-5
+        tolerance = self._tolerance
         if trial.effects.advancing or are_close(first, y, tolerance):
             return trial
         run = self._pass_or(first)  # the difference may be due to a parameter that forward sets
         return replace(trial, is_repeatable=are_close(run(0, True), run(0, True), tolerance))
+
+    @property
+    def _tolerance(self) -> float:
+        # A GPU's sums have no fixed order, which 16-bit results show in their last digits.
+        is_coarse = self._device.kind != "cpu" and self._input.settings.precision in PRECISIONS
+        return 2e-2 if is_coarse else 1e-5
 
     def _rejected(self, what: str, remedy: str) -> ConfigError:
         return ConfigError(what, where=self._where, setting=SETTING, remedy=remedy)

@@ -114,3 +114,21 @@ with mpidl.data.ShardWriter("{tmp_path}/set") as writer:
     ended = run(2, code, MPIDL_WATCHDOG="")
     assert ended.status != 0 and has_line(ended.err, "rank 1", "ZeroDivision"), ended.err
     assert not (tmp_path / "set").exists()
+
+
+def test_an_exit_handler_of_the_program_may_release_the_other_ranks():
+    code = """
+import atexit
+if world.rank == 0:
+    atexit.register(world.send, "end", 1)
+ring(world)
+if world.rank == 1:
+    print(world.recv(source=0))
+"""
+    ended = run(2, code)
+    assert (ended.status, ended.out.strip()) == (0, "end"), ended.err
+
+
+def test_the_first_collective_obeys_the_time_limit():
+    ended = run(2, "if world.rank == 0: ring(world)", MPIDL_WATCHDOG="0.5")
+    assert ended.status != 0 and has_line(ended.err, "for rank 1"), ended.err

@@ -187,3 +187,16 @@ def test_safetensors_have_the_scales_unless_the_data_are_private(rng, is_private
         assert "mean" not in about["inputs"][0] | about["targets"][0]
     else:
         np.testing.assert_allclose(about["targets"][0]["mean"], read("train")["y"].mean(0), 1e-5)
+
+
+@pytest.mark.parametrize("data", [{}, {"robust": True, "flag_missing": True, "ramps": 2}])
+def test_the_whole_module_resolves_timestamps(data):
+    x = 1.7e9 + 30 * np.random.default_rng(0).normal(size=(40, 3))
+    y = x[:, 0] - 1.7e9
+    x[::7, 1] = np.nan
+    np.savez("times.npz", x=x, y=y)
+    command("shard times.npz --missing mean --out times")
+    Path("line.py").write_text("import torch\ndef build(): return torch.nn.LazyLinear(1)")
+    run = mpidl.fit("times", model="line.py:build", epochs=1, data=data, verbose=False)
+    actual = run.to_torch()(torch.tensor(x)).detach().numpy()
+    np.testing.assert_allclose(actual, run.predict(x), atol=1e-3)

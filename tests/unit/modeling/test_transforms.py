@@ -279,7 +279,9 @@ def test_auto_follows_weights_a_teacher_and_a_resume(rng, has_transforms):
         },
         {"task": {"distill": {"run": "run"}}},
     ):
-        assert train_automatic(**change, train={"output": "next"})[0] == expected
+        fitted, messages = train_automatic(**change, train={"output": "next"})
+        assert fitted == expected
+        assert ("fitted again" in messages) == (has_transforms and "safetensors" in str(change))
     assert load(train(**AUTO, resume=True, train={"epochs": 2})[0]).spec.fitted == expected
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import takewhile, zip_longest
+from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +21,7 @@ from mpidl.data.schema.grid_comparison import (
 )
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.layout.dates import Times, read_row_coordinate, write_time
+from mpidl.data.sources.layout.file_order import natural_key
 from mpidl.data.sources.selection import reordered
 from mpidl.data.sources.source import Source, name_files, read_values
 from mpidl.log import WarningText
@@ -104,7 +105,8 @@ def pair_rows(source: Source, partner: Source) -> Source:
     order = find_order(ours.times.values, theirs.times.values)
     if order is None or not is_reordered(order):
         return source
-    if ours.name != theirs.name and not (ours.is_time and theirs.is_time):
+    is_same_id = ours.name == theirs.name != "index"  # pandas gives every table that name
+    if not (is_same_id or (ours.is_time and theirs.is_time)):
         return source  # shuffled ids beside a row counter; `compare_rows` reports them
     result = GridComparison(reordered=_describe_difference(ours, theirs))
     warnings = result.warnings(name_files(blocks.paths), name_files(others.paths))
@@ -117,16 +119,16 @@ def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str])
         return source
     ours, titles = _find_varying_parts(paths)
     theirs, wanted = _find_varying_parts(partners)
-    has_titles = bool(titles) and sorted(set(titles)) == sorted(titles) == sorted(wanted)
-    if has_titles:  # x_run1_seed2.h5 matches y_seed2_run1.h5
+    if titles and sorted(set(titles)) == sorted(titles) == sorted(wanted):
+        # x_run1_seed2.h5 matches y_seed2_run1.h5
         ours = [tuple(key[titles.index(title)] for title in wanted) for key in ours]
     if ours == theirs:
         return source.with_notes([_describe_pairs(partners, paths)])
     first = next(number for number, key in enumerate(ours) if key != theirs[number])
     mismatch = f"{partners[first]} and {paths[first]}"
-    # x_1_2.h5 beside y_2_1.h5: the given order may be right, with the parts in another order.
-    is_plausible = not has_titles and set(zip_longest(*ours)) == set(zip_longest(*theirs))
-    if is_plausible or sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
+    # An order that no pattern gives may be intended, as for labels that lag by a month.
+    is_chosen = not (_is_sorted(paths) and _is_sorted(partners))
+    if is_chosen or sorted(ours) != sorted(theirs) or len(set(ours)) < len(ours):
         text = f"the names of {mismatch} do not match; {_describe_pairs(partners, paths)}"
         return source.with_notes([WarningText(text)])
     places = {key: number for number, key in enumerate(theirs)}
@@ -138,6 +140,12 @@ def _pair_by_name(source: Source, blocks: SampleBlocks, partners: Sequence[str])
     )
     order = np.argsort(blocks.per_sample(ranks[blocks.files.values]), kind="stable")
     return _with_rows(source, order).with_notes([WarningText(text)])
+
+
+def _is_sorted(paths: Sequence[str]) -> bool:
+    """Return whether mpidl or a shell, whose locale may ignore punctuation, gives this order."""
+    collated = [re.sub(r"[\W_]", "", path).casefold() for path in paths]
+    return any(keys == sorted(keys) for keys in ([*paths], [*map(natural_key, paths)], collated))
 
 
 def _describe_pairs(first: Sequence[str], second: Sequence[str]) -> str:

@@ -277,9 +277,10 @@ def test_names_may_have_their_numbers_in_another_order(run, seed):
         np.testing.assert_array_equal(read("data")["x"], read("data")["y"])
 
 
-def test_ids_are_not_paired_with_a_counter_of_another_name(capfd):
+@pytest.mark.parametrize("name", ["case", "index"])
+def test_ids_are_not_paired_with_a_row_counter(name, capfd):
     values = np.arange(8.0).reshape(4, 2)
-    save("x.nc", x=xarray.DataArray(values, {"case": [2, 0, 3, 1]}, ["case", "k"]))
+    save("x.nc", x=xarray.DataArray(values, {name: [2, 0, 3, 1]}, [name, "k"]))
     save("y.nc", y=xarray.DataArray(values, {"index": range(4)}, ["index", "k"]))
     command("index x.nc --label-files y.nc --feature x --label y --out data")
     np.testing.assert_array_equal(read("data")["y"], values)
