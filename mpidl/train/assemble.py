@@ -32,6 +32,7 @@ from mpidl.data.loading.training import (
     build_sampler,
 )
 from mpidl.data.schema.field import is_cut
+from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
 from mpidl.modeling.build import (
@@ -201,7 +202,7 @@ def _assemble_all(
     config: Config, context: Context, observers: Observers, saved: SavedChoices
 ) -> Parts:
     RunFeatures(config).check(describe_encryption(context), agreed=True)
-    data, has_step = open_data(config, context)
+    data, has_step = open_data(config, context, saved)
     division = _divide_ranks(config, context)
     with kernels_of_run(config, context):
         name, tf32 = config.backend.name, bool(config.backend.tf32)
@@ -339,7 +340,9 @@ def _track_python_state(step: TrainingStep, evaluator: Evaluator | None, is_priv
         evaluator.afterwards = replicas.synchronize
 
 
-def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
+def open_data(
+    config: Config, context: Context, saved: SavedChoices = NEW_RUN
+) -> tuple[DataSets, bool]:
     """Open the datasets of a run. Collective.
 
     Returns:
@@ -361,7 +364,10 @@ def open_data(config: Config, context: Context) -> tuple[DataSets, bool]:
 
         custom, settings = open_custom_readers(config, context, collates=has_step)
     verification = choose_verification(config)
-    read_learned = partial(read_learned_grids, config)
+
+    def read_learned() -> StoredGrids | None:
+        return saved.grids or read_learned_grids(config)
+
     data = DataSets(settings, config.stage, access, context, custom, verification, read_learned)
     if "patch" in config.augment.entries and not has_step:
         data.prepare_patches()

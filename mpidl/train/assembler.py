@@ -23,6 +23,7 @@ from mpidl.config import Config
 from mpidl.config.defaults import apply_defaults, warn_of_difference
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.config.transforms import settle_transforms
+from mpidl.data.schema.grid import StoredGrids
 from mpidl.errors import FrozenWeightsError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
@@ -42,6 +43,7 @@ from mpidl.train.state.former_release import (
     has_former_axes,
     read_kept_settings,
     read_label_orders,
+    read_other_grids,
     read_other_transforms,
     read_resumed_transforms,
 )
@@ -72,6 +74,7 @@ class Assembler:
         self._saved_transforms: InputTransforms | None = None
         self._active_transforms: dict[str, int] | None = None  # of the run to resume, for "auto"
         self._label_orders: list[tuple[int, ...]] = []  # of the run to resume
+        self._grids: StoredGrids | None = None  # of the run to resume
         self._has_built = False
         if may_resume:
             self._saved_micro_batches, self._legacy_seeds = read_kept_settings(config, context)
@@ -89,7 +92,9 @@ class Assembler:
             config = replace(config, data=replace(config.data, named_axes=False))
         if self._active_transforms is not None:
             config = settle_transforms(config, self._active_transforms, self._original)
-        saved = SavedChoices(self._saved_micro_batches, self._saved_transforms, self._label_orders)
+        saved = SavedChoices(
+            self._saved_micro_batches, self._saved_transforms, self._label_orders, self._grids
+        )
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
         if not self._has_built:
@@ -125,6 +130,9 @@ class Assembler:
         if len(parts.task.spec.target.shape) > 2:  # 0.8.0 has transposed some cubes
             self._label_orders = read_label_orders(self._original, self._context, file)
             is_outdated |= self._label_orders not in ([], list_label_orders(parts.task.spec))
+        if grids := read_other_grids(self._original, parts.task.spec, self._context, file):
+            self._grids = grids
+            is_outdated = True
         return is_outdated or self._has_former_axes or bool(transforms) or has_others
 
     def revise_for_memory(self, parts: Parts) -> bool:

@@ -135,8 +135,7 @@ class ArrayWork(ChunkWork):
     def follow(self, begun: BegunJob) -> None:
         if begun.chunk and begun.chunk != self._chunk:  # another release or device has chosen it
             self._chunk = begun.chunk
-            self._batch = math.gcd(self._batch, begun.chunk)
-            self.at_once = 1
+            self.at_once = 1  # so that no batch spans two chunks
             self.layout = replace(self.layout, chunk=begun.chunk)
 
     def add_variables(self) -> None:

@@ -40,7 +40,7 @@ class DataSets:
         access: Checks signatures and the access policy.
         custom: The open custom datasets, see `open_custom_readers`.
         verification: How the checksums of large datasets are verified; None: all at once.
-        read_learned: Returns the grids of `model.weights`, if it has any.
+        read_learned: Returns the grids of the resumed run or of `model.weights`, if any.
 
     Attributes:
         held_out: The readers that `open_held_out` has opened, by split.
@@ -116,12 +116,12 @@ class DataSets:
         return reader
 
     def _align_training(self, readers: list[Reader]) -> list[Reader]:
-        """Give the training datasets the order of `model.weights`, or else of the first."""
+        """Give the training datasets the order of the trained weights, or else of the first."""
         first, *others = readers
         if first.manifest.grids:
             with self.context.fail_together("reading model.weights"):
                 learned = self._read_learned()
-            first = self._align(first, learned, "model.weights", moves_channels=False)
+            first = self._align(first, learned, "the trained model", moves_channels=False)
         grids = first.manifest.grids or None
         return [first, *(self._align(other, grids, self._places[0]) for other in others)]
 

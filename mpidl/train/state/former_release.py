@@ -19,6 +19,8 @@ from mpidl.config import Config, DataConfig
 from mpidl.config.defaults import read_release
 from mpidl.config.transforms import settle_transforms
 from mpidl.data import LaneSampler
+from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
+from mpidl.data.schema.grid_comparison import compare_grids
 from mpidl.errors import CheckpointError, MpidlError
 from mpidl.files import write_value
 from mpidl.files.decoding import decode_tree
@@ -240,6 +242,27 @@ def read_label_orders(config: Config, context: Context, file: Path | None) -> li
     return context.on_root(read, "looking for checkpoints", list[Shape])
 
 
+def read_other_grids(
+    config: Config, spec: InputSpec, context: Context, file: Path | None
+) -> StoredGrids | None:
+    """Return the grids of the run to resume, if its data now have another order. Collective."""
+    grids = spec.grids
+    if not grids or config.data.by_position:
+        return None
+
+    def read() -> StoredGrids | None:
+        meta, is_new_run = _read_start(config, resumes=True, file=file)
+        if meta is None or is_new_run or not meta.inputs:
+            return None
+        saved = ckpt.read_input_spec(meta, config.train.output).grids or NO_GRIDS
+        for name, grid in grids.fields.items():
+            if compare_grids(grid, saved.fields.get(name, grid)).alignment:
+                return saved
+        return None
+
+    return context.on_root(read, "looking for checkpoints", StoredGrids | None)
+
+
 @dataclass(frozen=True)
 class SavedChoices:
     """The choices of the run to resume.
@@ -248,11 +271,13 @@ class SavedChoices:
         micro_batches: If not 0, it replaces the automatic choice of `train.micro_batches`.
         transforms: If given, they are not fitted again.
         label_orders: The result of `read_label_orders`.
+        grids: If given, the training data are aligned with them.
     """
 
     micro_batches: int = 0
     transforms: InputTransforms | None = None
     label_orders: Sequence[Shape] = ()
+    grids: StoredGrids | None = None
 
 
 NEW_RUN = SavedChoices()

@@ -34,6 +34,12 @@ class _Rows(NamedTuple):
     times: Times
     is_time: bool
 
+    @property
+    def is_counter(self) -> bool:
+        """Whether the values only number the rows, from 0 or 1."""
+        values = self.times.values
+        return any(np.array_equal(values, np.arange(len(values)) + start) for start in (0, 1))
+
 
 def _read_rows(known: FieldMetadata) -> _Rows | None:
     if "joined" not in known or known["blocks"].steps:
@@ -105,7 +111,7 @@ def pair_rows(source: Source, partner: Source) -> Source:
     order = find_order(ours.times.values, theirs.times.values)
     if order is None or not is_reordered(order):
         return source
-    is_same_id = ours.name == theirs.name != "index"  # pandas gives every table that name
+    is_same_id = ours.name == theirs.name and not (ours.is_counter or theirs.is_counter)
     if not (is_same_id or (ours.is_time and theirs.is_time)):
         return source  # shuffled ids beside a row counter; `compare_rows` reports them
     result = GridComparison(reordered=_describe_difference(ours, theirs))

@@ -347,3 +347,16 @@ def test_a_teacher_on_another_grid_is_reported(capfd):
     capfd.readouterr()
     train("net.py:Local", f'{LOCAL}; task.distill.run = "teacher"', data="other")
     assert any("'lat'" in text and "teacher" in text for text in list_warnings(capfd))
+
+
+@pytest.mark.parametrize("axis", ["lat", "level"])
+def test_a_resume_keeps_the_order_of_its_checkpoint(axis):
+    train_forecast(weather())
+    shutil.copytree("run", "first")
+    options = "--resume --set train.epochs=2"
+    expected = train("net.py:Local", LOCAL, options=options)["loss"]
+    shutil.rmtree("run")
+    shutil.move("first", "run")
+    save("b.nc", t=flipped(weather(), axis))
+    command(f"index b.nc {FORECAST} --out other")
+    assert train("net.py:Local", LOCAL, data="other", options=options)["loss"] == expected
