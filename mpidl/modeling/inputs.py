@@ -259,13 +259,14 @@ def read_checkpoint_spec(path: Path) -> InputSpec | None:
 
 def read_learned_grids(config: Config) -> StoredGrids | None:
     """Return the grids of `model.weights`, if that checkpoint or export has any."""
-    if not Path(config.model.weights or "").is_file():  # a resumed run may not need it any more
+    path = Path(config.model.weights or "")
+    if not path.is_file():  # a resumed run may not need it any more
         return None
-    if config.model.weights.endswith(".safetensors"):
+    if path.suffix == ".safetensors":
         from mpidl.models.weights.safetensors import read_preprocessing
 
         with suppress(*UNDECODABLE, KeyError):
-            return decode_tree(read_preprocessing(config.model.weights)["grids"], StoredGrids)
+            return decode_tree(read_preprocessing(path)["grids"], StoredGrids)
     learned = read_learned_spec(config)
     return learned.grids or None if learned else None
 

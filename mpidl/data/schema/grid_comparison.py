@@ -66,7 +66,7 @@ def _find_gaps(values: Values) -> Values:
     """Return the distance of each value to its neighbor, which float32 may not resolve."""
     steps = np.diff(values)
     if (steps > 0).all() or (steps < 0).all():
-        return np.abs(np.append(steps, steps[-1]))
+        return np.append(np.abs(steps), abs(steps[-1]))
     if 0 < np.ptp(values) < FAR_FROM_ZERO * np.abs(values).max():  # unsorted dates
         distinct, places = np.unique(values, return_inverse=True)
         return _find_gaps(distinct)[places]
