@@ -11,7 +11,7 @@ from tests.paths import ROOT
 from tests.suite.costs import CHEAP, SHARDS, SLOW, Row, find_functions, split_functions
 
 COUNTER = ".ci/counter"
-BUDGETS = {"core": 645, "fixed": 2800, "changed": 450, "shard": 1500}  # CPU seconds
+BUDGETS = {"core": 645, "fixed": 2650, "changed": 250, "shard": 1500}  # CPU seconds
 FILE_SECONDS = 0.2  # to import a test file without its bytecode
 CORE_SECTIONS = "unit", "ranks3"  # `make test` takes their cheap cases
 ON_DEVICES = (
