@@ -23,7 +23,7 @@ def test_table_to_predictions(terminal, data, commands, shown, more):
     terminal.save("make_data.py", data)
     output = terminal.run_pooled(commands)
     terminal.assert_shown(shown, output)
-    assert output.count("test accuracy") == 1 < output.count("validation accuracy")
+    assert output.count("\ntest accuracy") == 1 < output.count("validation accuracy")
     assert has_line(output, "30 samples", "best.h5")
     assert tomllib.loads((folder / "run.toml").read_text())["model"]["name"] == "mlp"
     assert list(pd.read_csv(folder / "predictions.csv")["class"]) == list(inputs.SPECIES) * 4
