@@ -61,7 +61,8 @@ def test_validation_does_not_copy_logits():
     assert any("losses" in event["at"] for event in copies)
     (unvalidated,) = run("gpt2", settings, **sizes | {"validation": 0})
     others = [e for step in unvalidated["steps"] for e in step if e["name"] == "to host"]
-    assert sum(e["bytes"] for e in copies) - sum(e["bytes"] for e in others) < 1024
+    # A run also saves before its first validation, so it copies its state twice.
+    assert sum(e["bytes"] for e in copies) - 2 * sum(e["bytes"] for e in others) < 1024
 
 
 def test_ranks_capture_and_replay_together():
