@@ -29,7 +29,7 @@ from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
 from mpidl.patches.dispatch import EagerDispatchMode, counting_flops
 from mpidl.patches.private import buffer_table, operator_schema, tree_leaves
 from mpidl.patches.untraced import untraced
-from mpidl.usercode.generators import fingerprint, host_fingerprints
+from mpidl.usercode import generators
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
 SETTING = "model.name"
@@ -286,7 +286,8 @@ class _Trial:
     def _list_random_states(self) -> list[bytes]:
         if not self._input.settings.only_evaluates:
             return []
-        return [*host_fingerprints().values(), *map(fingerprint, self._device.generators)]
+        of_torch = map(generators.fingerprint, self._device.generators)
+        return [*generators.host_fingerprints().values(), *of_torch]
 
     def _pass_or(self, fallback: Any) -> Callable[[int, bool], Any]:
         """Return a version of `_pass` that returns `fallback` instead of raising."""
