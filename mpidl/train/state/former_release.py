@@ -222,10 +222,10 @@ def has_former_axes(config: Config, context: Context, file: Path | None) -> bool
     """Return whether the run to resume arranges its fields as releases up to 0.7.0. Collective."""
 
     def read() -> bool:
-        meta, is_new_run = _read_start(config, resumes=True, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        resumed = _read_resumed_spec(config, file)
+        if resumed is None:
             return False
-        return not ckpt.read_input_spec(meta, config.train.output).has_permutations
+        return not resumed.has_permutations
 
     return context.on_root(read, "looking for checkpoints", bool)
 
@@ -234,10 +234,10 @@ def read_label_orders(config: Config, context: Context, file: Path | None) -> li
     """Return the axis order of each label of the run to resume, if there is one. Collective."""
 
     def read() -> list[Shape]:
-        meta, is_new_run = _read_start(config, resumes=True, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        resumed = _read_resumed_spec(config, file)
+        if resumed is None:
             return []
-        return list_label_orders(ckpt.read_input_spec(meta, config.train.output))
+        return list_label_orders(resumed)
 
     return context.on_root(read, "looking for checkpoints", list[Shape])
 
@@ -251,10 +251,10 @@ def read_other_grids(
         return None
 
     def read() -> StoredGrids | None:
-        meta, is_new_run = _read_start(config, resumes=True, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        resumed = _read_resumed_spec(config, file)
+        if resumed is None:
             return None
-        saved = ckpt.read_input_spec(meta, config.train.output).grids or NO_GRIDS
+        saved = resumed.grids or NO_GRIDS
         for name, grid in grids.fields.items():
             if compare_grids(grid, saved.fields.get(name, grid)).alignment:
                 return saved
@@ -304,10 +304,10 @@ def read_resumed_transforms(
     """Return the transform settings of the run to resume, if "auto" needs them. Collective."""
 
     def read() -> dict[str, int] | None:
-        meta, is_new_run = _read_start(config, resumes=True, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        resumed = _read_resumed_spec(config, file)
+        if resumed is None:
             return None
-        return ckpt.read_input_spec(meta, config.train.output).fitted.settings
+        return resumed.fitted.settings
 
     if not config.automatic_transforms:
         return None
@@ -323,10 +323,10 @@ def read_other_transforms(
     """
 
     def read() -> InputTransforms | None:
-        meta, is_new_run = _read_start(config, resumes=True, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        resumed = _read_resumed_spec(config, file)
+        if resumed is None:
             return None
-        saved = ckpt.read_input_spec(meta, config.train.output).named_as(spec)
+        saved = resumed.named_as(spec)
         if saved.fitted == spec.fitted or saved.fitted.settings != spec.fitted.settings:
             return None
         return saved.fitted if replace(saved, transforms=spec.transforms) == spec else None
@@ -334,6 +334,14 @@ def read_other_transforms(
     if not spec.transforms:
         return None
     return context.on_root(read, "looking for checkpoints", InputTransforms | None)
+
+
+def _read_resumed_spec(config: Config, file: Path | None) -> InputSpec | None:
+    """Return the input specification of the checkpoint to resume, if there is one."""
+    meta, is_new_run = _read_start(config, resumes=True, file=file)
+    if meta is None or is_new_run or not meta.inputs:
+        return None
+    return ckpt.read_input_spec(meta, config.train.output)
 
 
 def _read_resumed(config: Config, file: Path | None, *, in_memory: bool) -> Any:
