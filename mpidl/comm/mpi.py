@@ -201,6 +201,7 @@ after_finalize: list[Callable[[], None]] = []  # these make no MPI call
 _finalizes = True
 _initialized = False  # `initialize` was called
 is_finalized = False  # the program has called MPI_Finalize; faster to read than to ask MPI
+finalizes_after_python = False  # set at exit, if MPI outlives the program's destructors
 _ending = False  # the program has ended, and hooks run
 
 
@@ -431,7 +432,9 @@ class _ExitHandler:
             _run_hooks(with_last=False)
 
     def __del__(self) -> None:
+        global finalizes_after_python
         if self._was_called:
+            finalizes_after_python = True
             _run_hooks()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -42,8 +43,18 @@ class _Rendezvous:
             comm.Ibarrier(),
         ]
 
-    def is_complete(self) -> bool:
-        return bool(mpi.load().Request.Testall(self._requests))
+    def poll(self) -> Iterator[float]:
+        """Yield the seconds waited so far, until all ranks have arrived."""
+        start = time.monotonic()
+        while not mpi.load().Request.Testall(self._requests):
+            waited = time.monotonic() - start
+            yield waited
+            time.sleep(0 if waited < PAUSE else PAUSE)
+
+    @property
+    def report_delay(self) -> float:
+        """Seconds by which this rank lets lower ranks report first."""
+        return STAGGER * max(self.rank.bit_length() - 1, 0)
 
     @property
     def missing(self) -> list[int]:
@@ -66,10 +77,10 @@ def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
     """
     if comm.Get_size() == 1 or not limit:
         return
-    rendezvous, start, warned = _Rendezvous(comm), time.monotonic(), False
-    longest = PATIENCE * limit + STAGGER * max(rendezvous.rank.bit_length() - 1, 0)
-    while not rendezvous.is_complete():
-        waited = time.monotonic() - start
+    rendezvous = _Rendezvous(comm)
+    warned = False
+    longest = PATIENCE * limit + rendezvous.report_delay
+    for waited in rendezvous.poll():
         if waited > limit and not warned:
             warned = True
             if rendezvous.knows_best and rendezvous.rank <= 1:
@@ -78,7 +89,6 @@ def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
             _say_missing(comm, rendezvous.missing, PATIENCE * limit, "error")
             with ends_process(ABORT_LIMIT):
                 comm.Abort(LOST)
-        time.sleep(0 if waited < PAUSE else PAUSE)
 
 
 def await_first_collective(comm: MPITypes.Intracomm, timeout: float) -> None:
@@ -87,10 +97,8 @@ def await_first_collective(comm: MPITypes.Intracomm, timeout: float) -> None:
     A late rank cannot be told from one that has ended. Without a `timeout`, both get a warning.
     """
     rendezvous = _Rendezvous(comm)
-    start = time.monotonic()
-    limit = (timeout or FIRST_WARNING) + STAGGER * max(rendezvous.rank.bit_length() - 1, 0)
-    while not rendezvous.is_complete():
-        waited = time.monotonic() - start
+    limit = (timeout or FIRST_WARNING) + rendezvous.report_delay
+    for waited in rendezvous.poll():
         if waited > limit and rendezvous.knows_best:
             text = (
                 f"the first collective has waited for over {limit:g} s for "
@@ -104,7 +112,6 @@ def await_first_collective(comm: MPITypes.Intracomm, timeout: float) -> None:
             elif rendezvous.rank <= 1:
                 logger.warning(text)
             limit = math.inf
-        time.sleep(0 if waited < PAUSE else PAUSE)
 
 
 def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kind: str) -> None:

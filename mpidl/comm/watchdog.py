@@ -42,6 +42,7 @@ from mpidl.comm.activity import (
     numbers_in_world,
     retired,
 )
+from mpidl.comm.destructors import has_pending_destructors, wait_after_destructors
 from mpidl.comm.journal import reports
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.comm.protected import clone, is_protected, start_barrier
@@ -124,7 +125,13 @@ def _leave() -> None:
     MPI = mpi.load()
     try:
         barriers = [start_barrier(thread.comm) for thread in _watchdogs if thread.waits_at_exit]
+        deadline = time.monotonic() + 4 * LEFT  # ranks that wait for this one report it earlier
         while not MPI.Request.Testall(barriers):
+            if mpi.finalizes_after_python and time.monotonic() > deadline:
+                deadline = math.inf
+                if has_pending_destructors():
+                    wait_after_destructors(barriers)
+                    break
             time.sleep(0.001)
     except MPI.Exception as error:
         if not losses.is_loss(error):

@@ -51,6 +51,7 @@ dist.shutdown()
 
 ENDINGS = {
     "without init": "for _ in range(3 - (world.rank == 1)): ring(world)",
+    "long step": "ring(world)\nif world.rank != 1: time.sleep(1.5); ring(world)",
     "no batch": "mpidl.init()\nif world.rank != 1: ring(world)\nMPI.Finalize()",
     "freed part": "part = world.Split(world.rank // 2)\n"
     "for _ in range(3 - world.rank): ring(part)\npart.Free()",
@@ -132,3 +133,24 @@ if world.rank == 1:
 def test_the_first_collective_obeys_the_time_limit():
     ended = run(2, "if world.rank == 0: ring(world)", MPIDL_WATCHDOG="0.5")
     assert ended.status != 0 and has_line(ended.err, "for rank 1"), ended.err
+
+
+@pytest.mark.parametrize("owner", ["pool", "pools.default"])
+def test_a_destructor_may_release_the_other_ranks(owner, tmp_path):
+    pools = "class Pool:\n    def __del__(self):\n        self.send('end', 1)\n"
+    (tmp_path / "pools.py").write_text(pools)
+    code = f"""
+import pools
+ring(world)
+if world.rank == 0:
+    log = open("{tmp_path}/log", "w")
+    log.write("never closed")
+    {owner} = pools.Pool()
+    {owner}.send = world.send
+else:
+    print(world.recv(source=0))
+"""
+    (tmp_path / "main.py").write_text(HEAD + code)
+    ended = finish(start(2, "python", str(tmp_path / "main.py")))
+    assert (ended.status, ended.out.strip()) == (0, "end"), ended.err
+    assert (tmp_path / "log").read_text() == "never closed"
