@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
@@ -16,7 +17,7 @@ from mpidl.comm.resources import RunResources
 from mpidl.compat import with_former_arguments, with_former_names
 from mpidl.config.sync import recommend_recipe
 from mpidl.distributed.paddle import is_paddle_object
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import ConfigError, MpidlError, NumericsError
 from mpidl.fleet import ranks
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
@@ -450,6 +451,7 @@ class DistributedOptimizer:
         """Write a checkpoint for bit-exact resuming, in the format of `mpidl train`. Collective.
 
         The file has checksums and is written atomically. Saving does not affect the training.
+        If the replicas differ, a warning names the tensor, and rank 0's parameters are saved.
 
         Args:
             path: A directory, which gets one file per saved step, or a single file "NAME.h5", which
@@ -464,7 +466,7 @@ class DistributedOptimizer:
 
         Raises:
             CheckpointError: On all ranks, if the file cannot be written.
-            NumericsError: On all ranks, if a parameter is not finite or the replicas differ.
+            NumericsError: On all ranks, if a parameter is not finite.
             ConfigError: A value has an unsupported type, or an asynchronous `iterate_steps` loop is
                 in progress.
         """
@@ -475,11 +477,30 @@ class DistributedOptimizer:
         state = checkpoints.state()
         self.synchronize()
         saved_step = self.context.bcast_object(self._step if step is None else step, int)
-        self._guard.check(saved_step, synchronized=True)
-        file = checkpoints.write(Path(path), saved_step, state, self._step, values, keep)
+        with self._using_one_replica(saved_step):
+            file = checkpoints.write(Path(path), saved_step, state, self._step, values, keep)
         if differ:
             checkpoints.load_state(state)
         return file
+
+    @contextmanager
+    def _using_one_replica(self, step: int) -> Iterator[None]:
+        """Compare the replicas. If they differ, all ranks have rank 0's within the block."""
+        arrays: list[Array] = []
+        try:
+            self._guard.check(step, synchronized=True)
+        except NumericsError as error:
+            if self.context.is_root:
+                logger.warning(f"the replicas differ, and only rank 0's is saved: {error}")
+            arrays = [self.model.parameters.values, self.model.parameters.state]
+        originals = [array.copy() for array in arrays]
+        try:
+            for array in arrays:  # each rank writes a part of it
+                broadcast(array, comm=self.strategy.group, name="parameters")
+            yield
+        finally:
+            for array, original in zip(arrays, originals, strict=True):
+                array[...] = original
 
     def resume(self, path: str | Path) -> Resumed | None:
         """Load a checkpoint written by `save`, on any number of ranks. Collective.
