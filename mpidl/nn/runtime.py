@@ -163,8 +163,8 @@ class Runtime:
         seed: Seed of the run. With `step` and `micro_batch` it forms the key of random masks.
         step: Index of the training step. Until it is assigned, it counts the optimizer's updates.
         micro_batch: Index of the micro-batch in its step, counted over all ranks, so that random
-            masks do not depend on the number of ranks. Until it or `step` is assigned, it is the
-            data-parallel rank.
+            masks do not depend on the number of ranks. Until a part of the key is assigned, it is
+            the data-parallel rank.
         reduce: In-place all-reduce (sum) of a float64 backend array (n,). None on a single rank.
         recomputing: True during the recomputation of activation checkpointing, in which running
             statistics must not be updated again.
@@ -216,7 +216,7 @@ class Runtime:
         if self.seed != seed or counts_passes:
             return  # the program has chosen new masks since the update
         self.step = _Automatic(updates)
-        if type(self.micro_batch) is _Automatic:
+        if type(self.micro_batch) is _Automatic and not self.seed:  # a seed may be per rank
             rank = this_process.find_rank() if self._replica is None else self._replica
             self.micro_batch = _Automatic(rank)
 

@@ -32,6 +32,11 @@ from mpidl.patches.untraced import untraced
 from mpidl.usercode import generators
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
+BATCHED_ELEMENTS = 1 << 26  # a sample whose pass creates more is too large for batches on a CPU
+REDUCTIONS = {
+    *("sum", "nansum", "cumsum", "mean", "median", "var", "std", "var_mean", "std_mean"),
+    *("max", "min", "amax", "amin", "aminmax", "linalg_vector_norm", "_softmax", "_log_softmax"),
+}
 SETTING = "model.name"
 
 
@@ -250,9 +255,13 @@ class _Trial:
         run = self._pass_or(y)
         effects = probe.classify(lambda number, _: run(number, False), ())
         counter = _make_flop_counter()
-        with counting_flops(counter), _CreatedElements() as created, BatchNormCalls() as norms:
+        with counting_flops(counter), _OperatorProbe() as operators, BatchNormCalls() as norms:
             again = run(0, False)
-        if norms.count or self._draws or not are_close(y, again, self._tolerance):
+        is_random = self._draws or not are_close(y, again, self._tolerance)
+        mixes_samples = operators.reduces_batch and operators.created < BATCHED_ELEMENTS
+        if self._needs_autograd:  # it sums over the batch only to differentiate each sample
+            mixes_samples = False
+        if norms.count or is_random or mixes_samples:
             # `build_for_inference` then repeats the run's trial, which gives validation's batches.
             raise self._rejected("its outputs depend on the batch size", "try it in training mode")
         return ModuleTrial(
@@ -262,7 +271,7 @@ class _Trial:
             has_batch_statistics=False,
             needs_autograd=self._needs_autograd,
             draws_in_backward=False,
-            kept=math.ceil(created.count / self._samples),
+            kept=math.ceil(operators.created / self._samples),
             flops=counter.get_total_flops() / self._samples,
             effects=effects,
             evaluation_error=None,
@@ -385,17 +394,36 @@ class _Trial:
                 )
 
 
-class _CreatedElements(EagerDispatchMode):
-    """Counts the elements of the tensors that operators create."""
+class _OperatorProbe(EagerDispatchMode):
+    """Observes the operators of a pass on one sample.
 
-    count = 0
+    Attributes:
+        created: The elements of the tensors that they create.
+        reduces_batch: Whether one of them may combine the samples of a batch, as `x.mean(0)` does.
+    """
+
+    created = 0
+    reduces_batch = False
 
     @untraced
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if not (func.is_view or operator_schema(func).is_mutable):
-            self.count += sum(x.numel() for x in tree_leaves(result) if isinstance(x, torch.Tensor))
+        schema = operator_schema(func)
+        if not (func.is_view or schema.is_mutable):
+            tensors = (x for x in tree_leaves(result) if isinstance(x, torch.Tensor))
+            self.created += sum(x.numel() for x in tensors)
+        if schema.name.removeprefix("aten::") in REDUCTIONS:
+            names = (argument.name for argument in schema.arguments)
+            given = dict(zip(names, args, strict=False)) | (kwargs or {})
+            self.reduces_batch |= _includes_batch_axis(args[0], given.get("dim"))
         return result
+
+
+def _includes_batch_axis(x: torch.Tensor, dim: int | list[int] | None) -> bool:
+    if not x.is_floating_point() or x.shape[:1] != (1,):
+        return False
+    axes = [dim] if isinstance(dim, int) else dim
+    return not axes or any(axis % x.ndim == 0 for axis in axes)
 
 
 def _make_flop_counter() -> FlopCounterMode:

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from mpidl import create_ops, nn
+from mpidl.accelerator.process import this_process
 from mpidl.optim import SGD
 from mpidl.testing import GradientError, check_gradients
 
@@ -51,6 +52,16 @@ def test_a_loop_that_advances_another_part_of_the_key_keeps_its_masks(part, firs
         assert model.runtime.key == key
         optimizer.step(0.0)
     assert draw_mask(model) != mask
+
+
+@pytest.mark.parametrize(("seed", "key"), [(0, (0, 0, 3)), (3, (3, 0, 0))])
+def test_the_rank_enters_the_key_unless_the_loop_sets_a_seed(seed, key, monkeypatch):
+    monkeypatch.setattr(this_process, "find_rank", lambda: 3)
+    model, _ = build()
+    model.runtime.seed = seed
+    SGD(model.parameters, model.ops)
+    draw_mask(model)
+    assert model.runtime.key == key
 
 
 def test_a_loop_without_an_optimizer_is_warned_once(capfd):

@@ -31,6 +31,8 @@ class Net(torch.nn.Module):
         y = self.norm(self.linear(x)) + self.shift
         if self.kind == "samples":
             return y + torch.randn(len(x), 8, 64).add(0).add(0).add(0).mean((1, 2))[:, None]
+        if self.kind == "centers":
+            return y - (y + torch.zeros(512, 1, 1)).add(0).mean(0).mean(0)
         if self.kind == "labels" and not self.training:
             return y.argmax(1)
         return y.squeeze() if self.kind == "squeezes" else y
@@ -82,8 +84,9 @@ def test_a_module_with_other_outputs_in_evaluation_mode_still_loads(train, conte
     assert mpidl.Predictor(train("labels", None).path, context).model.output_shape == (3,)
 
 
-def test_a_module_that_samples_gets_the_batches_of_its_validation(train, monkeypatch):
+@pytest.mark.parametrize("kind", ["samples", "centers"])
+def test_a_module_that_samples_gets_the_batches_of_its_validation(kind, train, monkeypatch):
     monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
-    run = train("samples", (X, 2 * X))
+    run = train(kind, (X, 2 * X))
     error = np.sqrt(np.mean((run.predict(X) - 2 * X) ** 2))
     assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)
