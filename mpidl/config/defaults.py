@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from mpidl.config.features import RunFeatures
-from mpidl.config.sections import UnsetInterval
 from mpidl.config.sync import needs_no_recipe
 from mpidl.errors import ConfigError
 from mpidl.files import write_value
-from mpidl.options.unset import Unset
+from mpidl.options.unset import UNSET_MINUTES, Unset
 from mpidl.sync import SynchronousStrategy
 
 if TYPE_CHECKING:
@@ -144,7 +143,7 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             "with a built-in synchronous strategy, whose result does not depend on it",
             "limits the work that a crash loses",
             _can_save_at_any_step,
-            unset=UnsetInterval.MINUTES,
+            unset=UNSET_MINUTES,
             has_note=False,
         ),
         Default(

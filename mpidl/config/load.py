@@ -31,7 +31,6 @@ from mpidl.config.sections import (
     SyncConfig,
     TaskConfig,
     TrainConfig,
-    UnsetInterval,
 )
 from mpidl.data.custom.names import names_dataset
 from mpidl.data.storage.locations import StageConfig
@@ -42,6 +41,7 @@ from mpidl.files import read_toml
 from mpidl.files.paths import expand_settings
 from mpidl.models.defaults import add_former_defaults, add_new_defaults
 from mpidl.options import Place, Section
+from mpidl.options.unset import UNSET_MINUTES
 from mpidl.parallel.section import ParallelConfig
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.storage import Access, SecurityConfig, open_channel, site_security
@@ -115,7 +115,7 @@ class Config(Section, frozen=True):
     def to_tree(self) -> dict[str, Any]:
         """Return the settings as a nested dictionary of plain values; the inverse of `read`."""
         tree = super().to_tree()
-        is_unset = self.checkpoint.every_minutes is UnsetInterval.MINUTES
+        is_unset = self.checkpoint.every_minutes is UNSET_MINUTES
         if is_unset and self.defaults not in (None, "0.8"):
             del tree["checkpoint"]["every_minutes"]  # when read again, 0 would override `defaults`
         return tree

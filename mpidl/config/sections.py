@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from enum import Enum
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
+from msgspec.structs import asdict
 
 from mpidl.config.callbacks import TRACKERS, read_callback
 from mpidl.config.data import DataConfig as DataConfig
@@ -30,7 +31,7 @@ from mpidl.options import (
     Share,
     check_keys,
 )
-from mpidl.options.unset import Unset
+from mpidl.options.unset import UNSET_MINUTES, Unset
 from mpidl.registry import Choice, Registry
 from mpidl.task import AUTO
 from mpidl.task import TaskConfig as TaskConfig
@@ -371,17 +372,6 @@ class TrainConfig(Section, frozen=True):
         raise place.error(what, "micro_batches", remedy=remedy)
 
 
-class UnsetInterval(float, Enum):
-    """The counterpart of `Unset` for `checkpoint.every_minutes`, which is a float."""
-
-    MINUTES = 0.0
-
-    __repr__ = __str__ = float.__repr__
-
-    def __format__(self, format_spec: str) -> str:
-        return format(self.value, format_spec)
-
-
 class CheckpointConfig(Section, frozen=True):
     """When checkpoints are saved, and how many are kept.
 
@@ -405,7 +395,7 @@ class CheckpointConfig(Section, frozen=True):
     """
 
     every_steps: NotNegative = 0
-    every_minutes: NotNegativeNumber = UnsetInterval.MINUTES
+    every_minutes: NotNegativeNumber = UNSET_MINUTES
     memory_steps: NotNegative = 0
     mode: Literal["async", "sync"] = "async"
     local: str = ""
@@ -413,6 +403,11 @@ class CheckpointConfig(Section, frozen=True):
     keep_every: NotNegative = 0
     failure_hours: NotNegativeNumber = 0.0
     accept_changes: bool = False
+
+    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
+        # A pickled float loses its identity.
+        given = {key: value for key, value in asdict(self).items() if value is not UNSET_MINUTES}
+        return partial(type(self), **given), ()
 
     @property
     def is_within_epochs(self) -> bool:

@@ -1,4 +1,4 @@
-"""Defaults that act as plain integers, but can be distinguished from a value that was set."""
+"""Defaults that act as plain numbers, but can be distinguished from a value that was set."""
 
 from enum import IntEnum
 
@@ -12,3 +12,7 @@ class Unset(IntEnum):
 
     def __repr__(self) -> str:
         return str(self.value)
+
+
+# `checkpoint.every_minutes`, recognized by identity. It is a plain float, which YAML can write.
+UNSET_MINUTES = float("0")

@@ -51,6 +51,15 @@ def _choose_among(known: Collection[str], best: str, loss: str = "") -> str:
     return next((name for name in wanted if name in known), best)
 
 
+class _PlainComparison(dict[str, object]):
+    """A `BaselineComparison` as plain values, which still has its attributes and methods."""
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(msgspec.convert(dict(self), BaselineComparison), name)
+
+
 class BaselineComparison(msgspec.Struct, frozen=True):
     """The scores of a model and of its baselines on the same samples.
 
@@ -80,6 +89,10 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     further: list[Baseline] = []
     test: BaselineComparison | None = None
     leaks: list[Leak] | None = None
+
+    def __deepcopy__(self, memo: dict[int, object]) -> _PlainComparison:
+        # `dataclasses.asdict` copies the fields of a `RunResult`, and programs pass them to `json`.
+        return _PlainComparison(msgspec.to_builtins(self))
 
     @staticmethod
     def of(

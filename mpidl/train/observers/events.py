@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import InitVar, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -212,14 +212,7 @@ class RunResult:
     epsilon: float | None = None
     delta: float | None = None
     test: FinalTest | None = None
-    # It is no field, so that `dataclasses.asdict` gives values that `json` can encode.
-    if TYPE_CHECKING:
-        comparison: BaselineComparison | None = None
-    else:
-        comparison: InitVar[BaselineComparison | None] = None
-
-        def __post_init__(self, comparison: BaselineComparison | None) -> None:
-            object.__setattr__(self, "comparison", comparison)
+    comparison: BaselineComparison | None = None
 
     def record(self) -> dict[str, Any]:
         """Return the result as plain values, for --json."""

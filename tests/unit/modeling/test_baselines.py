@@ -1,5 +1,6 @@
 """The baselines of a run equal those of NumPy and scikit-learn."""
 
+import copy
 import dataclasses
 import json
 
@@ -207,3 +208,5 @@ def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
     assert len(keeping.outputs) == len(shared) == 10
     assert scores(result)["mean"]["Keeping"] == 10
     assert json.loads(json.dumps(dataclasses.asdict(result)))["steps"] == 5
+    assert dataclasses.asdict(result).pop("comparison").model == result.comparison.model
+    assert copy.deepcopy(result).record() == result.record()
