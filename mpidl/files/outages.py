@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
 from typing import ParamSpec, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import finalize
 
 from mpidl.environment import RETRY_SECONDS
 from mpidl.errors import ConfigError, outage_code, strerror, walk_causes
@@ -46,7 +46,7 @@ class _ProcessState:
 
 
 _state = _ProcessState()
-_jobs: WeakKeyDictionary[object, Callable[[], bool]] = WeakKeyDictionary()
+_jobs: dict[int, Callable[[], bool]] = {}  # by the id of the owner, which may be unhashable
 
 
 def declare_job(owner: object, should_stop: Callable[[], bool] = bool) -> None:
@@ -56,7 +56,8 @@ def declare_job(owner: object, should_stop: Callable[[], bool] = bool) -> None:
         should_stop: Returns whether a stop was requested. It must not refer to `owner`.
     """
     _read_limit()  # an invalid value must not surface only in an outage
-    _jobs[owner] = should_stop
+    _jobs[id(owner)] = should_stop
+    finalize(owner, _jobs.pop, id(owner), None).atexit = False  # a last write may come at exit
 
 
 @contextmanager
@@ -66,7 +67,7 @@ def running_job(should_stop: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     finally:
-        _jobs.pop(should_stop, None)
+        _jobs.pop(id(should_stop), None)
 
 
 @contextmanager

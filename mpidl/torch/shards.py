@@ -36,10 +36,6 @@ from mpidl.torch.shard_dataset import find_channel_axes, read_indices, to_tensor
 WHERE = "mpidl.torch.Shards"
 
 
-class _Job:
-    """Lives as long as its `Shards`, whose subclass may be unhashable."""
-
-
 class Shards(IterableDataset):  # type: ignore[misc]
     """Yields this rank's part of each batch of a sharded dataset, reshuffled in each epoch.
 
@@ -84,8 +80,7 @@ class Shards(IterableDataset):  # type: ignore[misc]
             context = job.init()
         self._context = context
         self._mpi_ranks = (context.rank, context.size) if context else (0, 1)
-        self._job = _Job()
-        declare_job(self._job, lambda: stops.requested)
+        declare_job(self, lambda: stops.requested)
         policy = ChecksumPolicy(WINDOW_BYTES, on_first_read=True, min_shards=global_batch)
         path = Path(folder).absolute()
         self._reader = open_signed(path, context, driver="posix", verification=policy)

@@ -383,10 +383,9 @@ def _follow_one_hot(
         return config
 
     def is_standardized() -> bool:
-        meta, is_new_run = _read_start(config, resumes=resumes, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        spec = _read_resumed_spec(config, file)
+        if spec is None:
             return False
-        spec = ckpt.read_input_spec(meta, config.train.output)
         return any(one_hot_columns(field.columns, field.mean, field.std) for field in spec.features)
 
     if not context.on_root(is_standardized, "looking for checkpoints", bool):
@@ -404,10 +403,9 @@ def _follow_normalization(
     """
 
     def is_by_field() -> bool:
-        meta, is_new_run = _read_start(config, resumes=resumes, file=file)
-        if meta is None or is_new_run or not meta.inputs:
+        spec = _read_resumed_spec(config, file)
+        if spec is None:
             return False
-        spec = ckpt.read_input_spec(meta, config.train.output)
         return may_take_pretrained(config, spec) and len(spec.features[0].mean) == 1
 
     is_possible = (resumes or file) and (config.model.weights or is_code(config.model.name))
