@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 from msgspec import Meta
-from msgspec.structs import asdict
 
 from mpidl.config.callbacks import TRACKERS, read_callback
 from mpidl.config.data import DataConfig as DataConfig
@@ -403,11 +401,6 @@ class CheckpointConfig(Section, frozen=True):
     keep_every: NotNegative = 0
     failure_hours: NotNegativeNumber = 0.0
     accept_changes: bool = False
-
-    def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
-        # A pickled float loses its identity.
-        given = {key: value for key, value in asdict(self).items() if value is not UNSET_MINUTES}
-        return partial(type(self), **given), ()
 
     @property
     def is_within_epochs(self) -> bool:

@@ -255,7 +255,8 @@ class _Trial:
         run = self._pass_or(y)
         effects = probe.classify(lambda number, _: run(number, False), ())
         counter = _make_flop_counter()
-        with counting_flops(counter), _OperatorProbe() as operators, BatchNormCalls() as norms:
+        operators = _OperatorProbe(self._samples)
+        with counting_flops(counter), operators, BatchNormCalls() as norms:
             again = run(0, False)
         is_random = self._draws or not are_close(y, again, self._tolerance)
         mixes_samples = operators.reduces_batch and operators.created < BATCHED_ELEMENTS
@@ -395,15 +396,18 @@ class _Trial:
 
 
 class _OperatorProbe(EagerDispatchMode):
-    """Observes the operators of a pass on one sample.
+    """Observes the operators of a pass.
 
     Attributes:
         created: The elements of the tensors that they create.
         reduces_batch: Whether one of them may combine the samples of a batch, as `x.mean(0)` does.
     """
 
-    created = 0
-    reduces_batch = False
+    def __init__(self, samples: int) -> None:
+        super().__init__()
+        self._samples = samples
+        self.created = 0
+        self.reduces_batch = False
 
     @untraced
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -412,18 +416,16 @@ class _OperatorProbe(EagerDispatchMode):
         if not (func.is_view or schema.is_mutable):
             tensors = (x for x in tree_leaves(result) if isinstance(x, torch.Tensor))
             self.created += sum(x.numel() for x in tensors)
-        if schema.name.removeprefix("aten::") in REDUCTIONS:
+        if schema.name.removeprefix("aten::") in REDUCTIONS and self._is_batch(args[0]):
             names = (argument.name for argument in schema.arguments)
             given = dict(zip(names, args, strict=False)) | (kwargs or {})
-            self.reduces_batch |= _includes_batch_axis(args[0], given.get("dim"))
+            dim = given.get("dim")
+            axes = [dim] if isinstance(dim, int) else dim
+            self.reduces_batch |= not axes or any(axis % args[0].ndim == 0 for axis in axes)
         return result
 
-
-def _includes_batch_axis(x: torch.Tensor, dim: int | list[int] | None) -> bool:
-    if not x.is_floating_point() or x.shape[:1] != (1,):
-        return False
-    axes = [dim] if isinstance(dim, int) else dim
-    return not axes or any(axis % x.ndim == 0 for axis in axes)
+    def _is_batch(self, x: torch.Tensor) -> bool:
+        return bool(x.is_floating_point() and x.shape[:1] == (self._samples,))
 
 
 def _make_flop_counter() -> FlopCounterMode:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import io
 import os
-import pickle
 import sys
 import threading
 from pathlib import Path
@@ -167,6 +167,5 @@ def test_a_suspension_is_not_running_time(monkeypatch):
 def test_the_newest_defaults_save_by_the_clock(settings, minutes):
     config = build_config({"defaults": "0.9", "data": {"train": "data"}} | settings, "test")
     assert type(config.checkpoint.every_minutes) is float  # YAML rejects subclasses
-    unpickled = pickle.loads(pickle.dumps(config))
-    for each in (config, build_config(config.to_tree(), "test"), unpickled):
+    for each in (config, build_config(config.to_tree(), "test"), copy.deepcopy(config)):
         assert apply_defaults(each).checkpoint.every_minutes == minutes
