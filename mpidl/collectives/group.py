@@ -134,12 +134,12 @@ class Group(Activity):
 
     def __init__(self, comm: MPITypes.Comm, *, name: str = "world") -> None:
         mpi.initialize()
-        watchdog.watch(cast("MPITypes.Intracomm", comm))
         super().__init__(comm, name)
         self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         # For `repeat_tensor_sum`, by device and dtype
         self.tensor_sums: dict[tuple[object, object], TensorCommunicator] = {}
         with self.during(CREATION):
+            watchdog.watch_group(cast("MPITypes.Intracomm", comm))
             self._connect(comm)
         self.route: Route | None = None
         self._routes: dict[str, Route] = {}  # by PyTorch's device type, or "cupy"

@@ -102,9 +102,8 @@ _first: Context | None = None  # the default that each `release` restores
 _latest: Context | None = None  # of any communicator, for the except hook
 _is_released = False  # whether the next communicator becomes the default
 _has_warned = False  # since the last `release`
-_joined: dict[
-    tuple[int, ...], Context
-] = {}  # the results of `join_ranks`, by their ranks in the job
+# The results of `join_ranks`, by their ranks in the job
+_joined: dict[tuple[int, ...], Context] = {}
 # Called once on rank 0 with the numbers of ranks and nodes, as soon as MPI has connected them
 start_checks: list[Callable[[int, int], None]] = []
 
@@ -324,13 +323,14 @@ def join_ranks(
     """Do as `init`, but share one context among all calls for the same ranks. Collective.
 
     Args:
-        is_world: The ranks become the world group, and thus the default after a shutdown.
+        is_world: The ranks become the world group, which fixes the default until a shutdown.
     """
     global _is_released
     mpi.require_running()
-    if comm is not None:
-        return _offer_default(_find_context(comm, timeout), is_world=is_world)
-    context = init(timeout=timeout)
+    if comm is None:
+        context = init(timeout=timeout)
+    else:
+        context = _offer_default(_find_context(comm, timeout))
     if is_world:
         _is_released = False
     return context
@@ -362,11 +362,11 @@ def release_default() -> None:
     _has_warned = False
 
 
-def _offer_default(context: Context, *, is_world: bool = False) -> Context:
+def _offer_default(context: Context) -> Context:
     global _context, _first, _is_released
-    # A default of all ranks stays if the program only makes a further context for some of them.
+    # A default of all ranks stays, since programs use it to combine the results of their groups.
     is_partial = _context is not None and _context.size < mpi.load().COMM_WORLD.Get_size()
-    if _context is None or (_is_released and (is_world or is_partial)):
+    if _context is None or (_is_released and is_partial):
         _context = context
         _first = _first or context
         _is_released = False
@@ -421,7 +421,7 @@ def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
     is_first_and_single = _latest is None and mpi.load().COMM_WORLD.Get_size() == 1
     if is_first_and_single and (warning := launcher.missing_launcher_warning()):
         logger.warning(warning, framed=True)
-    watchdog.watch(context.comm, encrypt=True)
+    watchdog.watch(context.comm)
     if _latest is None and mpi.load().COMM_WORLD.Get_size() > 1:
         sys.excepthook = _abort_job
     _latest = context
@@ -479,7 +479,7 @@ def protect(context: Context, comm: Any, channel: str) -> Context:
     protected = replace(context, comm=comm, channel=channel)
     if _context is context:
         _context = protected
-        watchdog.watch(comm, encrypt=True)
+        watchdog.watch(comm)
     if _first is context:
         _first = protected
     return protected

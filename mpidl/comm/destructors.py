@@ -6,10 +6,12 @@ exit handlers, so a barrier in such a handler would wait for the workers forever
 
 from __future__ import annotations
 
+import dis
 import gc
 import sys
+from collections.abc import Iterator
 from pathlib import Path
-from types import FunctionType
+from types import CodeType, FunctionType, GeneratorType
 from typing import TYPE_CHECKING
 
 from mpidl.comm import mpi
@@ -20,15 +22,24 @@ if TYPE_CHECKING:
 
 
 def has_pending_destructors() -> bool:
-    """Return whether an object exists whose `__del__` is in the user's files."""
-    for kind in {id(type(value)): type(value) for value in gc.get_objects()}.values():
+    """Return whether the user's files have code that runs when a living object is released."""
+    files = {code.co_filename for code in _list_destructors()}
+    return not all(file.startswith("<frozen") or is_installed(Path(file)) for file in files)
+
+
+def _list_destructors() -> Iterator[CodeType]:
+    """Yield the `__del__` methods, and the suspended generators that have a `try` or `with`."""
+    kinds: dict[int, type] = {}
+    for value in gc.get_objects():
+        kinds[id(type(value))] = type(value)
+        if type(value) is GeneratorType and value.gi_suspended:
+            operations = {entry.opname for entry in dis.get_instructions(value.gi_code)}
+            if "PUSH_EXC_INFO" in operations:
+                yield value.gi_code
+    for kind in kinds.values():
         for base in kind.__mro__:
-            method = vars(base).get("__del__")
-            if isinstance(method, FunctionType):
-                file = method.__code__.co_filename
-                if not (file.startswith("<frozen") or is_installed(Path(file))):
-                    return True
-    return False
+            if isinstance(method := vars(base).get("__del__"), FunctionType):
+                yield method.__code__
 
 
 def wait_after_destructors(requests: list[MPITypes.Request]) -> None:

@@ -415,6 +415,7 @@ def _run_hooks(*, with_last: bool = True) -> None:
         _hooks.pop()()
     while with_last and _last_hooks:
         _last_hooks.pop()()
+    _ending = with_last  # otherwise the program's exit handlers follow, and may communicate
 
 
 class _ExitHandler:

@@ -29,18 +29,22 @@ class _Rendezvous:
     Point-to-point messages are avoided because they could be confused with the user's messages on
     the same communicator. Rank 0 exchanges one byte with every rank. The other ranks only learn
     whether rank 0 has arrived.
+
+    Attributes:
+        votes: After `poll`, the minimum of `vote` over the ranks.
     """
 
-    def __init__(self, comm: MPITypes.Intracomm) -> None:
+    def __init__(self, comm: MPITypes.Intracomm, vote: int = 0) -> None:
         MPI, size, rank = mpi.load(), comm.Get_size(), comm.Get_rank()
         layout = [1] * size, list(range(size)), MPI.BYTE
         self.rank = rank
         self._ones, self._arrived = np.ones(size, np.uint8), np.zeros(size, np.uint8)
         self._called = np.zeros(1, np.uint8)
+        self.votes = np.array([vote], np.int32)
         self._requests = [
             comm.Iscatterv((self._ones, *layout) if rank == 0 else None, self._called, root=0),
             comm.Igatherv(self._ones[:1], (self._arrived, *layout) if rank == 0 else None, root=0),
-            comm.Ibarrier(),
+            comm.Iallreduce(MPI.IN_PLACE, self.votes, op=MPI.MIN),
         ]
 
     def poll(self) -> Iterator[float]:
@@ -91,15 +95,18 @@ def barrier_at_start(comm: MPITypes.Intracomm, limit: float) -> None:
                 comm.Abort(LOST)
 
 
-def await_first_collective(comm: MPITypes.Intracomm, timeout: float) -> None:
-    """Block until all ranks have arrived, in a program without `init`.
+def await_first_collective(comm: MPITypes.Intracomm, timeout: float, *, is_watched: bool) -> bool:
+    """Block until all ranks have arrived, and return whether all of them have a watchdog.
 
     A late rank cannot be told from one that has ended. Without a `timeout`, both get a warning.
+
+    Args:
+        is_watched: Whether this rank has a watchdog, which then reports the missing ranks.
     """
-    rendezvous = _Rendezvous(comm)
+    rendezvous = _Rendezvous(comm, is_watched)
     limit = (timeout or FIRST_WARNING) + rendezvous.report_delay
     for waited in rendezvous.poll():
-        if waited > limit and rendezvous.knows_best:
+        if waited > limit and rendezvous.knows_best and not is_watched:
             text = (
                 f"the first collective has waited for over {limit:g} s for "
                 f"{_name_ranks(comm, rendezvous.missing)}, which may have ended\n"
@@ -112,6 +119,7 @@ def await_first_collective(comm: MPITypes.Intracomm, timeout: float) -> None:
             elif rendezvous.rank <= 1:
                 logger.warning(text)
             limit = math.inf
+    return bool(rendezvous.votes[0])
 
 
 def _say_missing(comm: MPITypes.Intracomm, missing: list[int], limit: float, kind: str) -> None:

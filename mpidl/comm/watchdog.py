@@ -77,37 +77,58 @@ _REPLIES: dict[int, tuple[int, Any]] = {
 }
 
 
-def watch(comm: MPITypes.Intracomm, *, encrypt: bool = False) -> None:
+def watch(comm: MPITypes.Intracomm) -> None:
     """Report ranks of `comm` that end while others wait for them, without setting a timeout.
 
-    Collective, unless a watchdog already covers these ranks.
-
-    Args:
-        encrypt: If `comm` is encrypted, replace a watchdog whose messages are not.
+    Collective, unless a watchdog already covers these ranks. They have just been synchronized.
     """
+    if world := _find_watchable(comm):
+        _cover(comm, world)
+
+
+def watch_group(comm: MPITypes.Intracomm) -> None:
+    """Do as `watch` for a new group, which any thread may create without `init`. Collective.
+
+    Another thread may have started a watchdog on only some ranks so far. The ranks therefore agree
+    on whether they need one, and replace none.
+    """
+    if hasattr(comm, "activity") or is_protected(comm):  # derived from one that has a watchdog
+        return
+    if world := _find_watchable(comm):
+        is_covered = any(thread.world >= world for thread in _watchdogs)
+        if not await_first_collective(comm, _direct_timeout(), is_watched=is_covered):
+            _add(Watchdog(clone(comm)))
+
+
+def _find_watchable(comm: MPITypes.Intracomm) -> set[int]:
+    """Return the job's ranks in `comm`, or none if they get no watchdog without `start`."""
     # With fault tolerance, only the training ranks have a watchdog, which `start` creates.
-    if comm.Get_size() > 1 and not losses.reported():
-        world = numbers_in_world(comm)
-        if mpi.load().UNDEFINED not in world:  # spawned processes may outlive each other
-            _cover(comm, set(world), encrypt=encrypt)
+    if comm.Get_size() == 1 or losses.reported():
+        return set()
+    world = set(numbers_in_world(comm))
+    if mpi.load().UNDEFINED in world:  # spawned processes may outlive each other
+        return set()
+    return world
 
 
-def _cover(comm: MPITypes.Intracomm, world: set[int], *, encrypt: bool) -> None:
+def _cover(comm: MPITypes.Intracomm, world: set[int]) -> None:
     """Start a watchdog for `comm`, whose ranks in the job are `world`, unless one covers them.
 
     All these ranks decide alike, because a watchdog that covers them runs on each of them.
     """
-    must_encrypt = encrypt and is_protected(comm)
+    must_encrypt = is_protected(comm)
     for thread in _watchdogs:
         if thread.world >= world and (is_protected(thread.comm) or not must_encrypt):
             return
-    if not encrypt and not is_protected(comm):  # other callers have just synchronized the ranks
-        await_first_collective(comm, _direct_timeout())
     new = Watchdog(clone(comm))
     for thread in list(_watchdogs):
         if thread.world <= world:
             thread.stop()
             _watchdogs.remove(thread)
+    _add(new)
+
+
+def _add(new: Watchdog) -> None:
     _watchdogs.append(new)
     # Last, because other hooks may wait for ranks.
     mpi.cancel_hook(_leave)
@@ -172,7 +193,7 @@ def start(
         if objects.largest(comm, _limit is None):
             _limit = allowed
             _tick = min(1.0, fixed / 10)
-    _cover(comm, set(numbers_in_world(comm)), encrypt=True)
+    _cover(comm, set(numbers_in_world(comm)))
 
 
 def stop() -> None:

@@ -56,8 +56,9 @@ def declare_job(owner: object, should_stop: Callable[[], bool] = bool) -> None:
         should_stop: Returns whether a stop was requested. It must not refer to `owner`.
     """
     _read_limit()  # an invalid value must not surface only in an outage
+    if id(owner) not in _jobs:
+        finalize(owner, _jobs.pop, id(owner), None).atexit = False  # a last write may come at exit
     _jobs[id(owner)] = should_stop
-    finalize(owner, _jobs.pop, id(owner), None).atexit = False  # a last write may come at exit
 
 
 @contextmanager

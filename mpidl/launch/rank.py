@@ -326,7 +326,9 @@ def _fail(
     is_outage = bool(outage_code(error)) and not is_echo
     if is_outage:
         recorded = f"{describe_outage(error)}; {recorded}"
-        status = note_outage(error)
+        outage_status = note_outage(error)
+        if status == 1 or not isinstance(error, SystemExit):  # else the script has chosen one
+            status = outage_status
     observer.close("error", f"RankLostError: {recorded}" if is_echo else recorded, frames[-1])
     if isinstance(cause, OSError) and cause.filename == "/dev/tty":
         differences.TERMINAL.warn(cause.filename)

@@ -182,11 +182,11 @@ def pass_size(model: Model, through: Forward) -> int:
 @contextmanager
 def preserving_key(runtime: Runtime) -> Iterator[None]:
     """Restore the RNG key on exit, because evaluation and inference overwrite it."""
-    key = runtime.key
+    key = runtime._key
     try:
         yield
     finally:
-        runtime.key = key
+        runtime._key = key
 
 
 def read_pieces(samples: CheckedSamples, pieces: Ranges) -> Iterator[Arrays]:

@@ -230,7 +230,10 @@ class Layer(ABC):
     def _run_guarded(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         """Call `forward`, but protect the input, which the previous layer's backward may read."""
         if not self.fusable and isinstance(x, self.ops.xp.ndarray) and x.dtype.kind not in "iub":
-            copy = self.workspace.get("copy of the input", x.shape, x.dtype)
+            if self.capturable or self.recordable:  # a replay needs a fixed address
+                copy = self.workspace.get("copy of the input", x.shape, x.dtype)
+            else:  # the layer may keep it
+                copy = self.ops.xp.empty(x.shape, x.dtype)
             self.ops.assign(copy, x)
             x = copy
         return self.forward(x, train=train)

@@ -326,7 +326,7 @@ class Model:
         self.parameters.refresh(train=train)
         if train:
             self.runtime._follow_updates(self.parameters._updates.steps)
-        current = self._passes.begin(self.runtime.key, until)
+        current = self._passes.begin(self.runtime._key, until)
         self.runtime.activations = current.activations
         start, stop = self.chunks[chunk].layers
         layers = self.layers[start:stop]
@@ -343,7 +343,7 @@ class Model:
 
         def backward(dy: Array, ready: GradientsReady | None = None) -> Array | None:
             current.begin_backward()
-            before, self.runtime.key = self.runtime.key, current.key
+            before, self.runtime._key = self.runtime._key, current.key
             self.runtime.activations = current.activations
             if train:
                 self.runtime._warn_if_repeating()
@@ -359,8 +359,8 @@ class Model:
             finally:
                 if reused is not None:
                     reused[...] = output
-                if self.runtime.key == current.key:  # else `ready` has begun another pass
-                    self.runtime.key = before
+                if self.runtime._key == current.key:  # else `ready` has begun another pass
+                    self.runtime._key = before
                 if (later := self.runtime.later) is None:
                     current.release()
                 else:
@@ -384,16 +384,16 @@ class Model:
             raise ConfigError("sample_dropout needs a Dropout layer", remedy="add one, and train")
         if count < 1:
             raise ConfigError(f"count must be at least 1, got {count}", remedy="try count=100")
-        key = self.runtime.key
+        key = self.runtime._key
         outputs = []
         self.runtime._is_sampling = True
         try:
             for index in range(count):
-                self.runtime.key = seed, SAMPLING + index, 0
+                self.runtime._key = seed, SAMPLING + index, 0
                 outputs.append(self.forward(x)[0].copy()[None])
         finally:
             self.runtime._is_sampling = False
-            self.runtime.key = key
+            self.runtime._key = key
         return cast(Array, self.ops.xp.concatenate(outputs))
 
     def _run_layers(

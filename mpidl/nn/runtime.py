@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, cast
 
 import numpy as np
 
@@ -25,6 +25,23 @@ class _Automatic(int):
 
 
 _UNSET = _Automatic(0)
+
+
+class _KeyPart:
+    """An attribute for one part of `Runtime._key`. Programs get plain integers, which they save."""
+
+    def __init__(self, index: int) -> None:
+        self._index = index
+
+    def __get__(self, runtime: Runtime | None, owner: type) -> int:
+        if runtime is None:
+            return _UNSET  # the default of the field
+        return int(runtime._key[self._index])
+
+    def __set__(self, runtime: Runtime, value: int) -> None:
+        parts = [*runtime._key]
+        parts[self._index] = value
+        runtime._key = parts[0], parts[1], parts[2]
 
 
 @dataclass
@@ -180,9 +197,9 @@ class Runtime:
     """
 
     activations: Activations
-    seed: int = 0
-    step: int = _UNSET
-    micro_batch: int = _UNSET
+    seed: int = cast("int", _KeyPart(0))
+    step: int = cast("int", _KeyPart(1))
+    micro_batch: int = cast("int", _KeyPart(2))
     reduce: Callable[[Array], None] | None = None
     recomputing: bool = False
     model: weakref.ref[Any] | None = None
@@ -195,49 +212,73 @@ class Runtime:
     _written: MaskKey | None = None
     _replica: int | None = None  # the data-parallel rank, if the model is split over ranks
     _is_sampling: bool = False  # whether dropout is active in an evaluation pass
-    _updated_key: MaskKey = 0, 0, 0  # when an optimizer last set its count
+    # Code that changes the key for a while restores this attribute, which keeps `_Automatic`.
+    _key: MaskKey = field(default=(_UNSET, _UNSET, _UNSET), init=False)
+    _previous_key: MaskKey = 0, 0, 0  # of the first pass of the previous step
+    _has_trained: bool = False
+    _is_new_step: bool = True  # whether no training pass has followed the latest update
     _repeats: tuple[MaskKey | None, int] = None, 0  # of the latest backward passes: key and count
 
     @property
     def key(self) -> MaskKey:
         """The key that seeds random masks such as dropout: (seed, step, micro-batch)."""
-        return self.seed, self.step, self.micro_batch
+        seed, step, micro_batch = self._key
+        return int(seed), int(step), int(micro_batch)
 
     @key.setter
     def key(self, value: MaskKey) -> None:
-        self.seed, self.step, self.micro_batch = value
+        seed, step, micro_batch = value
+        self._key = seed, step, micro_batch
 
     def _follow_updates(self, updates: int) -> None:
         """Before a training pass, set the parts of the key that the program leaves alone."""
-        if type(self.step) is not _Automatic:
-            return
-        seed, _, micro_batch = self._updated_key
-        counts_passes = type(self.micro_batch) is not _Automatic and self.micro_batch > micro_batch
-        if self.seed != seed or counts_passes:
-            return  # the program has chosen new masks since the update
-        self.step = _Automatic(updates)
-        if type(self.micro_batch) is _Automatic and not self.seed:  # a seed may be per rank
-            rank = this_process.find_rank() if self._replica is None else self._replica
-            self.micro_batch = _Automatic(rank)
+        seed, step, micro_batch = self._key
+        if type(step) is _Automatic:
+            if self._is_new_step and not self._has_advanced_key():
+                step = _Automatic(updates)
+            if type(micro_batch) is _Automatic and type(seed) is _Automatic:
+                rank = this_process.find_rank() if self._replica is None else self._replica
+                micro_batch = _Automatic(rank)
+            self._key = seed, step, micro_batch
+        if self._is_new_step:
+            self._previous_key = self._key
+        self._is_new_step = False
+        self._has_trained = True
+
+    def _has_advanced_key(self) -> bool:
+        """Return whether the program has chosen new masks since the previous step."""
+        seed, _, micro_batch = self._key
+        if seed != self._previous_key[0]:
+            return True
+        return type(micro_batch) is not _Automatic and micro_batch > self._previous_key[2]
 
     def _note_update(self) -> None:
-        self._updated_key = self.key
+        if not self._has_trained:  # a resumed loop sets the optimizer's count
+            self._previous_key = self._key
+        elif not self._is_new_step and type(self._key[1]) is not _Automatic:
+            self._count_repeat("steps", "the program has assigned their key only once")
+        self._is_new_step = True
 
     def _unset_key(self) -> None:
-        self.step = self.micro_batch = _UNSET
+        self._key = _Automatic(self.seed), _UNSET, _UNSET
+        self._is_new_step = True
 
     def _warn_if_repeating(self) -> None:
         """In a backward pass, warn a loop whose updates the model cannot see."""
+        if type(self._key[1]) is _Automatic:
+            self._count_repeat("backward passes", "no mpidl optimizer has taken a step")
+
+    def _count_repeat(self, what: str, reason: str) -> None:
         key, count = self._repeats
-        if type(self.step) is not _Automatic or self._written is None or count == REPEATS:
+        if self._written is None or count == REPEATS:
             return
-        count = count + 1 if key == self.key else 1
-        self._repeats = self.key, count
+        count = count + 1 if key == self._key else 1
+        self._repeats = self._key, count
         if count == REPEATS and not this_process.find_rank():
             logger.warning(
-                f"{REPEATS} backward passes have used the same dropout masks, because no mpidl "
-                "optimizer has taken a step\n  what to do: set model.runtime.key = (seed, "
-                "number of the pass, rank) before each forward pass"
+                f"{REPEATS} {what} have used the same dropout masks, because {reason}\n"
+                "  what to do: set model.runtime.key = (seed, number of the pass, rank) before "
+                "each forward pass"
             )
 
     def rng_key(self, ops: Ops) -> Array:

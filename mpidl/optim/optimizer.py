@@ -211,7 +211,6 @@ class Optimizer(ABC):
     takes_control_array: ClassVar[bool] = True  # whether `lr` may be on a GPU; see `StepRate`
     capturable: ClassVar[bool] = True
     groups: Sequence[ParameterGroup] = ()
-    __count = 0  # mangled, so that it cannot collide with an attribute of a subclass
     _model_updates: UpdateCount | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -230,7 +229,7 @@ class Optimizer(ABC):
         """Attach to `parameters`, such as this rank's shard, and reset the state."""
         self.parameters = parameters
         self._model_updates = getattr(parameters, "_updates", None)
-        self.__count = 0
+        vars(self)["count"] = 0
         self.count = 0  # notifies the model
         self.missed: Counter[str] = Counter()
         self._skipped: Set[str] = frozenset()
@@ -242,13 +241,13 @@ class Optimizer(ABC):
     @property
     def count(self) -> int:
         """Steps taken so far. Restore it when you resume, since it also selects dropout masks."""
-        return self.__count
+        return int(self.__dict__.get("count", 0))  # programs save and restore `vars(optimizer)`
 
     @count.setter
     def count(self, count: int) -> None:
         if self._model_updates is not None:
-            self._model_updates.add(count - self.__count)
-        self.__count = count
+            self._model_updates.add(int(count) - self.count)
+        self.__dict__["count"] = count
 
     @property
     def decay_rates(self) -> tuple[float, float]:

@@ -154,3 +154,44 @@ else:
     ended = finish(start(2, "python", str(tmp_path / "main.py")))
     assert (ended.status, ended.out.strip()) == (0, "end"), ended.err
     assert (tmp_path / "log").read_text() == "never closed"
+
+
+PROGRAMS = {
+    "groups of two threads": """
+import threading
+first, second = world.Dup(), world.Dup()
+thread = threading.Timer(world.rank, lambda: ring(collectives.Group(second)))
+thread.start()
+time.sleep(0.2)
+ring(collectives.Group(first))
+thread.join()
+""",
+    "a slow exit handler": """
+import atexit
+atexit.register(lambda: (time.sleep(1.5 * world.rank), ring(world)))
+window = collectives.Window(world, 1, "i8")
+ring(world)
+""",
+    "a suspended generator": """
+def serve(send):
+    try:
+        yield
+    finally:
+        send("end", 1)
+ring(world)
+world.recv(source=0) if world.rank else next(server := serve(world.send))
+""",
+    "groups after the world": """
+from mpidl import distributed as dist
+dist.init()
+dist.shutdown()
+dist.init(MPI.COMM_SELF)
+assert (dist.size(), mpidl.init().size) == (1, 2)
+""",
+}
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_correct_program_ends_normally(program):
+    ended = run(2, PROGRAMS[program])
+    assert ended.status == 0, ended.err

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import pickle
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -84,3 +85,10 @@ def test_the_wait_is_limited(clock, monkeypatch):
     monkeypatch.setenv("MPIDL_RETRY_SECONDS", "2 min")
     with pytest.raises(ConfigError), running_job(lambda: False):
         pass
+
+
+def test_declaring_a_job_again_takes_no_memory():
+    owner = set()  # unhashable, as a dataclass is
+    for _ in range(3):
+        outages.declare_job(owner)
+    assert weakref.getweakrefcount(owner) == 1

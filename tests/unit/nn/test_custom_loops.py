@@ -54,14 +54,55 @@ def test_a_loop_that_advances_another_part_of_the_key_keeps_its_masks(part, firs
     assert draw_mask(model) != mask
 
 
-@pytest.mark.parametrize(("seed", "key"), [(0, (0, 0, 3)), (3, (3, 0, 0))])
+@pytest.mark.parametrize(("seed", "key"), [(None, (0, 0, 3)), (0, (0, 0, 0)), (3, (3, 0, 0))])
 def test_the_rank_enters_the_key_unless_the_loop_sets_a_seed(seed, key, monkeypatch):
     monkeypatch.setattr(this_process, "find_rank", lambda: 3)
     model, _ = build()
-    model.runtime.seed = seed
+    if seed is not None:
+        model.runtime.seed = seed
     SGD(model.parameters, model.ops)
     draw_mask(model)
     assert model.runtime.key == key
+
+
+@pytest.mark.parametrize("part", ["seed", "micro_batch"])
+def test_a_loop_may_advance_the_key_before_its_update(part):
+    model, optimizer = build()
+    for number in range(3):
+        draw_mask(model)
+        setattr(model.runtime, part, number + 1)
+        optimizer.step(0.0)
+    assert model.runtime.step == 0
+
+
+def test_the_key_and_the_count_can_be_saved_and_restored(capfd):
+    model, optimizer = build()
+    vars(optimizer).update(count=2)
+    assert optimizer.count == 2
+    optimizer.count = np.array(7)  # as `np.load` returns it
+    mask = draw_mask(model)
+    optimizer.step(0.0)
+    assert draw_mask(model) != mask
+    assert {type(part) for part in (*model.runtime.key, model.runtime.step)} == {int}
+    model.runtime.key = model.runtime.key
+    for _ in range(12):
+        draw_mask(model)
+        optimizer.step(0.0)
+    assert capfd.readouterr().err.count("only once") == 1
+
+
+def test_a_layer_may_keep_its_inputs():
+    kept = []
+
+    class Keeping(nn.Identity):
+        def forward(self, x, *, train):
+            kept.append(x)
+            return super().forward(x, train=train)
+
+    model = nn.Model([Keeping()], (3,), create_ops("numpy"))
+    model.forward(X)
+    model.forward(2 * X)
+    np.testing.assert_allclose(kept, [X, 2 * X], rtol=1e-6)
 
 
 def test_a_loop_without_an_optimizer_is_warned_once(capfd):
