@@ -313,7 +313,10 @@ class Hdf5Samples:
             with reading(path):
                 for name, dataset in self._datasets(0, group, named):
                     grid = read_hdf5_grid(dataset, path)
-                    self._joined[name] = JoinedGrid(grid, None, origin, roles.by_position)
+                    # Other fields of a sample may refer to its atoms or nodes by position.
+                    self._joined[name] = JoinedGrid(
+                        grid, None, origin, roles.by_position, fixed=("other",)
+                    )
         self._first_members = self._list_members(0, group)
         if omitted := [f"{name} ({reason})" for name, reason in left_out.items() if reason]:
             self.notes.append(f"cannot be fields: {list_names(omitted)}")

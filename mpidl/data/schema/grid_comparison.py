@@ -385,6 +385,7 @@ class JoinedGrid(msgspec.Struct):
             These include the times.
         varying: The coordinates that the aligned arrays do not have in common.
         findings: By axis, the first place at which it is aligned; under "", the first difference.
+        fixed: The meanings of the axes whose positions stay.
     """
 
     first: FieldGrid
@@ -395,12 +396,15 @@ class JoinedGrid(msgspec.Struct):
     others: dict[str, dict[str, GridCoordinate | None]] = {}
     varying: set[str] = set()
     findings: dict[str, tuple[str, GridComparison]] = {}
+    fixed: tuple[str, ...] = ()
 
     def add(self, grid: FieldGrid, file: int, group: str, where: str) -> GridComparison:
         """Compare a further array with the first."""
         key = block_key(file, group)
         first = self.first
-        result = compare_grids(grid, first, aligns=not self.by_position, ignored=[self.sample_axis])
+        result = compare_grids(
+            grid, first, aligns=not self.by_position, ignored=[self.sample_axis], fixed=self.fixed
+        )
         grid = grid.arranged(result.alignment.order)
         for name, expected in first.coordinates.items():
             coordinate = grid.coordinates.get(name)

@@ -38,6 +38,8 @@ class OutputGrids:
         self._trained = (task.spec.grids or NO_GRIDS).fields
         self._described: dict[tuple[str, Shape], FieldGrid] = {}
         self.is_reordered = any(grid.restoration for grid in given.values())
+        # Labels come first. A file that is not scored has its target only as a further array.
+        self.has_labels = any([*given][:1] == [label.name] for label in task.spec.target.fields)
 
     def restore(self, columns: dict[str, Any]) -> dict[str, Any]:
         """Return a batch of outputs with their positions in the order of the input file."""
@@ -137,6 +139,8 @@ class OutputGrids:
         """Return the axis that has the true coordinates of one axis of a target."""
         target = self._trained[label.name]
         is_level = target.axes[axis].meaning == "channel"
+        labels = self._given.get(label.name, NO_GRID)
+        has_target = labels.shape == label.shape and bool(labels.names[axis])
         is_same_region = True
         for trained, given in self._list_features():
             partner = match_axes(target, trained).get(axis)
@@ -145,13 +149,17 @@ class OutputGrids:
             if len(given.axes) != len(trained.axes):
                 is_same_region = False
             elif _is_same_axis((target, axis), (trained, partner)) and given.names[partner]:
-                return given, partner
+                has_own_name = target.names[axis] != trained.names[partner]
+                has_own_values = has_target and labels.along(axis) and not given.along(partner)
+                if has_own_values or (has_target and has_own_name and self.has_labels):
+                    return labels, axis
+                is_proven = target.along(axis) and trained.along(partner)
+                if is_proven or not (is_level and has_own_name):
+                    return given, partner
             elif not _is_same_axis((given, partner), (trained, partner)):
                 is_same_region = False
-        given = self._given.get(label.name, NO_GRID)
-        has_target = given.shape == label.shape and given.names[axis]
-        if has_target and (not is_level or _is_same_axis((given, axis), (target, axis))):
-            return given, axis
+        if has_target and (not is_level or _is_same_axis((labels, axis), (target, axis))):
+            return labels, axis
         if is_level or is_same_region:
             return target, axis
         return target.keeping(()), axis

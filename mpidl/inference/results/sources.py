@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -30,6 +31,7 @@ PREFIX = "source_"
 TIME = PREFIX + "time"
 BOOKKEEPING = ("done", "sums")  # of `PredictionFile`
 MONTH = 28 * 86400  # seconds; longer steps vary with the calendar
+_TIME_UNITS = re.compile(r"(day|hour|minute|\w*second)s? since \d", re.IGNORECASE)
 BLOCK_ROWS = 1 << 16
 # Marks a dimension without values (NetCDF-4 Format Specification, "Dimensions with HDF5 Scales")
 _NO_VARIABLE = "This is a netCDF dimension but not a netCDF variable."
@@ -165,7 +167,8 @@ class SourceColumns:
             initial = self._advance(valid, -self.ahead)
         else:
             return []
-        if self.ahead and self.interval:
+        is_known = self.grids.has_labels and not self.steps  # such as Monday after Friday
+        if self.ahead and self.interval and not is_known:
             leads = self.ahead * np.arange(1, max(self.steps, 1) + 1)
             valid = np.stack([self._advance(initial, lead) for lead in leads.tolist()], axis=1)
             valid = valid if self.steps else valid[:, 0]
@@ -273,7 +276,9 @@ class _CoordinateWriter:
         dimensions = [SAMPLE] if leading else []
         variable = name.removeprefix("value_").removeprefix("valid_")
         for number, axis in enumerate(grid.axes):
-            names = [axis.title, f"{axis.title}_{variable}"] if axis.title else []
+            names = []
+            if axis.title and axis.title not in dimensions:
+                names = [axis.title, f"{axis.title}_{variable}"]
             names = [each for each in names if each not in dimensions]
             names.append(f"{name}_axis_{len(dimensions)}")
             coordinate = grid.along(number) or self._defaults.get(axis.title)
@@ -289,7 +294,11 @@ class _CoordinateWriter:
                 chosen = self._choose(names, (along, coordinate.values))
                 if chosen not in self._file:
                     shape = [grid.shape[axis] for axis in coordinate.axes]
-                    self._attach_scales(self._write(chosen, coordinate, shape), along)
+                    written = self._write(chosen, coordinate, shape)
+                    self._attach_scales(written, along)
+                    units = coordinate.attributes.get("units", "")
+                    if "since" in units and not _TIME_UNITS.match(units):  # xarray would fail
+                        written.attrs["original_units"] = written.attrs.pop("units")
                 auxiliary.append(chosen)
         return auxiliary
 

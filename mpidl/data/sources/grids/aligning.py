@@ -106,7 +106,8 @@ def _report_fields(
             result.different |= compare_axis_order(source.grid(name), source.grid(other))
         here = _locate(source, name)
         there = _locate(source, other)
-        axes = [axis for axis in source.grid(name).names if repr(axis) in result.different]
+        common = _list_numeric_axes(source.grid(name)) & _list_numeric_axes(source.grid(other))
+        axes = sorted(axis for axis in common if repr(axis) in result.different)
         if axes and source.requires_one_grid:
             raise DataError(
                 f"the grids differ in {describe_sides(result.different, here, there)}",
@@ -120,6 +121,11 @@ def _report_fields(
                 reported |= {(axis, (actual, expected)), (axis, (expected, actual))}
             source = source.with_notes(result.warnings(here, there))
     return source
+
+
+def _list_numeric_axes(grid: FieldGrid) -> set[str]:
+    names = grid.coordinates.keys() & grid.names
+    return {name for name in names if grid.array(name).dtype.kind != "S"}
 
 
 def _list_pairs(source: Source) -> Iterator[tuple[str, str]]:

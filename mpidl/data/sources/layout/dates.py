@@ -115,7 +115,9 @@ def advance_times(times: NDArray[Any], steps: int, interval: float, calendar: st
     """Return the times some steps later. Steps of months or years follow the calendar."""
     months = round(interval / MEAN_MONTH)
     is_monthly = months > 0 and abs(interval / months - MEAN_MONTH) < 86400
-    is_even = len(times) > 12 and (np.diff(times) == interval).all()  # such as every 30 days
+    # Months can have equal lengths by chance, but no two consecutive ones have 30 days.
+    enough = 2 if interval == 30 * 86400 else 12
+    is_even = len(times) > enough and (np.diff(times) == interval).all()
     if calendar and is_monthly and not is_even:
         cftime = load_extra("cftime", "writing dates")
         with suppress(ValueError):  # an unknown calendar

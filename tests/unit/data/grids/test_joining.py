@@ -314,3 +314,19 @@ def test_swapped_axes_of_a_label_are_reported(capfd):
     save("y.nc", y=array.transpose("time", "theta", "r"))
     command("index x.nc --label-files y.nc --feature x --label y --out data")
     assert "theta, r" in list_warnings(capfd)[0]
+
+
+@both
+def test_the_nodes_of_a_sample_keep_their_positions(name):
+    orders = np.float32([[0, 1, 2], [2, 0, 1]])
+    for number, order in enumerate(orders):
+        save(f"{number}.h5", u=xarray.DataArray(order, {"place": ("node", order)}, "node"))
+    command(f"{name} 0.h5 1.h5 --sample-per file --feature u --out data")
+    np.testing.assert_array_equal(read("data")["u"], orders)
+
+
+def test_labels_may_have_another_kind_of_level():
+    save("a.nc", t=weather())
+    save("b.nc", q=weather(levels=(1, 5, 10)).rename(level="depth"))
+    command("shard a.nc --label-files b.nc --feature t --label q --out data")
+    assert read_labeled("data", "q").depth.values.tolist() == [1, 5, 10]

@@ -186,6 +186,7 @@ def test_monthly_forecasts_follow_the_calendar():
     np.testing.assert_array_equal(
         predict("--output forecast:3", t=array).valid_time[:, 2], months[4:]
     )
+    np.testing.assert_array_equal(predict(t=array).valid_time, months[2:9])
 
 
 def test_several_variables_are_listed_in_order(capfd):
@@ -360,3 +361,16 @@ def test_a_resume_keeps_the_order_of_its_checkpoint(axis):
     save("b.nc", t=flipped(weather(), axis))
     command(f"index b.nc {FORECAST} --out other")
     assert train("net.py:Local", LOCAL, data="other", options=options)["loss"] == expected
+
+
+def test_outputs_have_the_axes_and_the_times_of_their_labels():
+    weekdays = np.busday_offset("2020-01-01", np.arange(12)).astype("M8[ns]")
+    age = "lon", np.arange(6.0), {"units": "years since planting"}
+    array = weather(12).assign_coords(time=weekdays, age=age)
+    save("a.nc", t=array, q=array.rename(lat="latitude"))
+    command("index a.nc --feature t --label q --frames 2 --ahead 1 --out data")
+    train("net.py:Local", LOCAL)
+    command("predict run data --out out.nc")
+    out = load("out.nc")
+    assert "latitude" in out.value.dims and out.age.original_units == age[2]["units"]
+    np.testing.assert_array_equal(out.valid_time, out.source_time)
