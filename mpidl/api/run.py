@@ -69,12 +69,18 @@ class Run:
         1.0
     """
 
+    # Defaults of the class, because a pickled run may lack them
+    _context: Context | None = None  # of the `comm` that was given to `fit`
+    _has_warned = False  # that `module` is not the whole model
+
     def __init__(
         self, path: Path | str, *, records: Records | None = None, stopped: bool = False
     ) -> None:
         self._objects: Mapping[str, Any] = {}  # the datasets of the `fit` call, see `offer_objects`
-        self._context: Context | None = None  # of the `comm` that was given to `fit`
         self._take(Path(path), records, stopped=stopped)
+
+    def __getstate__(self) -> dict[str, object]:
+        return {name: value for name, value in vars(self).items() if name != "_context"}
 
     def _take(self, path: Path, records: Records | None, *, stopped: bool) -> None:
         self.path = path
@@ -83,7 +89,7 @@ class Run:
         self._records = read_records(path) if records is None else records
         self._comparison = COMPARISON.read(path)
         self._trained: Trained | None = None
-        self._has_warned = False  # that `module` is not the whole model
+        self._has_warned = False
 
     # --- results and inference ---
     @property

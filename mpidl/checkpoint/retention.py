@@ -25,6 +25,7 @@ from mpidl.messages import MessageText, Option
 from mpidl.storage import signature_path
 
 SCHEDULED_BEST = "best-scheduled.h5"  # see `link_final_as_best`
+PROVISIONAL = ".provisional"  # exists from the checkpoint before the first validation to the next
 _NAME = re.compile(r"step-(\d{8,})\.h5")
 
 
@@ -101,6 +102,7 @@ def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None
         every: Also keep the checkpoints whose step is a multiple of this. 0 disables it.
         best: Link the new checkpoint as best.h5.
     """
+    path.with_name(PROVISIONAL).unlink(missing_ok=True)
     if best:
         link_best(path)
         sync(path.parent)

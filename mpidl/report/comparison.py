@@ -28,6 +28,7 @@ Verdict = Literal["beats", "ties", "loses", "undecided"]
 MARGIN = 0.02  # errors that differ by less than this fraction are a tie
 OPEN_GAIN = 0.1  # if an interval allows a gain of this fraction, and none, more samples must decide
 STANDARD_ERRORS = 2  # without an interval, scores that differ by fewer are a tie too
+CLEAR_LOSS = 2  # a model with this multiple of an error loses, whatever the interval
 LEARNED = (LINEAR, START)  # a tie with these baselines is no failure
 MAX_LISTED = 8  # quantities in a line of text
 POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantities together
@@ -154,6 +155,8 @@ class BaselineComparison(msgspec.Struct, frozen=True):
                 return "beats"
             if interval.low > 0 and ours > theirs + margin:
                 return "loses"
+            if ours > CLEAR_LOSS * theirs > 0 and not self.is_sampled:
+                return "loses"  # one huge error widens the interval at any number of samples
             return "undecided" if interval.low < -OPEN_GAIN * interval.scale else "ties"
         if ours == 0 and theirs > 0:
             return "beats"

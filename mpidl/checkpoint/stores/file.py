@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ from mpidl.checkpoint.file.loader import load_newest, load_snapshot
 from mpidl.checkpoint.file.writer import Writing, begin_writing
 from mpidl.checkpoint.restarts import give_up_bad, note_restart
 from mpidl.checkpoint.retention import (
+    PROVISIONAL,
     adopt,
     best_interval,
     checkpoint_path,
@@ -44,9 +46,7 @@ from mpidl.comm.context import Context
 from mpidl.config import CheckpointConfig
 from mpidl.data.admission import DataAccess
 from mpidl.errors import MpidlError
-from mpidl.files.outages import (
-    retrying,
-)
+from mpidl.files.outages import retrying
 from mpidl.log import current_writer, logger, route_messages
 from mpidl.storage import choose_protection, is_sealed, requiring
 
@@ -271,6 +271,9 @@ class FileStore:
         """Write a checkpoint that `save` will replace, and wait for it. No file is deleted."""
         path = checkpoint_path(self.folder, snapshot.meta.step)
         begin_writing(path, snapshot, self._context, seal_for=self._seal_for).finish()
+        if self._context.is_root:
+            with suppress(OSError):  # it then counts as an ordinary checkpoint
+                (self.folder / PROVISIONAL).touch()
 
     @property
     def is_due(self) -> bool:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import dis
 import inspect
 from collections.abc import Iterator
 from contextlib import suppress
+from types import FunctionType
 
 from mpidl.task import Task
 from mpidl.task.metrics import Metric
@@ -40,11 +42,31 @@ def _may_share_state(kind: type[Metric]) -> bool:
             continue
         for name, value in vars(base).items():
             if inspect.isfunction(value):
+                if _assigns_outside(value):
+                    return True
                 variables = inspect.getclosurevars(value)
                 outer = {**variables.globals, **variables.nonlocals}
                 outer.pop("__class__", None)  # for `super()`
                 reached += outer.values()
             elif not name.startswith("__"):
                 reached.append(value)
-    # A global that is None is usually a placeholder, which a method assigns.
-    return any(value is kind or value is None or is_open(value) for value in reached)
+    return any(value is kind or _is_mutable(value) for value in reached)
+
+
+def _assigns_outside(method: FunctionType) -> bool:
+    """Return whether a method assigns a global, a nonlocal, or perhaps a class attribute."""
+    code = method.__code__
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "STORE_GLOBAL":
+            return True
+        if instruction.opname == "STORE_DEREF" and instruction.argval in code.co_freevars:
+            return True
+        if instruction.opname == "STORE_ATTR" and {"type", "__class__"} & set(code.co_names):
+            return True
+    return False
+
+
+def _is_mutable(value: object) -> bool:
+    if isinstance(value, tuple):
+        return any(map(_is_mutable, value))
+    return is_open(value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -94,7 +95,18 @@ def _list_sources(folder: Path) -> set[str]:
 
 def _has_other_training_part(folder: Path, training: Path) -> bool:
     sibling = folder.resolve().with_name(training.name)
-    return _list_means(sibling) != _list_means(training)
+    ours = _list_means(sibling)
+    theirs = _list_means(training)
+    return not all(_contains(ours, mean) and _contains(theirs, mean) for mean in ours | theirs)
+
+
+def _contains(means: set[tuple[float, ...]], wanted: tuple[float, ...]) -> bool:
+    """Compare up to rounding, since other shards sum the same samples in another order."""
+    return any(len(mean) == len(wanted) and all(map(_is_close, mean, wanted)) for mean in means)
+
+
+def _is_close(first: float, second: float) -> bool:
+    return math.isclose(first, second, rel_tol=1e-11)
 
 
 def _list_means(folder: Path) -> set[tuple[float, ...]]:
@@ -113,4 +125,4 @@ def _has_same_statistics(meta: Meta, checkpoint: Path, training: Path) -> bool:
     spec = read_input_spec(meta, str(checkpoint))
     fields = (*spec.features, *spec.target.fields)  # `data.mean` replaces the features' means
     means = _list_means(training) - {(0.0,)}
-    return any((field.center or field.mean) in means for field in fields)
+    return any(_contains(means, field.center or field.mean) for field in fields)

@@ -23,7 +23,12 @@ from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file import frozen
 from mpidl.checkpoint.file.format import SHARED_FILES_VERSION, version_for
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.checkpoint.retention import SCHEDULED_BEST, link_final_as_best, warn_if_best_is_lost
+from mpidl.checkpoint.retention import (
+    PROVISIONAL,
+    SCHEDULED_BEST,
+    link_final_as_best,
+    warn_if_best_is_lost,
+)
 from mpidl.checkpoint.snapshot.run_arrays import RunArrays, collect_state, log_dropped
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
@@ -87,6 +92,8 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     existing = ckpt.list_checkpoints(folder)
     for pattern in (ckpt.BEST, SCHEDULED_BEST, "*.superseded*", "*.bad*"):
         existing += sorted(folder.glob(pattern))
+    if len(existing) == 1 and not overwrite and (folder / PROVISIONAL).exists():
+        _keep_provisional(existing.pop())
     if existing and not overwrite:
         newest = ckpt.step_in_name(existing[0]) >= 0
         resume = Option("--resume") if newest else Option("--resume-from", str(existing[0]))
@@ -104,7 +111,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
         )
     if not overwrite:
         _keep_metrics(output)
-    patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS)
+    patterns = ("*.partial", "*.h5.sig", frozen.PATTERN, ckpt.RESTARTS, PROVISIONAL)
     old = (path for pattern in patterns for path in folder.glob(pattern))
     results = (output / name for name in (METRICS, *RESULT_FILES))
     for path in (*existing, *old, *results):
@@ -116,6 +123,19 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     for path in (output / "tensorboard").glob("events.*"):
         path.unlink()
     folder.mkdir(parents=True, exist_ok=True)
+
+
+def _keep_provisional(checkpoint: Path) -> None:
+    """Move aside the checkpoint of a job that has ended in its first validation, and warn."""
+    folder = checkpoint.parent
+    target = folder.with_name("interrupted")
+    target.mkdir(exist_ok=True)
+    for path in (checkpoint, *folder.glob("*.h5.sig"), *folder.glob(frozen.PATTERN)):
+        path.replace(target / path.name)
+    logger.warning(
+        "starting a new run; the earlier job has ended in its first validation, and "
+        f"--resume-from {target / checkpoint.name} continues it"
+    )
 
 
 def _keep_metrics(output: Path) -> None:

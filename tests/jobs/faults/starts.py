@@ -43,6 +43,7 @@ KNOWN = re.compile(
     r"(restarts|attempts)\.json(\.partial)?|config\.json|metrics\.jsonl|training\.png|"
     r"report\.html|confusion\.json|simulated-faults-\d+\.txt|tensorboard/events\..*|"
     r"(errors|ranges|baselines|comparison|pictures)\.bin|flight/limits\.json|"
+    r"checkpoints/\.provisional|"
     r"flight/[\d-]+/node-\d{5}\.flight|\.mpidl\.lock"  # the next job takes it over
 )
 

@@ -183,6 +183,8 @@ def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
 def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
     class Keeping(Metric):
         size = 1
+        mask = None  # constants are no state
+        limits = (0.5, 1.0)
 
         def __init__(self):
             self.outputs = []

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import pickle
 import pkgutil
 import shutil
 from collections import Counter
@@ -229,3 +230,12 @@ def test_an_outage_does_not_change_the_verdict(target, monkeypatch):
     monkeypatch.setattr(f"mpidl.{target}", fail_twice)
     train()
     assert calls and verdict() == expected
+
+
+def test_one_huge_error_is_a_loss_and_a_run_can_be_sent(context):
+    x = np.random.default_rng(0).normal(size=(300, 3)).astype("f4")
+    y = np.tanh(x[:, 0])
+    x[-1, 1] = -9999
+    held = {"validation": (x[100:], y[100:]), "test": None, "comm": context.comm}
+    run = mpidl.fit(x[:100], y[:100], model="mlp", epochs=1, verbose=False, **held)
+    assert pickle.loads(pickle.dumps(run)).baselines["result"]["verdict"] == "loses"

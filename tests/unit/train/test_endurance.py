@@ -18,11 +18,12 @@ from mpidl.cli.main import main
 from mpidl.config import build_config
 from mpidl.config.defaults import apply_defaults
 from mpidl.data.storage.arrays import tasks
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.fault import clock
 from mpidl.observe.metrics import MetricsLog, read_metrics
 from mpidl.observe.progress import Progress
 from mpidl.train.evaluator import Evaluator
+from mpidl.train.state.saver import prepare_folder
 from tests.support.training.callbacks import (
     assert_same_weights,
     newest,
@@ -80,6 +81,19 @@ def test_the_first_validation_follows_a_checkpoint_that_callbacks_do_not_see(mon
     train(Watch())
     assert seen == [4, 8, 12] * 2
     assert_same_weights("run", "whole")
+
+
+def test_a_new_run_may_follow_only_a_failed_first_validation(monkeypatch):
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(Evaluator, "run", lambda *_: sys.exit())
+        train()
+    prepare_folder(Path("run"), overwrite=False)
+    assert Path("run/interrupted/step-00000004.h5").is_file()
+    assert not list(Path("run/checkpoints").glob("*.h5"))
+    train(epochs=1)
+    Path("run/checkpoints/best.h5").unlink()
+    with pytest.raises(ConfigError, match="already holds"):
+        prepare_folder(Path("run"), overwrite=False)
 
 
 def test_purges_are_noticed(capsys):
