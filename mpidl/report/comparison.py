@@ -10,6 +10,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
+from mpidl.files.decoding import decode_tree
 from mpidl.modeling.baselines.scoring import (
     LATER_KINDS,
     LINEAR,
@@ -58,7 +59,7 @@ class _PlainComparison(dict[str, object]):
     def __getattr__(self, name: str) -> object:
         if name.startswith("__"):
             raise AttributeError(name)
-        return getattr(msgspec.convert(dict(self), BaselineComparison), name)
+        return getattr(decode_tree(dict(self), BaselineComparison), name)
 
 
 class BaselineComparison(msgspec.Struct, frozen=True):
