@@ -9,7 +9,15 @@ import numpy as np
 from msgspec.structs import replace
 
 from mpidl.data.schema.axes import channels_of
-from mpidl.data.schema.field import WHOLE, Arrays, Field, LevelMoments, Statistics, list_step_shapes
+from mpidl.data.schema.field import (
+    WHOLE,
+    Arrays,
+    Field,
+    LevelMoments,
+    Statistics,
+    list_fixed_axes,
+    list_step_shapes,
+)
 from mpidl.data.schema.grid import FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     GridComparison,
@@ -94,10 +102,13 @@ def _compare_dataset(
     aligns = bool(manifest.grids) and not any(
         manifest.fields[n].ragged for n in actual.fields if n in manifest.fields
     )
+    fixed = list_fixed_axes(manifest.fields)
     alignments = {}
     for name in manifest.fields:
         if name in actual.fields and name in expected.fields:
-            result = compare_grids(actual.fields[name], expected.fields[name], aligns=aligns)
+            result = compare_grids(
+                actual.fields[name], expected.fields[name], aligns=aligns, fixed=fixed
+            )
             findings.include(result)
             if result.alignment:
                 alignments[name] = result.alignment

@@ -25,7 +25,7 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
-from mpidl.data.sources.grids.aligning import align_and_pick, report_joined
+from mpidl.data.sources.grids.aligning import align_and_pick, doubt_alignment, report_joined
 from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
@@ -124,6 +124,9 @@ def open_source(
             source = _open_inputs(paths, roles, format, channels, folders, dict(options))
         except DataError:
             raise error from None
+    if doubts := doubt_alignment(source):
+        options["by_position"] = True
+        source = _open_inputs(paths, roles, format, channels, folders, options).with_notes(doubts)
     if context is None or context.is_root:
         for warning in folders.warnings:
             logger.warning(warning)

@@ -52,9 +52,11 @@ def select_samples(source: Source, picks: Sequence[AxisPick], where: str) -> NDA
     return is_kept
 
 
-def find_thinning(source: Source) -> tuple[int, int] | None:
+def find_thinning(source: Source, *, has_trajectories: bool) -> tuple[int, int] | None:
     """Return the offset and the stride of a selection such as `--isel time=9::6`: here (3, 6)."""
     for pick in (source.plan or OPEN).picks:
+        if has_trajectories and pick.dimension == "sample":
+            continue
         if pick.by_position and not pick.length and pick.text.count(":") == 2:
             positions, _ = find_positions(pick, SelectableDimension(source.samples), "")
             strides = np.diff(positions[:2]).tolist()

@@ -257,8 +257,9 @@ class _Planner:
         within, more = self._choose_windows(source)
         if notes or more:
             source = replace(source, notes=(*source.notes, *notes, *more))
+        has_trajectories = within and bool(find_time_axes(source))
+        thinning = find_thinning(source, has_trajectories=has_trajectories)
         source = self._align_with_earlier(source)
-        thinning = find_thinning(source)
         if source.plan is not None and is_kept is not None:  # new files have other samples
             picks = tuple(pick for pick in source.plan.picks if pick.length)
             source = replace(source, plan=structs.replace(source.plan, picks=picks))

@@ -31,6 +31,7 @@ from mpidl.errors import DataError
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
 # Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
+_INDEX_DTYPES = ("int32", "int64", "uint32", "uint64")
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})
 DIALECT = ("header", "separator", "encoding")  # options of text tables that `reference` records
 LONGEST = 200  # maximum length of a string in a manifest
@@ -70,6 +71,17 @@ class FieldMeaning(Protocol):
 def is_cut(field: FieldMeaning) -> bool:
     """Return whether the field's samples are sliding windows over a time series."""
     return "frames" in (field.reference or {})
+
+
+def list_fixed_axes(fields: Mapping[str, Field]) -> tuple[str, ...]:
+    """Return the meanings of the axes that must keep their order, because a field may index them.
+
+    For example, the edges of a mesh hold the positions of its nodes.
+    """
+    for field in fields.values():
+        if field.shape and not field.encoded and field.dtype in _INDEX_DTYPES:
+            return ("other",)
+    return ()
 
 
 def list_step_shapes(fields: Mapping[str, Field]) -> dict[str, tuple[int, ...]]:

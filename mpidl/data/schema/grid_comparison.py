@@ -362,7 +362,12 @@ def _may_stay_behind(grid: FieldGrid, shape: tuple[int, ...], axis: str, size: i
     if axis in grid.names:
         number = grid.names.index(axis)
         return grid.shape[number] == size and number not in described
-    return size in shape and all(map(_NUMBERED.fullmatch, grid.names))
+    return size in shape and is_unnamed(grid)
+
+
+def is_unnamed(grid: FieldGrid) -> bool:
+    """Return whether no axis has a name, other than one such as "dim_0"."""
+    return all(map(_NUMBERED.fullmatch, grid.names))
 
 
 def compare_axis_order(actual: FieldGrid, expected: FieldGrid) -> Sides:

@@ -595,7 +595,18 @@ def open_as_trained(
         if options.get("by_position"):
             return source
         grids = spec.grids and _under_source_names(spec, spec.grids, source)
+        aligns = aligns and not _has_ambiguous_target(spec)
         return align_with_model(source, grids or None, spec.plan, where, aligns=aligns)
+
+
+def _has_ambiguous_target(spec: InputSpec) -> bool:
+    """Return whether only its length suggests that a target vector runs along an input's axis."""
+    grids = (spec.grids or NO_GRIDS).fields
+    named = {tuple(axis.size for axis in grid.axes if axis.name) for grid in grids.values()}
+    return any(
+        len(label.shape) == 1 and label.shape in named and label.name not in grids
+        for label in spec.target.fields
+    )
 
 
 def _under_source_names(spec: InputSpec, grids: StoredGrids, source: Source) -> StoredGrids:

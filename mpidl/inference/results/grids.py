@@ -14,8 +14,9 @@ import numpy as np
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Shape
 from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
-from mpidl.data.schema.grid_comparison import compare_grids, match_axes
+from mpidl.data.schema.grid_comparison import BY_POSITION, compare_grids, is_unnamed, match_axes
 from mpidl.data.schema.plan import OPEN
+from mpidl.errors import DataError
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 
@@ -120,7 +121,9 @@ class OutputGrids:
 
     def _describe_target(self, label: FieldSpec) -> FieldGrid:
         trained = self._trained.get(label.name, NO_GRID)
-        if len(trained.axes) != len(label.shape) or not trained.axes:
+        if len(trained.axes) != len(label.shape) or (
+            is_unnamed(trained) and not trained.coordinates
+        ):
             return self._describe_unknown_target(label)
         origins = [self._find_axis(label, axis) for axis in range(len(label.shape))]
         coordinates = self._find_scalars(label)
@@ -186,6 +189,12 @@ class OutputGrids:
             if self._given.get(name, NO_GRID).shape == label.shape:
                 return _without_times(self._given.get(name, NO_GRID))
         grid = self._guess(label.shape, label.name)
+        if len(grid.axes) == 1 and grid.restoration:
+            raise DataError(
+                f"{grid.names[0]!r} is in another order, but cannot be aligned: the target "
+                f"{label.name!r} may have this axis too, without its coordinate",
+                remedy=f"use the order of the training data, or add {BY_POSITION}",
+            )
         picks = (spec.plan or OPEN).picks
         shared = {(pick.dimension, pick.text) for pick in picks if pick.field != label.name}
         apart = {pick.dimension for pick in picks if (pick.dimension, pick.text) not in shared}

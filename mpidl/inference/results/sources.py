@@ -16,6 +16,7 @@ from mpidl.comm import phases
 from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.grid import FieldGrid, GridAxis, GridCoordinate
+from mpidl.data.schema.grid_comparison import is_same_step
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import PackedArray, to_utf8
@@ -167,11 +168,8 @@ class SourceColumns:
             initial = self._advance(valid, -self.ahead)
         else:
             return []
-        is_known = self.grids.has_labels and not self.steps  # such as Monday after Friday
-        if self.ahead and self.interval and not is_known:
-            leads = self.ahead * np.arange(1, max(self.steps, 1) + 1)
-            valid = np.stack([self._advance(initial, lead) for lead in leads.tolist()], axis=1)
-            valid = valid if self.steps else valid[:, 0]
+        if self.ahead and self.interval:
+            valid = self._find_valid_times(initial, valid)
         times = {
             "initial_time": (initial, "forecast_reference_time"),
             "valid_time": (valid, "time"),
@@ -183,6 +181,19 @@ class SourceColumns:
             if origins.calendar:
                 dataset.attrs.update(units=EPOCH, calendar=origins.calendar, standard_name=meaning)
         return names
+
+    def _find_valid_times(self, initial: NDArray[Any], of_source: NDArray[Any]) -> NDArray[Any]:
+        """Advance the initial times, but keep the data's own, such as Monday after Friday."""
+        if self.steps:
+            leads = range(self.ahead, self.ahead * self.steps + 1, self.ahead)
+            return np.stack([self._advance(initial, lead) for lead in leads], axis=1)
+        if self.grids.has_labels:
+            return of_source
+        advanced = self._advance(initial, self.ahead)
+        gaps = np.diff(np.unique(initial))
+        if len(gaps) and is_same_step(float(np.median(gaps)), self.interval):
+            return np.where(np.isin(of_source, initial), of_source, advanced)
+        return advanced
 
     def _advance(self, times: NDArray[Any], steps: int) -> NDArray[Any]:
         return advance_times(times, steps, self.interval, self.origins.calendar)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import FieldSlice
-from mpidl.data.schema.field import list_step_shapes
+from mpidl.data.schema.field import list_fixed_axes, list_step_shapes
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     BY_POSITION,
@@ -54,6 +54,20 @@ def report_joined(source: Source, where: str) -> Source:
         for alignment in set(each.alignments.values()):
             _check_followers(source, each.first, alignment, where)
     return source.with_notes(text for each in joined for text in each.warnings)
+
+
+def doubt_alignment(source: Source) -> list[str]:
+    """Return the warnings for a join by position, if files were aligned along a fixed axis."""
+    fixed = list_fixed_axes(source.fields)
+    for joined in (known["joined"] for known in source.metadata.values() if "joined" in known):
+        moved = (axis for each in joined.alignments.values() for axis, _ in each.picks)
+        if any(joined.first.axes[axis].meaning in fixed for axis in moved):
+            warnings = []
+            for where, result in joined.findings.values():
+                unaligned = GridComparison(different=result.reordered | result.different)
+                warnings += unaligned.warnings(where, joined.origin)
+            return warnings
+    return []
 
 
 def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:
@@ -166,7 +180,10 @@ def _compare_fields(
     # Variables have their own heights.
     expected = expected.keeping(n for n, each in expected.coordinates.items() if each.axes)
     aligns = aligns and name not in source.sizes
-    return compare_grids(actual, expected, aligns=aligns, transposes=False, ignored=ignored)
+    fixed = list_fixed_axes(source.fields)
+    return compare_grids(
+        actual, expected, aligns=aligns, transposes=False, ignored=ignored, fixed=fixed
+    )
 
 
 def align_source(
@@ -191,6 +208,7 @@ def align_source(
         grid = source.grid(name)
         origin = (source.fields[name].reference or {}).get(PAST, name)
         fixed = [pick.dimension for pick in picks if pick.field in ("", origin)]
+        fixed += list_fixed_axes(source.fields)
         is_free = aligns and name not in source.sizes
         result = compare_grids(grid, expected[name], aligns=is_free, fixed=fixed)
         _check_followers(source, grid.arranged(result.alignment.order), result.alignment, where)

@@ -118,8 +118,12 @@ def _window_times(
     if windows.ahead is None:
         return np.asarray(times[lasts[:, None] + np.arange(1 - windows.frames, 1)])
     stops = windows.stops
-    if windows.skips is not None and not has_labels:  # a row after a gap does not date a forecast
-        stops = np.union1d(stops, windows.skips)
+    if windows.skips is not None and not has_labels:
+        # A row after a gap does not date a forecast, unless gaps are usual, as weekends are.
+        breaks = np.union1d(stops, windows.skips)
+        usual = np.delete(np.diff(times), breaks[breaks < len(times)] - 1)
+        if (usual < 1.5 * windows.interval).all():
+            stops = breaks
     ends = stops[stops.searchsorted(lasts, "right")] - 1
     known = np.minimum(lasts + windows.ahead, ends)
     beyond = lasts + windows.ahead - known  # a forecast past the end of its steps

@@ -96,7 +96,7 @@ class CrcTable:
             return False
         total = out.size
         if place is not None:
-            place = np.ascontiguousarray(place)
+            place = np.ascontiguousarray(place, np.int64)
             total = len(place) * out.shape[1]
         arguments = (np.array(extents, np.int64), place, out, len(extents), out.shape[1])
         step = choose_task_bytes(total, threads)

@@ -330,3 +330,18 @@ def test_labels_may_have_another_kind_of_level():
     save("b.nc", q=weather(levels=(1, 5, 10)).rename(level="depth"))
     command("shard a.nc --label-files b.nc --feature t --label q --out data")
     assert read_labeled("data", "q").depth.values.tolist() == [1, 5, 10]
+
+
+@both
+def test_nodes_that_edges_refer_to_keep_their_positions(name, capfd):
+    edges = ("time", "end"), [[0, 1]]
+    orders = np.float32([[0, 1, 2], [2, 0, 1]])
+    for number, order in enumerate(orders):
+        u = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
+        save(f"{number}.h5", u=u, edges=edges)
+    command(f"{name} 0.h5 1.h5 --feature u --feature edges --out data")
+    np.testing.assert_array_equal(read("data")["u"], orders)
+    assert any("'node'" in text and "by position" in text for text in list_warnings(capfd))
+    command(f"{name} 0.h5 --feature u --feature edges --out first")
+    command(f"{name} 1.h5 --like first --out second")
+    np.testing.assert_array_equal(read("second")["u"], orders[1:])

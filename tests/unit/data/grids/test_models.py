@@ -374,3 +374,15 @@ def test_outputs_have_the_axes_and_the_times_of_their_labels():
     out = load("out.nc")
     assert "latitude" in out.value.dims and out.age.original_units == age[2]["units"]
     np.testing.assert_array_equal(out.valid_time, out.source_time)
+
+
+def test_targets_are_not_permuted_with_an_input_of_their_length():
+    x = xarray.DataArray(weather().values[:, :, 0, 0], {"sensor": [1, 2, 3]}, ("time", "sensor"))
+    save("a.h5", x=x)
+    with h5py.File("a.h5", "a") as file:
+        file["y"] = x.values / 100 + np.float32([10, 200, 3000])
+    command("shard a.h5 --feature x --label y --out data")
+    train("mlp")
+    save("b.h5", x=flipped(x, "sensor"))
+    command("predict run b.h5 --out out.nc")
+    assert (np.diff(load("out.nc").value) > 100).all()
