@@ -178,7 +178,8 @@ class Runtime:
     Attributes:
         activations: Activation memory of the current pass.
         seed: Seed of the run. With `step` and `micro_batch` it forms the key of random masks.
-        step: Index of the training step. Until it is assigned, it counts the optimizer's updates.
+        step: Index of the training step. Until a part of the key is assigned, it counts the
+            optimizer's updates.
         micro_batch: Index of the micro-batch in its step, counted over all ranks, so that random
             masks do not depend on the number of ranks. Until a part of the key is assigned, it is
             the data-parallel rank.
@@ -214,9 +215,7 @@ class Runtime:
     _is_sampling: bool = False  # whether dropout is active in an evaluation pass
     # Code that changes the key for a while restores this attribute, which keeps `_Automatic`.
     _key: MaskKey = field(default=(_UNSET, _UNSET, _UNSET), init=False)
-    _previous_key: MaskKey = 0, 0, 0  # of the first pass of the previous step
-    _has_trained: bool = False
-    _is_new_step: bool = True  # whether no training pass has followed the latest update
+    _has_new_pass: bool = False  # whether a training pass has followed the latest update
     _repeats: tuple[MaskKey | None, int] = None, 0  # of the latest backward passes: key and count
 
     @property
@@ -230,42 +229,29 @@ class Runtime:
         seed, step, micro_batch = value
         self._key = seed, step, micro_batch
 
-    def _follow_updates(self, updates: int) -> None:
-        """Before a training pass, set the parts of the key that the program leaves alone."""
+    @property
+    def _is_automatic(self) -> bool:
         seed, step, micro_batch = self._key
-        if type(step) is _Automatic:
-            if self._is_new_step and not self._has_advanced_key():
-                step = _Automatic(updates)
-            if type(micro_batch) is _Automatic and type(seed) is _Automatic:
-                rank = this_process.find_rank() if self._replica is None else self._replica
-                micro_batch = _Automatic(rank)
-            self._key = seed, step, micro_batch
-        if self._is_new_step:
-            self._previous_key = self._key
-        self._is_new_step = False
-        self._has_trained = True
+        return type(step) is type(seed) is type(micro_batch) is _Automatic
 
-    def _has_advanced_key(self) -> bool:
-        """Return whether the program has chosen new masks since the previous step."""
-        seed, _, micro_batch = self._key
-        if seed != self._previous_key[0]:
-            return True
-        return type(micro_batch) is not _Automatic and micro_batch > self._previous_key[2]
+    def _follow_updates(self, updates: int) -> None:
+        """Set the key before a training pass, unless the program has assigned any part of it."""
+        self._has_new_pass = True
+        if self._is_automatic:
+            rank = this_process.find_rank() if self._replica is None else self._replica
+            self._key = self._key[0], _Automatic(updates), _Automatic(rank)
 
     def _note_update(self) -> None:
-        if not self._has_trained:  # a resumed loop sets the optimizer's count
-            self._previous_key = self._key
-        elif not self._is_new_step and type(self._key[1]) is not _Automatic:
-            self._count_repeat("steps", "the program has assigned their key only once")
-        self._is_new_step = True
+        if self._has_new_pass and not self._is_automatic:
+            self._count_repeat("steps", "the program sets their key, but does not advance it")
+        self._has_new_pass = False
 
     def _unset_key(self) -> None:
         self._key = _Automatic(self.seed), _UNSET, _UNSET
-        self._is_new_step = True
 
     def _warn_if_repeating(self) -> None:
         """In a backward pass, warn a loop whose updates the model cannot see."""
-        if type(self._key[1]) is _Automatic:
+        if self._is_automatic:
             self._count_repeat("backward passes", "no mpidl optimizer has taken a step")
 
     def _count_repeat(self, what: str, reason: str) -> None:

@@ -18,7 +18,6 @@ from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.layer import require_opt_in
 from mpidl.nn.rows import TableRows
-from mpidl.nn.storage import UpdateCount
 from mpidl.options import NotNegativeNumber, Place, Section
 
 Arrays = dict[str, NDArray[Any]]
@@ -211,7 +210,6 @@ class Optimizer(ABC):
     takes_control_array: ClassVar[bool] = True  # whether `lr` may be on a GPU; see `StepRate`
     capturable: ClassVar[bool] = True
     groups: Sequence[ParameterGroup] = ()
-    _model_updates: UpdateCount | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -228,9 +226,7 @@ class Optimizer(ABC):
     def bind(self, parameters: Parameters) -> None:
         """Attach to `parameters`, such as this rank's shard, and reset the state."""
         self.parameters = parameters
-        self._model_updates = getattr(parameters, "_updates", None)
-        vars(self)["count"] = 0
-        self.count = 0  # notifies the model
+        vars(self)["count"] = 0  # the model keeps its own count
         self.missed: Counter[str] = Counter()
         self._skipped: Set[str] = frozenset()
         self.state: dict[str, Array] = {
@@ -245,8 +241,9 @@ class Optimizer(ABC):
 
     @count.setter
     def count(self, count: int) -> None:
-        if self._model_updates is not None:
-            self._model_updates.add(int(count) - self.count)
+        # A subclass may set it before `bind`, or bind an object of its own.
+        if updates := getattr(getattr(self, "parameters", None), "_updates", None):
+            updates.add(int(count) - self.count)
         self.__dict__["count"] = count
 
     @property

@@ -37,6 +37,7 @@ REDUCTIONS = {
     *("sum", "nansum", "cumsum", "mean", "median", "var", "std", "var_mean", "std_mean"),
     *("max", "min", "amax", "amin", "aminmax", "linalg_vector_norm", "_softmax", "_log_softmax"),
 }
+PAIRWISE = ("aten::mm", "aten::_cdist_forward")  # as in `x @ x.T`
 SETTING = "model.name"
 
 
@@ -422,6 +423,8 @@ class _OperatorProbe(EagerDispatchMode):
             dim = given.get("dim")
             axes = [dim] if isinstance(dim, int) else dim
             self.reduces_batch |= not axes or any(axis % args[0].ndim == 0 for axis in axes)
+        if schema.name in PAIRWISE and result.shape == (self._samples, self._samples):
+            self.reduces_batch = True
         return result
 
     def _is_batch(self, x: torch.Tensor) -> bool:

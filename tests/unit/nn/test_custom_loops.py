@@ -1,5 +1,7 @@
 """Safeguards for hand-written loops, layers and losses."""
 
+import pickle
+
 import numpy as np
 import pytest
 
@@ -51,7 +53,7 @@ def test_a_loop_that_advances_another_part_of_the_key_keeps_its_masks(part, firs
         mask = draw_mask(model)
         assert model.runtime.key == key
         optimizer.step(0.0)
-    assert draw_mask(model) != mask
+    assert draw_mask(model) == mask
 
 
 @pytest.mark.parametrize(("seed", "key"), [(None, (0, 0, 3)), (0, (0, 0, 0)), (3, (3, 0, 0))])
@@ -79,6 +81,7 @@ def test_the_key_and_the_count_can_be_saved_and_restored(capfd):
     model, optimizer = build()
     vars(optimizer).update(count=2)
     assert optimizer.count == 2
+    pickle.dumps(vars(optimizer) | {"parameters": None, "ops": None})
     optimizer.count = np.array(7)  # as `np.load` returns it
     mask = draw_mask(model)
     optimizer.step(0.0)
@@ -88,7 +91,7 @@ def test_the_key_and_the_count_can_be_saved_and_restored(capfd):
     for _ in range(12):
         draw_mask(model)
         optimizer.step(0.0)
-    assert capfd.readouterr().err.count("only once") == 1
+    assert capfd.readouterr().err.count("does not advance") == 1
 
 
 def test_a_layer_may_keep_its_inputs():
