@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import dis
 import gc
+import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Mapping
 from pathlib import Path
-from types import CodeType, FunctionType, GeneratorType
+from types import FunctionType, GeneratorType
 from typing import TYPE_CHECKING
 
 from mpidl.comm import mpi
@@ -22,24 +23,35 @@ if TYPE_CHECKING:
 
 
 def has_pending_destructors() -> bool:
-    """Return whether the user's files have code that runs when a living object is released."""
-    files = {code.co_filename for code in _list_destructors()}
-    return not all(file.startswith("<frozen") or is_installed(Path(file)) for file in files)
+    """Return whether releasing a living object would run code that may communicate.
 
-
-def _list_destructors() -> Iterator[CodeType]:
-    """Yield the `__del__` methods, and the suspended generators that have a `try` or `with`."""
-    kinds: dict[int, type] = {}
+    That is a `__del__` method, or a `try` or `with` in a suspended generator. It counts if it is in
+    the user's files, or if it belongs to a package that has access to MPI.
+    """
+    methods: dict[int, object] = {}  # by the id of the class
     for value in gc.get_objects():
-        kinds[id(type(value))] = type(value)
-        if type(value) is GeneratorType and value.gi_suspended:
+        kind = type(value)
+        if id(kind) not in methods:
+            methods[id(kind)] = inspect.getattr_static(kind, "__del__", None)
+        if isinstance(method := methods[id(kind)], FunctionType):
+            if _may_communicate(method.__globals__, getattr(value, "__dict__", {})):
+                return True
+        elif kind is GeneratorType and value.gi_suspended:
             operations = {entry.opname for entry in dis.get_instructions(value.gi_code)}
-            if "PUSH_EXC_INFO" in operations:
-                yield value.gi_code
-    for kind in kinds.values():
-        for base in kind.__mro__:
-            if isinstance(method := vars(base).get("__del__"), FunctionType):
-                yield method.__code__
+            frame = value.gi_frame
+            if "PUSH_EXC_INFO" in operations and _may_communicate(frame.f_globals, frame.f_locals):
+                return True
+    return False
+
+
+def _may_communicate(module: Mapping[str, object], variables: Mapping[str, object]) -> bool:
+    if str(module.get("__name__")).partition(".")[0] in ("mpidl", *sys.stdlib_module_names):
+        return False
+    if not is_installed(Path(str(module.get("__file__", "")))):
+        return True
+    MPI = mpi.load()
+    values = (*module.values(), *variables.values())
+    return any(value is MPI or issubclass(type(value), MPI.Comm) for value in values)
 
 
 def wait_after_destructors(requests: list[MPITypes.Request]) -> None:
