@@ -12,6 +12,7 @@ from typing import Any
 from mpidl import checkpoint as ckpt
 from mpidl.api.progress import progress_observers
 from mpidl.api.settings import Tree, build, write_settings
+from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.config import Config
@@ -153,6 +154,8 @@ def check_output(output: str | None, start: StartingPoint) -> None:
         return
     check_unlocked(Path(output))  # before the samples are stored
     checkpoints = Path(output) / "checkpoints"
+    if is_only_provisional(checkpoints):
+        return
     earlier = ckpt.list_checkpoints(checkpoints) or (checkpoints / ckpt.BEST).exists()
     if earlier and not (start.overwrite or start.auto_resume):
         raise ConfigError(

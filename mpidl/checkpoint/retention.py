@@ -112,6 +112,11 @@ def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None
             signature_path(old).unlink(missing_ok=True)
 
 
+def is_only_provisional(folder: Path) -> bool:
+    """Return whether the only checkpoint is that of a job that ended in its first validation."""
+    return (folder / PROVISIONAL).exists() and len(list_checkpoints(folder)) == 1
+
+
 def link_best(path: Path) -> None:
     """Link a checkpoint as best.h5."""
     _link(path, path.with_name(BEST))

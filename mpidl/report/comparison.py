@@ -61,6 +61,14 @@ class _PlainComparison(dict[str, object]):
             raise AttributeError(name)
         return getattr(decode_tree(dict(self), BaselineComparison), name)
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, BaselineComparison):
+            other = msgspec.to_builtins(other)
+        return dict(self) == other
+
+    __ne__ = object.__ne__  # the opposite of `__eq__`, unlike that of dict
+    __hash__ = None
+
 
 class BaselineComparison(msgspec.Struct, frozen=True):
     """The scores of a model and of its baselines on the same samples.

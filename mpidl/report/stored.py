@@ -19,6 +19,7 @@ from mpidl.modeling.history.ranges import ColumnRanges
 from mpidl.observe.chart import Pictures
 from mpidl.report.comparison import BaselineComparison
 from mpidl.storage import read_bytes, write_output
+from mpidl.storage.sealed import is_sealed
 
 T = TypeVar("T")
 VERSION = 1
@@ -60,7 +61,11 @@ class RunFile(Generic[T]):
     def read_beside(self, checkpoint: Path) -> T | None:
         """Return the content for the run that a checkpoint is stored in, if there is one."""
         folder = checkpoint.absolute().parent
-        return self.read(folder.parent) if folder.name == "checkpoints" else None
+        if folder.name != "checkpoints":
+            return None
+        if is_sealed(folder.with_name(self.name)) and not is_sealed(checkpoint):
+            return None  # opening it would require encrypted results for a released model
+        return self.read(folder.parent)
 
 
 COMPARISON = RunFile("comparison.bin", BaselineComparison)

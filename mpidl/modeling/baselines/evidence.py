@@ -23,6 +23,7 @@ from mpidl.modeling.baselines.timeline import Floats, SampleTimeline, count_step
 from mpidl.task import Scored, Task, regrid
 from mpidl.task.classification import ClassTask, Multilabel
 from mpidl.task.metrics import MultilabelF1, ratio, to_host
+from mpidl.task.rollout import Rollout
 from mpidl.task.variables import list_quantities
 
 CONFIDENCE = 0.95
@@ -92,6 +93,7 @@ class PairedTest:
             self._terms = 1
         else:
             self._terms = len(list_quantities(task.locate_variables(), task.spec.plan))
+        self._is_relative = metric == "relative_l2" and self._terms == 1
         self._ahead = count_steps_ahead(task)
         self._times = samples if timeline.steps is None else int(timeline.steps.max()) + 1
         self._groups = min(self._times, MAX_GROUPS, max(MIN_GROUPS, MAX_VALUES // self._terms))
@@ -109,7 +111,12 @@ class PairedTest:
             groups = samples * self._groups // self._times
         else:
             groups = self.timeline.steps[samples] * self._groups // self._times
-        terms = self._count_classes(scored) if self._has_classes else self._measure_errors(scored)
+        if self._has_classes:
+            terms = self._count_classes(scored)
+        elif self._is_relative:
+            terms = self._measure_relative_errors(scored)
+        else:
+            terms = self._measure_errors(scored)
         np.add.at(sums, groups, np.c_[np.ones(scored.count), terms])
 
     def combine(self, sums: Floats, context: Context) -> Floats | None:
@@ -145,6 +152,23 @@ class PairedTest:
                 totals = part.reshape(len(part), before, means.shape[1], -1).sum(axis=(1, 3))
                 means += to_host(totals) * variable.levels / math.prod(variable.shape)
         return np.concatenate(columns, axis=1)
+
+    def _measure_relative_errors(self, scored: Scored) -> Floats:
+        """Return each sample's relative L2 error; for a rollout, the mean over its frames."""
+        weights = self.task.spec.target.weights
+        leading = 2 if isinstance(self.task, Rollout) else 1
+        totals = np.zeros(())
+        for block in scored._blocks(first_axis=leading):
+            xp = array_module(block.outputs)
+            sums = []
+            for values in (block.outputs - block.targets, block.targets):
+                squares = xp.where(xp.isnan(block.targets), 0.0, values * values)
+                if weights:
+                    squares *= block.select_weights(weights.values)
+                sums.append(to_host(squares.reshape(*squares.shape[:leading], -1).sum(axis=-1)))
+            totals = totals + sums
+        errors, norms = np.sqrt(totals).reshape(2, scored.count, -1)
+        return np.asarray(ratio(errors, norms).mean(axis=1))
 
     def _count_classes(self, scored: Scored) -> Floats:
         """Return each sample's error rate; or its hits, then its true plus predicted, by class."""
@@ -194,6 +218,8 @@ class PairedTest:
             name = f"1 - {self._metric.replace('_', ' ')}"
         elif self._has_classes:
             name = "error rate"
+        elif self._is_relative:
+            name = "relative L2 error"
         elif model.shape[1] > 2:
             # A quantity that the baseline knows exactly, such as a constant, has no ratio.
             columns = baseline.sum(axis=0) > 0

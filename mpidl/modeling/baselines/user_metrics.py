@@ -8,6 +8,7 @@ import inspect
 from collections.abc import Iterator
 from contextlib import suppress
 from types import FunctionType
+from typing import cast
 
 from mpidl.task import Task
 from mpidl.task.metrics import Metric
@@ -41,16 +42,32 @@ def _may_share_state(kind: type[Metric]) -> bool:
         if _is_built_in(base):
             continue
         for name, value in vars(base).items():
+            if name == "__init__":  # a copy does not run it
+                continue
             if inspect.isfunction(value):
                 if _assigns_outside(value):
                     return True
                 variables = inspect.getclosurevars(value)
                 outer = {**variables.globals, **variables.nonlocals}
                 outer.pop("__class__", None)  # for `super()`
-                reached += outer.values()
+                reached += _list_used_values(value, outer)
             elif not name.startswith("__"):
                 reached.append(value)
     return any(value is kind or _is_mutable(value) for value in reached)
+
+
+def _list_used_values(method: FunctionType, outer: dict[str, object]) -> Iterator[object]:
+    """Yield the outer values that a method loads; for `CONFIG["limit"]`, only that entry."""
+    instructions = list(dis.get_instructions(method))
+    for number, load in enumerate(instructions):
+        if load.opname.startswith("LOAD") and isinstance(load.argval, str) and load.argval in outer:
+            value = outer[load.argval]
+            following = instructions[number + 1 : number + 3]
+            is_lookup = [each.opname for each in following] == ["LOAD_CONST", "BINARY_SUBSCR"]
+            if is_lookup and type(value) in (dict, list):
+                with suppress(LookupError, TypeError):
+                    value = cast("dict[object, object]", value)[following[0].argval]
+            yield value
 
 
 def _assigns_outside(method: FunctionType) -> bool:

@@ -26,6 +26,7 @@ from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.retention import (
     PROVISIONAL,
     SCHEDULED_BEST,
+    is_only_provisional,
     link_final_as_best,
     warn_if_best_is_lost,
 )
@@ -92,7 +93,7 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
     existing = ckpt.list_checkpoints(folder)
     for pattern in (ckpt.BEST, SCHEDULED_BEST, "*.superseded*", "*.bad*"):
         existing += sorted(folder.glob(pattern))
-    if len(existing) == 1 and not overwrite and (folder / PROVISIONAL).exists():
+    if len(existing) == 1 and not overwrite and is_only_provisional(folder):
         _keep_provisional(existing.pop())
     if existing and not overwrite:
         newest = ckpt.step_in_name(existing[0]) >= 0
@@ -128,8 +129,8 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
 def _keep_provisional(checkpoint: Path) -> None:
     """Move aside the checkpoint of a job that has ended in its first validation, and warn."""
     folder = checkpoint.parent
-    target = folder.with_name("interrupted")
-    target.mkdir(exist_ok=True)
+    target = _find_free_name(folder.with_name("interrupted"))
+    target.mkdir()
     for path in (checkpoint, *folder.glob("*.h5.sig"), *folder.glob(frozen.PATTERN)):
         path.replace(target / path.name)
     logger.warning(
@@ -138,13 +139,17 @@ def _keep_provisional(checkpoint: Path) -> None:
     )
 
 
+def _find_free_name(path: Path) -> Path:
+    names = (path.with_stem(f"{path.stem}-{number}") for number in count(1))
+    return next(name for name in names if not name.exists())
+
+
 def _keep_metrics(output: Path) -> None:
     """Rename the metrics of an earlier job that has left no checkpoint, and log a warning."""
     path = output / METRICS
     if not (path.is_file() and path.stat().st_size):
         return
-    names = (path.with_stem(f"{path.stem}-{number}") for number in count(1))
-    kept = path.rename(next(name for name in names if not name.exists()))
+    kept = path.rename(_find_free_name(path))
     logger.warning(
         f"{output} has no checkpoint, so the run starts over at step 0. An earlier job has ended "
         f"before it saved, or its checkpoints were deleted; its metrics are kept as {kept.name}"

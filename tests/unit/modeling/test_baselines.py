@@ -191,7 +191,7 @@ def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
 
         def add(self, sums, scored):
             self.outputs.extend(scored.outputs)
-            sums += scored.count
+            sums += scored.count * settings["factor"]
 
         def values(self, sums):
             return {type(self).__name__: float(sums[0])}
@@ -200,7 +200,7 @@ def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
         def add(self, sums, scored):
             shared.extend(scored.outputs)
 
-    shared = []
+    shared, settings = [], {"factor": 1}
     keeping = Keeping()
     usual = Regression.make_metrics
     monkeypatch.setattr(Regression, "make_metrics", lambda task: [*usual(task), keeping, Sharing()])
@@ -211,4 +211,5 @@ def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
     assert scores(result)["mean"]["Keeping"] == 10
     assert json.loads(json.dumps(dataclasses.asdict(result)))["steps"] == 5
     assert dataclasses.asdict(result).pop("comparison").model == result.comparison.model
+    assert copy.deepcopy(result).comparison == result.comparison
     assert copy.deepcopy(result).record() == result.record()

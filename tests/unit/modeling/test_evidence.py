@@ -239,3 +239,14 @@ def test_one_huge_error_is_a_loss_and_a_run_can_be_sent(context):
     held = {"validation": (x[100:], y[100:]), "test": None, "comm": context.comm}
     run = mpidl.fit(x[:100], y[:100], model="mlp", epochs=1, verbose=False, **held)
     assert pickle.loads(pickle.dumps(run)).baselines["result"]["verdict"] == "loses"
+
+
+def test_a_relative_loss_gets_the_interval_of_relative_errors():
+    x = np.random.default_rng(0).normal(size=(160, 3)).astype("f4")
+    y = np.exp(x[:, 0])
+    held = {"validation": (x[100:], y[100:]), "test": None, "verbose": False}
+    run = mpidl.fit(x[:100], y[:100], model="mlp", loss="relative_l2", epochs=1, **held)
+    errors = [abs(guess / y[100:] - 1) for guess in (run.predict(x[100:]), y[:100].mean())]
+    mean = next(each for each in run._comparison.baselines if each.name == "mean")
+    expected = stats.ttest_rel(*errors).confidence_interval()
+    assert (mean.interval.low, mean.interval.high) == pytest.approx(tuple(expected), rel=1e-3)

@@ -88,7 +88,7 @@ def test_a_new_run_may_follow_only_a_failed_first_validation(monkeypatch):
         patch.setattr(Evaluator, "run", lambda *_: sys.exit())
         train()
     prepare_folder(Path("run"), overwrite=False)
-    assert Path("run/interrupted/step-00000004.h5").is_file()
+    assert Path("run/interrupted-1/step-00000004.h5").is_file()
     assert not list(Path("run/checkpoints").glob("*.h5"))
     train(epochs=1)
     Path("run/checkpoints/best.h5").unlink()
