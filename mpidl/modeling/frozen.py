@@ -43,15 +43,14 @@ def as_saved(meta: ckpt.Meta) -> Iterator[None]:
 
 
 def build_for_inference(build: Callable[[], Model]) -> Model:
-    """Build a model whose modules are tried on one sample, and in evaluation mode if possible.
+    """Build a model whose modules are tried on one sample in evaluation mode, if possible.
 
     A run without validation may have a module that fails, or returns something else, in that mode.
     A module whose outputs depend on its batch must also get the batch size of its validation.
     """
     with suppress(ConfigError, ShapeError), constructing(samples=1, only_evaluates=True):
         return build()
-    with constructing(samples=1):
-        return build()
+    return build()
 
 
 class TensorPlace(NamedTuple):

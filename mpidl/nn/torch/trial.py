@@ -259,6 +259,8 @@ class _Trial:
         operators = _OperatorProbe(self._samples)
         with counting_flops(counter), operators, BatchNormCalls() as norms:
             again = run(0, False)
+        if operators.squeezes and self._samples == 1:  # the caller then tries two samples
+            raise self._rejected("it removes the axis of a single sample", "try two samples")
         is_random = self._draws or not are_close(y, again, self._tolerance)
         mixes_samples = operators.reduces_batch and operators.created < BATCHED_ELEMENTS
         if self._needs_autograd:  # it sums over the batch only to differentiate each sample
@@ -402,6 +404,7 @@ class _OperatorProbe(EagerDispatchMode):
     Attributes:
         created: The elements of the tensors that they create.
         reduces_batch: Whether one of them may combine the samples of a batch, as `x.mean(0)` does.
+        squeezes: Whether `squeeze` is called without an axis.
     """
 
     def __init__(self, samples: int) -> None:
@@ -409,6 +412,7 @@ class _OperatorProbe(EagerDispatchMode):
         self._samples = samples
         self.created = 0
         self.reduces_batch = False
+        self.squeezes = False
 
     @untraced
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -423,6 +427,8 @@ class _OperatorProbe(EagerDispatchMode):
             dim = given.get("dim")
             axes = [dim] if isinstance(dim, int) else dim
             self.reduces_batch |= not axes or any(axis % args[0].ndim == 0 for axis in axes)
+        if schema.name in ("aten::squeeze", "aten::squeeze_") and len(args) == 1:
+            self.squeezes = True
         if schema.name in PAIRWISE and result.shape == (self._samples, self._samples):
             self.reduces_batch = True
         return result

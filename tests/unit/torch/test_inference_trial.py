@@ -31,6 +31,8 @@ class Net(torch.nn.Module):
         y = self.norm(self.linear(x)) + self.shift
         if self.kind == "samples":
             return y + torch.randn(len(x), 8, 64).add(0).add(0).add(0).mean((1, 2))[:, None]
+        if self.kind == "pools":
+            return y.squeeze()[..., :1]
         if self.kind == "centers":
             return y - (y + torch.zeros(512, 1, 1)).add(0).mean(0).mean(0)
         if self.kind == "labels" and not self.training:
@@ -46,10 +48,10 @@ def train(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "passes", [], raising=False)
     (tmp_path / "net.py").write_text(CODE)
 
-    def run(kind, validation):
+    def run(kind, validation, y=2 * X):
         model = {"name": "net.py:Net", "kind": kind, "kernels": "pytorch"}
         options = {"epochs": 1, "batch_size": 8, "test": None, "verbose": False}
-        trained = mpidl.fit(X, 2 * X, model=model, validation=validation, **options)
+        trained = mpidl.fit(X, y, model=model, validation=validation, **options)
         sys.passes.clear()
         return trained
 
@@ -90,3 +92,7 @@ def test_a_module_that_samples_gets_the_batches_of_its_validation(kind, train, m
     run = train(kind, (X, 2 * X))
     error = np.sqrt(np.mean((run.predict(X) - 2 * X) ** 2))
     assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)
+
+
+def test_a_module_may_squeeze_before_its_only_output(train):
+    assert train("pools", None, X[:, 0]).predict(X).shape == (16,)

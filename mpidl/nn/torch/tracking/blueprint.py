@@ -88,6 +88,8 @@ class ModuleBlueprint:
         dtypes = {tensor.dtype for tensor in named_tensors(self.module).values()}
         is_mixed = dtypes >= {torch.float32, torch.float64}
         self._only_evaluates = self.factory.options.only_evaluates and not is_mixed
+        if self.factory.options.only_evaluates and is_mixed:
+            self._samples = SAMPLES
         self.trials: dict[Shape, ModuleTrial] = {}
         self.unstable: frozenset[Path] = frozenset()
         self.ignores_samples = False
