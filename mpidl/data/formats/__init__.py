@@ -25,7 +25,7 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
-from mpidl.data.sources.grids.aligning import align_and_pick, doubt_alignment, report_joined
+from mpidl.data.sources.grids.aligning import align_and_pick, find_moved_fixed_axes, report_joined
 from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
@@ -68,7 +68,16 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     },
 )
 
-_FLAGS = ("unlabeled", "in_place", "unpack", "pads", "rows", "by_position", "only_labels")
+_FLAGS = (
+    "unlabeled",
+    "in_place",
+    "unpack",
+    "pads",
+    "rows",
+    "by_position",
+    "only_labels",
+    "fixed_axes",
+)
 _NAMED = ("npz", "matlab", "hdf5", "netcdf", "zarr")  # formats whose files hold named arrays
 # Arguments of `open_source` that are not format options and do not affect how rows are parsed
 _OF_SAMPLES = (
@@ -124,9 +133,9 @@ def open_source(
             source = _open_inputs(paths, roles, format, channels, folders, dict(options))
         except DataError:
             raise error from None
-    if doubts := doubt_alignment(source):
-        options["by_position"] = True
-        source = _open_inputs(paths, roles, format, channels, folders, options).with_notes(doubts)
+    if fixed := find_moved_fixed_axes(source):
+        options["fixed_axes"] = fixed
+        source = _open_inputs(paths, roles, format, channels, folders, options)
     if context is None or context.is_root:
         for warning in folders.warnings:
             logger.warning(warning)

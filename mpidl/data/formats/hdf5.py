@@ -510,7 +510,9 @@ def _in_memory(paths: Sequence[Path], names: Collection[str], roles: Roles) -> S
                         plan = read_axes(short, stored.ndim, roles.plan, str(path)) or plan
                     axes[short] = ArrayPlan(plan.axes, kind=roles.plan.array(short).kind)
                     grid = read_hdf5_grid(dataset, path)
-                    first = JoinedGrid(grid, sample_axis(plan.axes), str(path), roles.by_position)
+                    first = JoinedGrid(
+                        grid, sample_axis(plan.axes), str(path), roles.by_position, roles.fixed_axes
+                    )
                     result = joined.setdefault(short, first).add(grid, number, "", str(path))
                     arrays[short] = result.alignment.apply(arrays[short])
         specified = structs.replace(roles.plan, arrays={**roles.plan.arrays, **axes})

@@ -93,7 +93,7 @@ def _join_grids(
     files: Sequence[ExaminedFile], name: str, blocks: SampleBlocks, roles: Roles
 ) -> JoinedGrid:
     first, *others = (file.grids[file.paths[name]] for file in files)
-    joined = JoinedGrid(first, 0, blocks.file(0), roles.by_position)
+    joined = JoinedGrid(first, 0, blocks.file(0), roles.by_position, roles.fixed_axes)
     for number, grid in enumerate(others, 1):
         alignment = joined.add(grid, number, blocks.group(number), blocks.file(number)).alignment
         if alignment.transposes and (alignment.order[0] or grid.shape[1:] != first.shape[1:]):

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from mpidl.comm.context import Context, together
 from mpidl.data.schema.description import FieldSlice, SampleBlocks, block_key
 from mpidl.data.schema.field import plain_name
-from mpidl.data.schema.grid_comparison import JoinedGrid
+from mpidl.data.schema.grid_comparison import INDEXED_AXES, JoinedGrid
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
 from mpidl.data.sources.axes import read_axes, sample_axis
@@ -315,7 +315,7 @@ class Hdf5Samples:
                     grid = read_hdf5_grid(dataset, path)
                     # Other fields of a sample may refer to its atoms or nodes by position.
                     self._joined[name] = JoinedGrid(
-                        grid, None, origin, roles.by_position, fixed=("other",)
+                        grid, None, origin, roles.by_position, INDEXED_AXES
                     )
         self._first_members = self._list_members(0, group)
         if omitted := [f"{name} ({reason})" for name, reason in left_out.items() if reason]:

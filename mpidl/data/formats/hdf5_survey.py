@@ -106,7 +106,9 @@ class FieldSurvey:
                 stored = self._describe_values(dataset, path, member, given)
                 plan, axis = self._find_axes(name, given, dataset, first, along)
                 grid = read_hdf5_grid(dataset, self.files.paths[first.file])
-            joined = JoinedGrid(grid, axis, self._locate(first), self.roles.by_position)
+            joined = JoinedGrid(
+                grid, axis, self._locate(first), self.roles.by_position, self.roles.fixed_axes
+            )
             local = self._read_shapes(arrays, given, joined)
         joined = gather_joined(joined, self.context)
         stored = msgspec.structs.replace(stored, sample_axis=axis, alignments=joined.alignments)

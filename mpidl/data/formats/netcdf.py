@@ -124,7 +124,9 @@ def _join_grids(
             grid = read_xarray_grid(dataset[name], read)
             axis = grid.names.index(chosen.dim) if chosen.dim in grid.names else None
             if not number:
-                joined[name] = JoinedGrid(grid, axis, str(path), roles.by_position)
+                joined[name] = JoinedGrid(
+                    grid, axis, str(path), roles.by_position, roles.fixed_axes
+                )
                 continue
             result = joined[name].add(grid, number, "", str(path))
             if roles.by_position:
@@ -132,7 +134,8 @@ def _join_grids(
                 remedy = f"omit {BY_POSITION}"
             else:
                 differs = any(repr(dim) in result.different for dim in grid.names)
-                is_refused = differs and not roles.known  # a model may have learned from tiles
+                # A model may have learned from tiles, and fixed axes may differ in their order.
+                is_refused = differs and not (roles.known or roles.fixed_axes)
                 remedy = f"interpolate the files to one grid; for map tiles, add {BY_POSITION}"
             if is_refused:
                 sides = describe_sides(result.different, str(path), str(paths[0]))

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.grid import FieldGrid
-from mpidl.data.schema.grid_comparison import JoinedGrid
+from mpidl.data.schema.grid_comparison import INDEXED_AXES, JoinedGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
@@ -31,7 +31,7 @@ from mpidl.errors import DataError
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
 # Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
-_INDEX_DTYPES = ("int32", "int64", "uint32", "uint64")
+_INDEX_DTYPES = ("int16", "int32", "int64", "uint16", "uint32", "uint64")
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})
 DIALECT = ("header", "separator", "encoding")  # options of text tables that `reference` records
 LONGEST = 200  # maximum length of a string in a manifest
@@ -79,8 +79,9 @@ def list_fixed_axes(fields: Mapping[str, Field]) -> tuple[str, ...]:
     For example, the edges of a mesh hold the positions of its nodes.
     """
     for field in fields.values():
-        if field.shape and not field.encoded and field.dtype in _INDEX_DTYPES:
-            return ("other",)
+        is_input = field.role != "label" and not field.encoded
+        if is_input and field.shape and field.dtype in _INDEX_DTYPES:
+            return INDEXED_AXES
     return ()
 
 

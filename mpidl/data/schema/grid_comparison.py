@@ -37,6 +37,7 @@ ROUNDING = 2 * float(np.finfo(np.float32).eps)  # relative to the largest value 
 FAR_FROM_ZERO = 0.01  # the range of such values, relative to their size
 STEP_TOLERANCE = 0.11  # months differ by this fraction
 SHOWN = 6  # values in a message
+INDEXED_AXES = ("other", "sample")  # the meanings of axes of nodes, atoms or stations
 DIMENSIONS = "the dimensions"
 _NUMBERED = re.compile(r"(.*dim_?\d+)?")  # no name, or one that a library has made up
 Values = NDArray[Any]
@@ -397,11 +398,11 @@ class JoinedGrid(msgspec.Struct):
     sample_axis: int | None
     origin: str
     by_position: bool = False
+    fixed: tuple[str, ...] = ()
     alignments: dict[str, GridAlignment] = {}
     others: dict[str, dict[str, GridCoordinate | None]] = {}
     varying: set[str] = set()
     findings: dict[str, tuple[str, GridComparison]] = {}
-    fixed: tuple[str, ...] = ()
 
     def add(self, grid: FieldGrid, file: int, group: str, where: str) -> GridComparison:
         """Compare a further array with the first."""

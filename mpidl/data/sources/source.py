@@ -156,6 +156,7 @@ class Roles:
         pads: Arrays may differ in shape between files, because the caller pads them.
         rows: The range of samples that the caller will use, to which notes are limited.
         by_position: Join files as they are stored, whatever their coordinates and names.
+        fixed_axes: The meanings of the axes along which files are not aligned.
         only_labels: Whether the features come from other files.
     """
 
@@ -175,6 +176,7 @@ class Roles:
     rows: tuple[int, int | None] = (0, None)
     by_position: bool = False
     only_labels: bool = False
+    fixed_axes: tuple[str, ...] = ()
 
     @property
     def label(self) -> str | None:

@@ -601,7 +601,8 @@ def open_as_trained(
 
 def _has_ambiguous_target(spec: InputSpec) -> bool:
     """Return whether only its length suggests that a target vector runs along an input's axis."""
-    grids = (spec.grids or NO_GRIDS).fields
+    stored = (spec.grids or NO_GRIDS).fields
+    grids = {name: grid for name, grid in stored.items() if not is_unnamed(grid)}
     named = {tuple(axis.size for axis in grid.axes if axis.name) for grid in grids.values()}
     return any(
         len(label.shape) == 1 and label.shape in named and label.name not in grids

@@ -186,9 +186,11 @@ class OutputGrids:
         spec = self._task.spec
         pasts = [f.name for f in spec.features if (f.reference or {}).get(PAST) == label.name]
         for name in (label.name, *pasts):
-            if self._given.get(name, NO_GRID).shape == label.shape:
-                return _without_times(self._given.get(name, NO_GRID))
-        grid = self._guess(label.shape, label.name)
+            given = self._given.get(name, NO_GRID)
+            is_telling = self.has_labels or given.coordinates or not is_unnamed(given)
+            if given.shape == label.shape and is_telling:
+                return _without_times(given)
+        grid = self._guess(label.shape, label.name if is_telling else "")
         if len(grid.axes) == 1 and grid.restoration:
             raise DataError(
                 f"{grid.names[0]!r} is in another order, but cannot be aligned: the target "

@@ -19,6 +19,7 @@ from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import Ranges
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files.outages import ignoring_all_but_outages
+from mpidl.log import logger
 from mpidl.modeling.baselines.evidence import PairedInterval, PairedTest
 from mpidl.modeling.baselines.fitting import FittedBaselines, flatten_features, list_points
 from mpidl.modeling.baselines.persistence import Forecast, find_persistence
@@ -128,6 +129,8 @@ class BaselineScorer:
 
     def __init__(self, test: PairedTest, fitted: FittedBaselines) -> None:
         self._task = task = isolate_metrics(test.task)
+        if len(task.metrics) < len(test.task.metrics):
+            logger.info("the baselines omit a custom metric that refers to global or class state")
         self._test = test
         self._fitted = fitted
         self._predictors: dict[str, Forecast] = {}

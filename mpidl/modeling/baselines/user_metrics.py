@@ -8,11 +8,13 @@ import inspect
 from collections.abc import Iterator
 from contextlib import suppress
 from types import FunctionType
-from typing import cast
 
 from mpidl.task import Task
 from mpidl.task.metrics import Metric
 from mpidl.usercode.inspection import is_open
+
+_READING_CALLS = ("len", "enumerate", "zip", "sorted", "array", "asarray")
+_READING_METHODS = ("get", "items", "keys", "values", "index")
 
 
 def isolate_metrics(task: Task) -> Task:
@@ -57,17 +59,28 @@ def _may_share_state(kind: type[Metric]) -> bool:
 
 
 def _list_used_values(method: FunctionType, outer: dict[str, object]) -> Iterator[object]:
-    """Yield the outer values that a method loads; for `CONFIG["limit"]`, only that entry."""
+    """Yield the outer values that a method loads; of a container that it only reads, the items."""
     instructions = list(dis.get_instructions(method))
     for number, load in enumerate(instructions):
         if load.opname.startswith("LOAD") and isinstance(load.argval, str) and load.argval in outer:
             value = outer[load.argval]
-            following = instructions[number + 1 : number + 3]
-            is_lookup = [each.opname for each in following] == ["LOAD_CONST", "BINARY_SUBSCR"]
-            if is_lookup and type(value) in (dict, list):
-                with suppress(LookupError, TypeError):
-                    value = cast("dict[object, object]", value)[following[0].argval]
-            yield value
+            if type(value) is dict and _only_reads(instructions, number):
+                yield from value.values()
+            elif type(value) is list and _only_reads(instructions, number):
+                yield from value
+            else:
+                yield value
+
+
+def _only_reads(instructions: list[dis.Instruction], number: int) -> bool:
+    """Return whether a loaded container is used as in `X[key]`, `for _ in X` or `len(X)`."""
+    before = instructions[number - 1]
+    after = instructions[number + 1]
+    if before.argval in _READING_CALLS or after.argval in _READING_METHODS:
+        return True
+    if after.opname in ("LOAD_CONST", "LOAD_FAST"):
+        return instructions[number + 2].opname == "BINARY_SUBSCR"
+    return after.opname in ("GET_ITER", "CONTAINS_OP")
 
 
 def _assigns_outside(method: FunctionType) -> bool:

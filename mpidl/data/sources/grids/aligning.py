@@ -56,18 +56,14 @@ def report_joined(source: Source, where: str) -> Source:
     return source.with_notes(text for each in joined for text in each.warnings)
 
 
-def doubt_alignment(source: Source) -> list[str]:
-    """Return the warnings for a join by position, if files were aligned along a fixed axis."""
+def find_moved_fixed_axes(source: Source) -> tuple[str, ...]:
+    """Return the result of `list_fixed_axes` if joining the files has reordered such an axis."""
     fixed = list_fixed_axes(source.fields)
     for joined in (known["joined"] for known in source.metadata.values() if "joined" in known):
         moved = (axis for each in joined.alignments.values() for axis, _ in each.picks)
         if any(joined.first.axes[axis].meaning in fixed for axis in moved):
-            warnings = []
-            for where, result in joined.findings.values():
-                unaligned = GridComparison(different=result.reordered | result.different)
-                warnings += unaligned.warnings(where, joined.origin)
-            return warnings
-    return []
+            return fixed
+    return ()
 
 
 def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:

@@ -341,7 +341,7 @@ def test_nodes_that_edges_refer_to_keep_their_positions(name, capfd):
         save(f"{number}.h5", u=u, edges=edges)
     command(f"{name} 0.h5 1.h5 --feature u --feature edges --out data")
     np.testing.assert_array_equal(read("data")["u"], orders)
-    assert any("'node'" in text and "by position" in text for text in list_warnings(capfd))
+    assert any("'place'" in text and "by position" in text for text in list_warnings(capfd))
     command(f"{name} 0.h5 --feature u --feature edges --out first")
     command(f"{name} 1.h5 --like first --out second")
     np.testing.assert_array_equal(read("second")["u"], orders[1:])
