@@ -102,7 +102,7 @@ def _compare_dataset(
     aligns = bool(manifest.grids) and not any(
         manifest.fields[n].ragged for n in actual.fields if n in manifest.fields
     )
-    fixed = list_fixed_axes(manifest.fields)
+    fixed = list_fixed_axes(manifest.fields, actual.fields)
     alignments = {}
     for name in manifest.fields:
         if name in actual.fields and name in expected.fields:

@@ -20,7 +20,7 @@ from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
-from mpidl.data.schema.grid import FieldGrid
+from mpidl.data.schema.grid import NO_GRID, FieldGrid
 from mpidl.data.schema.grid_comparison import INDEXED_AXES, JoinedGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
@@ -73,15 +73,22 @@ def is_cut(field: FieldMeaning) -> bool:
     return "frames" in (field.reference or {})
 
 
-def list_fixed_axes(fields: Mapping[str, Field]) -> tuple[str, ...]:
-    """Return the meanings of the axes that must keep their order, because a field may index them.
+def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid]) -> tuple[str, ...]:
+    """Return the meanings of the axes that must keep their order, because an input may index them.
 
-    For example, the edges of a mesh hold the positions of its nodes.
+    For example, the edges of a mesh hold the positions of its nodes. Such an input has integers, or
+    an axis without coordinates, as the columns of an adjacency matrix are.
     """
-    for field in fields.values():
-        is_input = field.role != "label" and not field.encoded
-        if is_input and field.shape and field.dtype in _INDEX_DTYPES:
+    for name, field in fields.items():
+        if field.role == "label" or field.encoded or not field.shape:
+            continue
+        if field.dtype in _INDEX_DTYPES:
             return INDEXED_AXES
+        grid = grids.get(name, NO_GRID)
+        described = {number for each in grid.coordinates.values() for number in each.axes}
+        for number, axis in enumerate(grid.axes):
+            if axis.name and axis.meaning in INDEXED_AXES and number not in described:
+                return INDEXED_AXES
     return ()
 
 

@@ -20,7 +20,7 @@ from mpidl.data.prepare.recall import open_as_planned
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, StoredGrids
-from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA
+from mpidl.data.schema.grid_comparison import BY_POSITION, TRAINING_DATA, is_unnamed
 from mpidl.data.schema.manifest import NAME as MANIFEST
 from mpidl.data.schema.manifest import load_manifest, new_manifest, require_dense
 from mpidl.data.schema.missing import find_missing, mask_name, replace_missing

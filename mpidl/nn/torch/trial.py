@@ -259,8 +259,8 @@ class _Trial:
         operators = _OperatorProbe(self._samples)
         with counting_flops(counter), operators, BatchNormCalls() as norms:
             again = run(0, False)
-        if operators.squeezes and self._samples == 1:  # the caller then tries two samples
-            raise self._rejected("it removes the axis of a single sample", "try two samples")
+        if self._samples == 1 and (operators.squeezes or y.dim() == 1):  # the caller tries again
+            raise self._rejected("it may remove the axis of a single sample", "try two samples")
         is_random = self._draws or not are_close(y, again, self._tolerance)
         mixes_samples = operators.reduces_batch and operators.created < BATCHED_ELEMENTS
         if self._needs_autograd:  # it sums over the batch only to differentiate each sample

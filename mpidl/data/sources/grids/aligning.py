@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import product
 from typing import Any
 
@@ -17,6 +18,7 @@ from mpidl.data.schema.field import list_fixed_axes, list_step_shapes
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     BY_POSITION,
+    INDEXED_AXES,
     TRAINING_DATA,
     GridComparison,
     check_all_follow,
@@ -58,12 +60,17 @@ def report_joined(source: Source, where: str) -> Source:
 
 def find_moved_fixed_axes(source: Source) -> tuple[str, ...]:
     """Return the result of `list_fixed_axes` if joining the files has reordered such an axis."""
-    fixed = list_fixed_axes(source.fields)
+    moved = set()
     for joined in (known["joined"] for known in source.metadata.values() if "joined" in known):
-        moved = (axis for each in joined.alignments.values() for axis, _ in each.picks)
-        if any(joined.first.axes[axis].meaning in fixed for axis in moved):
-            return fixed
-    return ()
+        for alignment in joined.alignments.values():
+            moved |= {joined.first.axes[axis].meaning for axis, _ in alignment.picks}
+    if moved.isdisjoint(INDEXED_AXES):
+        return ()
+    return _list_fixed(source)
+
+
+def _list_fixed(source: Source) -> tuple[str, ...]:
+    return list_fixed_axes(source.fields, {name: source.grid(name) for name in source.fields})
 
 
 def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:
@@ -176,10 +183,11 @@ def _compare_fields(
     # Variables have their own heights.
     expected = expected.keeping(n for n, each in expected.coordinates.items() if each.axes)
     aligns = aligns and name not in source.sizes
-    fixed = list_fixed_axes(source.fields)
-    return compare_grids(
-        actual, expected, aligns=aligns, transposes=False, ignored=ignored, fixed=fixed
-    )
+    compare = partial(compare_grids, aligns=aligns, transposes=False, ignored=ignored)
+    result = compare(actual, expected)
+    if result.alignment and (fixed := _list_fixed(source)):
+        return compare(actual, expected, fixed=fixed)
+    return result
 
 
 def align_source(
@@ -200,11 +208,12 @@ def align_source(
         picks: The user's new selections, whose order stays.
     """
     findings = GridComparison()
+    indexed = _list_fixed(source) if expected else ()
     for name in filter(expected.__contains__, source.fields):
         grid = source.grid(name)
         origin = (source.fields[name].reference or {}).get(PAST, name)
         fixed = [pick.dimension for pick in picks if pick.field in ("", origin)]
-        fixed += list_fixed_axes(source.fields)
+        fixed += indexed
         is_free = aligns and name not in source.sizes
         result = compare_grids(grid, expected[name], aligns=is_free, fixed=fixed)
         _check_followers(source, grid.arranged(result.alignment.order), result.alignment, where)

@@ -184,6 +184,7 @@ def describe_half_range(pick: AxisPick, dimension: SelectableDimension) -> str:
     low, high = sorted([float(start), float(stop)])
     margin = 2 * ROUNDING * 360
     is_missed = (values[whole] < low - margin) | (values[whole] > high + margin)
+    is_missed &= ~np.isin(values[whole] % 360.0, values[selected] % 360.0)  # 0 repeats 360
     if not (len(selected) and is_missed.any()):
         return ""
     ends = ":".join(write_time(value, "") for value in values[whole[[0, -1]]].tolist())

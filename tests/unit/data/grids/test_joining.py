@@ -333,8 +333,9 @@ def test_labels_may_have_another_kind_of_level():
 
 
 @both
-def test_nodes_that_edges_refer_to_keep_their_positions(name, capfd):
-    edges = ("time", "end"), [[0, 1]]
+@pytest.mark.parametrize("dtype", [int, float])
+def test_nodes_that_edges_refer_to_keep_their_positions(name, dtype, capfd):
+    edges = ("time", "end"), np.array([[0, 1]], dtype)
     orders = np.float32([[0, 1, 2], [2, 0, 1]])
     for number, order in enumerate(orders):
         u = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
