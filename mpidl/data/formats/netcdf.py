@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
-from mpidl.data.schema.field import Arrays, FieldMetadata
+from mpidl.data.schema.field import INDEX_DTYPES, Arrays, FieldMetadata
 from mpidl.data.schema.grid import MAX_COORDINATE
-from mpidl.data.schema.grid_comparison import BY_POSITION, JoinedGrid, describe_sides
+from mpidl.data.schema.grid_comparison import BY_POSITION, INDEXED_AXES, JoinedGrid, describe_sides
 from mpidl.data.schema.packing import UNWRITTEN, StoredPacking
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.grids.joining import as_first_file, describe_joined, find_common_dtypes
@@ -52,6 +52,10 @@ from mpidl.extras import load_extra
 from mpidl.files import COPY, read_error, reading
 
 _CLASSIC, _CDF5 = (b"CDF\x01", b"CDF\x02"), b"CDF\x05"  # signatures of the formats before NetCDF-4
+
+
+if TYPE_CHECKING:
+    from xarray import DataArray
 
 
 class NetcdfImporter(Importer):
@@ -118,15 +122,16 @@ def _join_grids(
 ) -> dict[str, JoinedGrid]:
     """Return the grids of each variable, whose dimensions must have the same values."""
     joined = {}
+    fixed = roles.fixed_axes
+    if any(_is_masked_index(opened[0][name]) for name in chosen.names if name not in roles.labels):
+        fixed = INDEXED_AXES
     for number, (path, dataset) in enumerate(zip(paths, opened, strict=True)):
         read = cache(partial(_read_coordinate, path, dataset))
         for name in chosen.names:
             grid = read_xarray_grid(dataset[name], read)
             axis = grid.names.index(chosen.dim) if chosen.dim in grid.names else None
             if not number:
-                joined[name] = JoinedGrid(
-                    grid, axis, str(path), roles.by_position, roles.fixed_axes
-                )
+                joined[name] = JoinedGrid(grid, axis, str(path), roles.by_position, fixed)
                 continue
             result = joined[name].add(grid, number, "", str(path))
             if roles.by_position:
@@ -134,14 +139,20 @@ def _join_grids(
                 remedy = f"omit {BY_POSITION}"
             else:
                 differs = any(repr(dim) in result.different for dim in grid.names)
-                # A model may have learned from tiles, and fixed axes may differ in their order.
-                is_refused = differs and not (roles.known or roles.fixed_axes)
-                remedy = f"interpolate the files to one grid; for map tiles, add {BY_POSITION}"
+                is_refused = differs and not roles.known  # a model may have learned from tiles
+                remedy = f"sort or interpolate the files to one grid; for tiles, add {BY_POSITION}"
             if is_refused:
                 sides = describe_sides(result.different, str(path), str(paths[0]))
                 what = f"variable {name!r} has another grid: it differs in {sides}"
                 raise DataError(what, file=path, column=name, remedy=remedy)
     return joined
+
+
+def _is_masked_index(variable: DataArray) -> bool:
+    """Return whether a variable stores integers that only their fill value turns into floats."""
+    stored = {"dtype": variable.dtype, **variable.attrs, **variable.encoding}
+    is_masked = "_FillValue" in stored and "scale_factor" not in stored
+    return is_masked and variable.ndim > 1 and str(stored["dtype"]) in INDEX_DTYPES
 
 
 def _read_coordinate(path: Path, dataset: Any, name: str) -> NDArray[Any]:

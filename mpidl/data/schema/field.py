@@ -31,7 +31,7 @@ from mpidl.errors import DataError
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
 # Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
-_INDEX_DTYPES = ("int16", "int32", "int64", "uint16", "uint32", "uint64")
+INDEX_DTYPES = ("int16", "int32", "int64", "uint16", "uint32", "uint64")
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})
 DIALECT = ("header", "separator", "encoding")  # options of text tables that `reference` records
 LONGEST = 200  # maximum length of a string in a manifest
@@ -77,18 +77,21 @@ def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid])
     """Return the meanings of the axes that must keep their order, because an input may index them.
 
     For example, the edges of a mesh hold the positions of its nodes. Such an input has integers, or
-    an axis without coordinates, as the columns of an adjacency matrix are.
+    only axes without coordinates. An adjacency matrix has a second axis of the nodes' length.
     """
     for name, field in fields.items():
-        if field.role == "label" or field.encoded or not field.shape:
-            continue
-        if field.dtype in _INDEX_DTYPES:
-            return INDEXED_AXES
         grid = grids.get(name, NO_GRID)
         described = {number for each in grid.coordinates.values() for number in each.axes}
-        for number, axis in enumerate(grid.axes):
-            if axis.name and axis.meaning in INDEXED_AXES and number not in described:
-                return INDEXED_AXES
+        bare_sizes = {
+            axis.size
+            for number, axis in enumerate(grid.axes)
+            if axis.name and axis.meaning in INDEXED_AXES and number not in described
+        }
+        if any(grid.shape[number] in bare_sizes for number in described):
+            return INDEXED_AXES
+        is_input = field.role != "label" and field.shape and not field.encoded
+        if is_input and (field.dtype in INDEX_DTYPES or (bare_sizes and not described)):
+            return INDEXED_AXES
     return ()
 
 

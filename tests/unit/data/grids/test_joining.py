@@ -346,3 +346,13 @@ def test_nodes_that_edges_refer_to_keep_their_positions(name, dtype, capfd):
     command(f"{name} 0.h5 --feature u --feature edges --out first")
     command(f"{name} 1.h5 --like first --out second")
     np.testing.assert_array_equal(read("second")["u"], orders[1:])
+
+
+@both
+def test_stations_are_aligned_although_their_vectors_have_no_coordinate(name):
+    values = weather().values[:, 0, :, :2]
+    wind = xarray.DataArray(values, {"station": [1, 2, 3, 4]}, ("time", "station", "uv"))
+    save("a.nc", wind=wind[:4])
+    save("b.nc", wind=flipped(wind[4:], "station"))
+    command(f"{name} a.nc b.nc --feature wind --out data")
+    np.testing.assert_array_equal(read("data")["wind"], values)
