@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import INDEX_DTYPES, Arrays, FieldMetadata
-from mpidl.data.schema.grid import MAX_COORDINATE
+from mpidl.data.schema.grid import MAX_COORDINATE, FieldGrid
 from mpidl.data.schema.grid_comparison import BY_POSITION, INDEXED_AXES, JoinedGrid, describe_sides
 from mpidl.data.schema.packing import UNWRITTEN, StoredPacking
 from mpidl.data.schema.plan import ReadingPlan
@@ -122,16 +123,15 @@ def _join_grids(
 ) -> dict[str, JoinedGrid]:
     """Return the grids of each variable, whose dimensions must have the same values."""
     joined = {}
-    fixed = roles.fixed_axes
-    if any(_is_masked_index(opened[0][name]) for name in chosen.names if name not in roles.labels):
-        fixed = INDEXED_AXES
     for number, (path, dataset) in enumerate(zip(paths, opened, strict=True)):
         read = cache(partial(_read_coordinate, path, dataset))
         for name in chosen.names:
-            grid = read_xarray_grid(dataset[name], read)
+            grid = _mark_masked_integers(read_xarray_grid(dataset[name], read), dataset[name])
             axis = grid.names.index(chosen.dim) if chosen.dim in grid.names else None
             if not number:
-                joined[name] = JoinedGrid(grid, axis, str(path), roles.by_position, fixed)
+                joined[name] = JoinedGrid(
+                    grid, axis, str(path), roles.by_position, roles.fixed_axes
+                )
                 continue
             result = joined[name].add(grid, number, "", str(path))
             if roles.by_position:
@@ -148,11 +148,16 @@ def _join_grids(
     return joined
 
 
-def _is_masked_index(variable: DataArray) -> bool:
-    """Return whether a variable stores integers that only their fill value turns into floats."""
+def _mark_masked_integers(grid: FieldGrid, variable: DataArray) -> FieldGrid:
+    """Record that a variable stores integers, if only their fill value turns them into floats."""
     stored = {"dtype": variable.dtype, **variable.attrs, **variable.encoding}
-    is_masked = "_FillValue" in stored and "scale_factor" not in stored
-    return is_masked and variable.ndim > 1 and str(stored["dtype"]) in INDEX_DTYPES
+    is_masked = "_FillValue" in stored or "missing_value" in stored
+    if not is_masked or "scale_factor" in stored or str(stored["dtype"]) not in INDEX_DTYPES:
+        return grid
+    for number, axis in enumerate(grid.axes):
+        if axis.meaning in INDEXED_AXES:
+            grid = grid.with_axis(number, structs.replace(axis, may_be_indexed=True))
+    return grid
 
 
 def _read_coordinate(path: Path, dataset: Any, name: str) -> NDArray[Any]:

@@ -77,7 +77,7 @@ def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid])
     """Return the meanings of the axes that must keep their order, because an input may index them.
 
     For example, the edges of a mesh hold the positions of its nodes. Such an input has integers, or
-    only axes without coordinates. An adjacency matrix has a second axis of the nodes' length.
+    is a table without coordinates. An adjacency matrix has two axes of the nodes' length.
     """
     for name, field in fields.items():
         grid = grids.get(name, NO_GRID)
@@ -90,7 +90,9 @@ def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid])
         if any(grid.shape[number] in bare_sizes for number in described):
             return INDEXED_AXES
         is_input = field.role != "label" and field.shape and not field.encoded
-        if is_input and (field.dtype in INDEX_DTYPES or (bare_sizes and not described)):
+        has_integers = field.dtype in INDEX_DTYPES or any(a.may_be_indexed for a in grid.axes)
+        is_table = bare_sizes and not described and sum(map(bool, grid.names)) > 1
+        if is_input and (has_integers or is_table):
             return INDEXED_AXES
     return ()
 

@@ -47,6 +47,7 @@ class GridAxis(msgspec.Struct, frozen=True, omit_defaults=True):
         name: Its name in the file, or "".
         picked_as: Its name in predictions and metrics, if --sel or --isel has applied to it.
         file_order: If it has been aligned with a model, the positions that undo the alignment.
+        may_be_indexed: Whether the field was stored as integers, which may be positions along it.
     """
 
     name: str
@@ -54,6 +55,7 @@ class GridAxis(msgspec.Struct, frozen=True, omit_defaults=True):
     meaning: Axis = "other"
     picked_as: str = ""
     file_order: IntSequence | None = None
+    may_be_indexed: bool = False
 
     @property
     def title(self) -> str:

@@ -335,7 +335,7 @@ def test_labels_may_have_another_kind_of_level():
 @both
 @pytest.mark.parametrize("dtype", [int, float])
 def test_nodes_that_edges_refer_to_keep_their_positions(name, dtype, capfd):
-    edges = ("time", "end"), np.array([[0, 1]], dtype)
+    edges = ("time", "edge", "end"), np.array([[[0, 1], [1, 2]]], dtype)
     orders = np.float32([[0, 1, 2], [2, 0, 1]])
     for number, order in enumerate(orders):
         u = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
@@ -356,3 +356,13 @@ def test_stations_are_aligned_although_their_vectors_have_no_coordinate(name):
     save("b.nc", wind=flipped(wind[4:], "station"))
     command(f"{name} a.nc b.nc --feature wind --out data")
     np.testing.assert_array_equal(read("data")["wind"], values)
+
+
+def test_masked_integers_may_index_their_nodes():
+    links = np.int32([[1, 2, 0], [2, 0, 1]])
+    for number, order in enumerate(links):
+        array = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
+        save(f"{number}.nc", link=array.assign_attrs(missing_value=-1))
+    command("shard 0.nc --feature link --out first")
+    command("shard 1.nc --like first --out second")
+    np.testing.assert_array_equal(read("second")["link"], links[1:])
