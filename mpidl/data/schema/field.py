@@ -77,7 +77,7 @@ def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid])
     """Return the meanings of the axes that must keep their order, because an input may index them.
 
     For example, the edges of a mesh hold the positions of its nodes. Such an input has integers, or
-    is a table without coordinates. An adjacency matrix has two axes of the nodes' length.
+    has no coordinates. An adjacency matrix has two axes of the nodes' length.
     """
     for name, field in fields.items():
         grid = grids.get(name, NO_GRID)
@@ -91,8 +91,7 @@ def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid])
             return INDEXED_AXES
         is_input = field.role != "label" and field.shape and not field.encoded
         has_integers = field.dtype in INDEX_DTYPES or any(a.may_be_indexed for a in grid.axes)
-        is_table = bare_sizes and not described and sum(map(bool, grid.names)) > 1
-        if is_input and (has_integers or is_table):
+        if is_input and (has_integers or (bare_sizes and not described)):
             return INDEXED_AXES
     return ()
 

@@ -335,7 +335,7 @@ def test_labels_may_have_another_kind_of_level():
 @both
 @pytest.mark.parametrize("dtype", [int, float])
 def test_nodes_that_edges_refer_to_keep_their_positions(name, dtype, capfd):
-    edges = ("time", "edge", "end"), np.array([[[0, 1], [1, 2]]], dtype)
+    edges = ("time", "edge"), np.array([[0, 1]], dtype)
     orders = np.float32([[0, 1, 2], [2, 0, 1]])
     for number, order in enumerate(orders):
         u = xarray.DataArray(order[None], {"place": ("node", order)}, ("time", "node"))
