@@ -113,7 +113,7 @@ def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None
 
 
 def is_only_provisional(folder: Path) -> bool:
-    """Return whether the only checkpoint is that of a job that ended in its first validation."""
+    """Return whether the only checkpoint belongs to a job that ended in its first validation."""
     return (folder / PROVISIONAL).exists() and len(list_checkpoints(folder)) == 1
 
 

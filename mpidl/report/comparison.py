@@ -66,7 +66,7 @@ class _PlainComparison(dict[str, object]):
             other = msgspec.to_builtins(other)
         return dict(self) == other
 
-    __ne__ = object.__ne__  # the opposite of `__eq__`, unlike that of dict
+    __ne__ = object.__ne__  # `dict.__ne__` would ignore `__eq__`
     __hash__ = None
 
 

@@ -18,8 +18,7 @@ from mpidl.modeling.baselines.fitting import FittedBaselines
 from mpidl.modeling.history.ranges import ColumnRanges
 from mpidl.observe.chart import Pictures
 from mpidl.report.comparison import BaselineComparison
-from mpidl.storage import read_bytes, write_output
-from mpidl.storage.sealed import is_sealed
+from mpidl.storage import is_sealed, read_bytes, write_output
 
 T = TypeVar("T")
 VERSION = 1

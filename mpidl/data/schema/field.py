@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.grid import NO_GRID, FieldGrid
-from mpidl.data.schema.grid_comparison import INDEXED_AXES, JoinedGrid
+from mpidl.data.schema.grid_comparison import INDEXED_AXES, JoinedGrid, list_described_axes
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
@@ -30,8 +30,8 @@ from mpidl.errors import DataError
 
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
-# Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
 INDEX_DTYPES = ("int16", "int32", "int64", "uint16", "uint32", "uint64")
+# Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})
 DIALECT = ("header", "separator", "encoding")  # options of text tables that `reference` records
 LONGEST = 200  # maximum length of a string in a manifest
@@ -81,7 +81,7 @@ def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid])
     """
     for name, field in fields.items():
         grid = grids.get(name, NO_GRID)
-        described = {number for each in grid.coordinates.values() for number in each.axes}
+        described = list_described_axes(grid)
         bare_sizes = {
             axis.size
             for number, axis in enumerate(grid.axes)

@@ -359,11 +359,15 @@ def check_all_follow(
 
 def _may_stay_behind(grid: FieldGrid, shape: tuple[int, ...], axis: str, size: int) -> bool:
     """Return whether a field may have an axis, but has no coordinate by which to align it."""
-    described = {number for each in grid.coordinates.values() for number in each.axes}
     if axis in grid.names:
         number = grid.names.index(axis)
-        return grid.shape[number] == size and number not in described
+        return grid.shape[number] == size and number not in list_described_axes(grid)
     return size in shape and is_unnamed(grid)
+
+
+def list_described_axes(grid: FieldGrid) -> set[int]:
+    """Return the axes along which a grid has a coordinate."""
+    return {number for each in grid.coordinates.values() for number in each.axes}
 
 
 def is_unnamed(grid: FieldGrid) -> bool:
