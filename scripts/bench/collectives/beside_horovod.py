@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 STEPS, WARMUP = 30, 3
+JOBS = 5  # of each library; times vary more between jobs than within one
 
 
 def time_calls(call: Callable[[], object], count: int) -> float:
@@ -75,15 +76,26 @@ def measure(library: str) -> None:
         print(json.dumps(added))
 
 
+def run_job(library: str, prefix: str) -> dict[str, float]:
+    command = [f"{prefix}mpirun", "-n", "2", f"{prefix}python", __file__, library]
+    output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+    return dict(json.loads(output.splitlines()[-1]))
+
+
+def describe_range(jobs: list[dict[str, float]], name: str) -> str:
+    times = [job[name] for job in jobs]
+    return f"{min(times):.2f} to {max(times):.2f}"
+
+
 def main() -> None:
-    results = []
-    for library, prefix in (("mpidl", ""), ("horovod", f"{os.environ['HOROVOD_ENV']}/bin/")):
-        command = [f"{prefix}mpirun", "-n", "2", f"{prefix}python", __file__, library]
-        output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
-        results.append(json.loads(output.splitlines()[-1]))
+    ours = []
+    theirs = []
+    for _ in range(JOBS):
+        ours.append(run_job("mpidl", ""))
+        theirs.append(run_job("horovod", f"{os.environ['HOROVOD_ENV']}/bin/"))
     print("| exchanged | mpidl, ms | Horovod, ms |\n| --- | --- | --- |")
-    for name, added in results[0].items():
-        print(f"| {name} | {added:.2f} | {results[1][name]:.2f} |")
+    for name in ours[0]:
+        print(f"| {name} | {describe_range(ours, name)} | {describe_range(theirs, name)} |")
 
 
 if __name__ == "__main__":
