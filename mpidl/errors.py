@@ -7,6 +7,7 @@ import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
+from traceback import walk_tb
 from typing import Self
 
 import msgspec
@@ -323,6 +324,7 @@ _OUTAGE_TEXTS = {  # of MPI-IO and `torch.save`, which report no error number
     "MPI_ERR_QUOTA": errno.EDQUOT,
     "PytorchStreamWriter failed writing file": errno.EIO,
 }
+_NETWORK_PACKAGES = ("socket", "ssl", "urllib3", "asyncio")  # their ETIMEDOUT is of a connection
 # A DataLoader passes the error of a worker on as the text of its traceback.
 _WORKER_ERRNO = re.compile(r"\ACaught \w+ in DataLoader worker.*\[Errno (\d+)\]", re.DOTALL)
 
@@ -353,9 +355,19 @@ def outage_code(error: BaseException | None) -> int:
         elif cause._outage is not None:
             return cause._outage
         for code in codes:
+            if code == errno.ETIMEDOUT and _is_from_network(cause):
+                return 0
             if code in OUTAGE_CODES:
                 return code
     return 0
+
+
+def _is_from_network(error: BaseException) -> bool:
+    """Return whether one of `_NETWORK_PACKAGES` has raised an error, or the worker's behind it."""
+    if "<urlopen error" in str(error):
+        return True
+    modules = [frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)]
+    return bool(modules) and str(modules[-1]).partition(".")[0] in _NETWORK_PACKAGES
 
 
 def os_words(error: Exception) -> str:

@@ -6,7 +6,8 @@ import errno
 import os
 import pickle
 import weakref
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
+from urllib.error import URLError
 
 import pytest
 
@@ -92,3 +93,15 @@ def test_declaring_a_job_again_takes_no_memory():
     for _ in range(3):
         outages.declare_job(owner)
     assert weakref.getweakrefcount(owner) == 1
+
+
+@pytest.mark.parametrize("module", ["socket", "urllib3.util.connection", "pathlib"])
+def test_the_timeout_of_a_connection_is_no_outage(module):
+    def time_out(code):
+        raise OSError(code, "Connection timed out")
+
+    with pytest.raises(TimeoutError) as caught:
+        FunctionType(time_out.__code__, {"__name__": module})(errno.ETIMEDOUT)
+    assert bool(outage_code(caught.value)) == (module == "pathlib")
+    of_worker = f"Caught URLError in DataLoader worker 0.\n{URLError(caught.value)}"
+    assert not outage_code(RuntimeError(of_worker))
