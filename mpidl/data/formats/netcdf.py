@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from mpidl.data.formats.chunk_cache import ChunkedArray, read_by_chunks
 from mpidl.data.formats.netcdf_groups import choose_in_groups, merge_groups
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
-from mpidl.data.schema.field import INDEX_DTYPES, Arrays, FieldMetadata
+from mpidl.data.schema.field import Arrays, FieldMetadata
 from mpidl.data.schema.grid import MAX_COORDINATE, FieldGrid
 from mpidl.data.schema.grid_comparison import BY_POSITION, INDEXED_AXES, JoinedGrid, describe_sides
 from mpidl.data.schema.packing import UNWRITTEN, StoredPacking
@@ -152,7 +152,7 @@ def _mark_masked_integers(grid: FieldGrid, variable: DataArray) -> FieldGrid:
     """Record that a variable stores integers, if only their fill value turns them into floats."""
     stored = {"dtype": variable.dtype, **variable.attrs, **variable.encoding}
     is_masked = "_FillValue" in stored or "missing_value" in stored
-    if not is_masked or "scale_factor" in stored or str(stored["dtype"]) not in INDEX_DTYPES:
+    if not is_masked or "scale_factor" in stored or np.dtype(stored["dtype"]).kind not in "iu":
         return grid
     for number, axis in enumerate(grid.axes):
         if axis.meaning in INDEXED_AXES:

@@ -215,7 +215,11 @@ class _Planner:
         steps = self.as_steps(source)
         aligns = bool(self._earlier.grids)  # a dataset of an earlier release gives only warnings
         picks = self._choice.plan.picks
-        return align_source(steps, grids, self.where, str(like), aligns=aligns, picks=picks)
+        scalars = (field for field in self._earlier.fields.values() if not field.shape)
+        classes = next((field.classes for field in scalars if field.role == "label"), None)
+        return align_source(
+            steps, grids, self.where, str(like), aligns=aligns, picks=picks, classes=classes
+        )
 
     def as_steps(self, source: Source) -> Source:
         """Return the source with a sample for each time step, if windows are cut within samples."""

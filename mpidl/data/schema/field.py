@@ -30,7 +30,6 @@ from mpidl.errors import DataError
 
 Reference = Mapping[str, float | str]
 UNPACKED: Reference = {"scale_factor": 1.0, "add_offset": 0.0}
-INDEX_DTYPES = ("int16", "int32", "int64", "uint16", "uint32", "uint64")
 # Grid mapping attributes that do not identify the coordinate system (GeoTransform locates a tile)
 ASIDE = frozenset({"long_name", "comment", "GeoTransform"})
 DIALECT = ("header", "separator", "encoding")  # options of text tables that `reference` records
@@ -73,27 +72,52 @@ def is_cut(field: FieldMeaning) -> bool:
     return "frames" in (field.reference or {})
 
 
-def list_fixed_axes(fields: Mapping[str, Field], grids: Mapping[str, FieldGrid]) -> tuple[str, ...]:
-    """Return the meanings of the axes that must keep their order, because an input may index them.
+def list_fixed_axes(
+    fields: Mapping[str, Field], grids: Mapping[str, FieldGrid], classes: int | None = None
+) -> tuple[str, ...]:
+    """Return the meanings of the axes that keep their order, because a field may index them.
 
-    For example, the edges of a mesh hold the positions of its nodes. Such an input has integers, or
-    has no coordinates. An adjacency matrix has two axes of the nodes' length.
+    Args:
+        classes: The number of a model's classes, which may be one for each node. By default, the
+            labels in `fields` decide.
     """
+    sizes = {a.size for grid in grids.values() for a in grid.axes if a.meaning in INDEXED_AXES}
+    if classes in sizes:
+        return INDEXED_AXES
     for name, field in fields.items():
         grid = grids.get(name, NO_GRID)
-        described = list_described_axes(grid)
-        bare_sizes = {
-            axis.size
-            for number, axis in enumerate(grid.axes)
-            if axis.name and axis.meaning in INDEXED_AXES and number not in described
-        }
-        if any(grid.shape[number] in bare_sizes for number in described):
-            return INDEXED_AXES
-        is_input = field.role != "label" and field.shape and not field.encoded
-        has_integers = field.dtype in INDEX_DTYPES or any(a.may_be_indexed for a in grid.axes)
-        if is_input and (has_integers or (bare_sizes and not described)):
+        if _may_index_nodes(field, grid) or (classes is None and _may_name_node(field, sizes)):
             return INDEXED_AXES
     return ()
+
+
+def _may_name_node(field: Field, sizes: set[int]) -> bool:
+    """Return whether a label may have a class for each node, such as the node that leaks."""
+    if field.role != "label" or field.shape or field.encoded:
+        return False
+    if count := field.classes or len(field.class_names or ()):
+        return count in sizes
+    return np.dtype(field.dtype).kind in "iu"
+
+
+def _may_index_nodes(field: Field, grid: FieldGrid) -> bool:
+    """Return whether a field may refer to nodes or stations by their positions."""
+    described = list_described_axes(grid)
+    bare_sizes = {
+        axis.size
+        for number, axis in enumerate(grid.axes)
+        if axis.name and axis.meaning in INDEXED_AXES and number not in described
+    }
+    if any(grid.shape[number] in bare_sizes for number in described):  # an adjacency matrix
+        return True
+    is_identifier = field.role == "other" and not field.shape
+    if field.role == "label" or field.encoded or is_identifier:
+        return False
+    if bare_sizes and not described:  # such as the edges of a mesh
+        return True
+    if field.dtype in ("int8", "uint8") and len(field.shape) > 1:  # an image or a mask
+        return False
+    return np.dtype(field.dtype).kind in "iu" or any(axis.may_be_indexed for axis in grid.axes)
 
 
 def list_step_shapes(fields: Mapping[str, Field]) -> dict[str, tuple[int, ...]]:

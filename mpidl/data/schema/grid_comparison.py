@@ -152,17 +152,20 @@ class GridComparison:
         reordered: What `alignment` corrects.
         different: The coordinates with other values.
         equal: The names of the expected coordinates that the aligned grid has too.
+        permuted: The keys of `different` whose values differ only in their order.
     """
 
     alignment: GridAlignment = field(default_factory=GridAlignment)
     reordered: Sides = field(default_factory=dict)
     different: Sides = field(default_factory=dict)
     equal: set[str] = field(default_factory=set)
+    permuted: set[str] = field(default_factory=set)
 
     def include(self, other: GridComparison) -> None:
         """Add the findings of another field, so that a common axis is reported once."""
         self.reordered = other.reordered | self.reordered
         self.different = other.different | self.different
+        self.permuted |= other.permuted
 
     def warnings(self, here: str, there: str, option: str = BY_POSITION) -> list[str]:
         """Return a warning on what is aligned, and one on what differs."""
@@ -172,7 +175,10 @@ class GridComparison:
             texts.append(f"aligned the order of {sides}; {option} keeps the stored positions")
         if self.different:
             sides = describe_sides(self.different, here, there)
-            texts.append(f"matched by position despite a difference in {sides}")
+            text = f"matched by position despite a difference in {sides}"
+            if names := ", ".join(name for name in self.different if name in self.permuted):
+                text += f"; only the order of {names} differs: unless it is intended, sort the data"
+            texts.append(text)
         return [WarningText(text) for text in texts]
 
 
@@ -302,9 +308,18 @@ def _compare_coordinates(
     for name, other in names.items():
         if is_equal(name, positions):
             result.equal.add(other)
-        else:
-            result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
+            continue
+        result.different[repr(name)] = _show_sides(actual.array(name), expected.array(other))
+        if _is_permutation(actual.coordinates[name], expected.coordinates[other]):
+            result.permuted.add(repr(name))
     return positions
+
+
+def _is_permutation(actual: GridCoordinate, expected: GridCoordinate) -> bool:
+    if len(actual.axes) != 1:
+        return False
+    order = find_order(actual.values.values, expected.values.values)
+    return order is not None and is_reordered(order)
 
 
 def _summarize(values: Values, axis: int, is_cyclic: bool) -> list[Values]:
@@ -431,7 +446,8 @@ class JoinedGrid(msgspec.Struct):
         for name, sides in result.reordered.items():
             self.findings.setdefault(name, (where, GridComparison(reordered={name: sides})))
         if result.different and not (is_ragged or self.by_position):
-            self.findings.setdefault("", (where, GridComparison(different=result.different)))
+            difference = GridComparison(different=result.different, permuted=result.permuted)
+            self.findings.setdefault("", (where, difference))
         return result
 
     def merge(self, later: JoinedGrid) -> None:

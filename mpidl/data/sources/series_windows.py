@@ -285,11 +285,14 @@ def _order_used_steps(source: Source, windows: Windows, where: str) -> Steps:
             return steps
     used = np.arange(min(first, source.samples - 1), source.samples, stride)
     steps = order_steps(subset(source, used), where)
+    note = f"the windows take one of every {stride} steps of the files"
+    if len(steps.stops) > 1:
+        note += "; --isel counts across all series, so they may begin at different steps"
     return replace(
         steps,
         rows=used if steps.rows is None else used[steps.rows],
         plan=msgspec.structs.replace(steps.plan, thinning=windows.thinning),
-        notes=(*steps.notes, f"the windows take one of every {stride} steps of the files"),
+        notes=(*steps.notes, note),
     )
 
 

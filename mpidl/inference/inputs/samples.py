@@ -596,7 +596,10 @@ def open_as_trained(
             return source
         grids = spec.grids and _under_source_names(spec, spec.grids, source)
         aligns = aligns and not _has_ambiguous_target(spec)
-        return align_with_model(source, grids or None, spec.plan, where, aligns=aligns)
+        classes = spec.target.classes if spec.task == "classification" else 0
+        return align_with_model(
+            source, grids or None, spec.plan, where, aligns=aligns, classes=classes
+        )
 
 
 def _has_ambiguous_target(spec: InputSpec) -> bool:

@@ -187,10 +187,10 @@ class OutputGrids:
         pasts = [f.name for f in spec.features if (f.reference or {}).get(PAST) == label.name]
         for name in (label.name, *pasts):
             given = self._given.get(name, NO_GRID)
-            is_telling = self.has_labels or given.coordinates or not is_unnamed(given)
-            if given.shape == label.shape and is_telling:
+            if given.shape == label.shape and self._describes_target(name):
                 return _without_times(given)
-        grid = self._guess(label.shape, label.name if is_telling else "")
+        is_described = self._describes_target(pasts[-1] if pasts else label.name)
+        grid = self._guess(label.shape, label.name if is_described else "")
         if len(grid.axes) == 1 and grid.restoration:
             raise DataError(
                 f"{grid.names[0]!r} is in another order, but cannot be aligned: the target "
@@ -201,6 +201,11 @@ class OutputGrids:
         shared = {(pick.dimension, pick.text) for pick in picks if pick.field != label.name}
         apart = {pick.dimension for pick in picks if (pick.dimension, pick.text) not in shared}
         return grid.keeping(name for name in grid.coordinates if name not in apart)
+
+    def _describes_target(self, name: str) -> bool:
+        """Return whether a field is in data with labels, or has names or coordinates of its own."""
+        given = self._given.get(name, NO_GRID)
+        return self.has_labels or bool(given.coordinates) or not is_unnamed(given)
 
     def _guess(self, shape: Shape, name: str) -> FieldGrid:
         """Return the axes of a field whose sizes an array has; the field `name` comes first."""

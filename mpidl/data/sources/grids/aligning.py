@@ -69,8 +69,9 @@ def find_moved_fixed_axes(source: Source) -> tuple[str, ...]:
     return _list_fixed(source)
 
 
-def _list_fixed(source: Source) -> tuple[str, ...]:
-    return list_fixed_axes(source.fields, {name: source.grid(name) for name in source.fields})
+def _list_fixed(source: Source, classes: int | None = None) -> tuple[str, ...]:
+    grids = {name: source.grid(name) for name in source.fields}
+    return list_fixed_axes(source.fields, grids, classes)
 
 
 def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:
@@ -198,6 +199,7 @@ def align_source(
     *,
     aligns: bool,
     picks: Sequence[AxisPick] = (),
+    classes: int | None = None,
 ) -> Source:
     """Return the source in the order of a dataset's or a model's grids, with warnings.
 
@@ -206,9 +208,10 @@ def align_source(
         there: The owner of these grids, for messages.
         aligns: If false, only warn.
         picks: The user's new selections, whose order stays.
+        classes: See `list_fixed_axes`.
     """
     findings = GridComparison()
-    indexed = _list_fixed(source) if expected else ()
+    indexed = _list_fixed(source, classes) if expected else ()
     for name in filter(expected.__contains__, source.fields):
         grid = source.grid(name)
         origin = (source.fields[name].reference or {}).get(PAST, name)
@@ -245,9 +248,11 @@ def align_with_model(
     where: str,
     *,
     aligns: bool = True,
+    classes: int | None = None,
 ) -> Source:
     """Return the samples of new files in the order of a model's training data, with warnings."""
-    source = align_source(source, (grids or NO_GRIDS).fields, where, TRAINING_DATA, aligns=aligns)
+    expected = (grids or NO_GRIDS).fields
+    source = align_source(source, expected, where, TRAINING_DATA, aligns=aligns, classes=classes)
     return report_step(source, grids, plan, where, TRAINING_DATA)
 
 

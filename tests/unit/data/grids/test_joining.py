@@ -366,3 +366,16 @@ def test_masked_integers_may_index_their_nodes():
     command("shard 0.nc --feature link --out first")
     command("shard 1.nc --like first --out second")
     np.testing.assert_array_equal(read("second")["link"], links[1:])
+
+
+@both
+@pytest.mark.parametrize(("option", "dtype"), [("--label", "i8"), ("--feature", "u1")])
+def test_a_scalar_may_name_a_node(name, option, dtype, capfd):
+    leaks = np.arange(3, dtype=dtype)
+    for number, order in enumerate(([0, 1, 2], [2, 0, 1])):
+        flow = xarray.DataArray(np.eye(3), {"place": ("node", order)}, ("time", "node"))
+        save(f"{number}.nc", flow=flow, leak=("time", leaks))
+    command(f"{name} 0.nc 1.nc --feature flow {option} leak --out data")
+    arrays = read("data")
+    np.testing.assert_array_equal(arrays["flow"].argmax(axis=1), arrays["leak"].ravel())
+    assert any("only the order of 'place'" in text for text in list_warnings(capfd))

@@ -386,3 +386,25 @@ def test_targets_are_not_permuted_with_an_input_of_their_length():
     save("b.h5", x=flipped(x, "sensor"))
     command("predict run b.h5 --out out.nc")
     assert (np.diff(load("out.nc").value) > 100).all()
+
+
+@pytest.mark.parametrize("classes", [2, 4])
+def test_stations_are_aligned_unless_each_has_a_class(classes, capfd):
+    array = xarray.DataArray(
+        weather().values[:, 0, :, 0], {"station": [*"abcd"]}, ("time", "station")
+    )
+    labels = "time", np.arange(8) % classes
+    save("a.nc", u=array, kind=labels)
+    save("b.nc", u=flipped(array, "station"), kind=labels)
+    command("index a.nc --feature u --label kind --out data")
+    expected = train("mlp")["loss"]
+    command("index b.nc --like data --out alike")
+    command("index b.nc --feature u --label kind --out other")
+    for data in ("b.nc", "alike", "other"):
+        capfd.readouterr()
+        command(f"evaluate run --data {data} --json")
+        output, messages = capfd.readouterr()
+        assert (json.loads(output)["loss"] == pytest.approx(expected)) == (classes == 2)
+        assert ("only the order of 'station'" in messages) == (classes == 4)
+    predict(u=flipped(array, "station"))
+    assert any("aligned the order" in text for text in list_warnings(capfd)) == (classes == 2)
