@@ -82,7 +82,7 @@ def list_fixed_axes(
             labels in `fields` decide.
     """
     sizes = {a.size for grid in grids.values() for a in grid.axes if a.meaning in INDEXED_AXES}
-    if classes in sizes:
+    if classes and _can_name_most(classes, sizes):
         return INDEXED_AXES
     for name, field in fields.items():
         grid = grids.get(name, NO_GRID)
@@ -96,8 +96,13 @@ def _may_name_node(field: Field, sizes: set[int]) -> bool:
     if field.role != "label" or field.shape or field.encoded:
         return False
     if count := field.classes or len(field.class_names or ()):
-        return count in sizes
+        return _can_name_most(count, sizes)
     return np.dtype(field.dtype).kind in "iu"
+
+
+def _can_name_most(classes: int, sizes: set[int]) -> bool:
+    """Allow for nodes that no training sample names, and for further classes such as "none"."""
+    return any(1 < size < 2 * classes for size in sizes)
 
 
 def _may_index_nodes(field: Field, grid: FieldGrid) -> bool:

@@ -125,7 +125,7 @@ def _describe_step(source: Source, name: str, axis: int | None, lengths: Indices
     known = source.metadata.get(name, FieldMetadata()).copy()
     known["role"] = source.fields[name].role
     stored = known.get("slice")
-    if stored:
+    if "blocks" in known:
         known["blocks"] = _with_steps(known["blocks"], lengths)
     if axis is None:
         return known

@@ -379,3 +379,12 @@ def test_a_scalar_may_name_a_node(name, option, dtype, capfd):
     arrays = read("data")
     np.testing.assert_array_equal(arrays["flow"].argmax(axis=1), arrays["leak"].ravel())
     assert any("only the order of 'place'" in text for text in list_warnings(capfd))
+
+
+def test_windows_within_the_trajectories_of_a_classic_file():
+    pytest.importorskip("scipy")
+    values = np.arange(60, dtype="f4").reshape(2, 6, 5)
+    array = xarray.DataArray(values, {"sample": [1, 2], "time": range(6), "x": range(5)})
+    xarray.Dataset({"t": array}).to_netcdf("a.nc", engine="scipy")
+    command(f"shard a.nc {FORECAST} --out data")
+    np.testing.assert_array_equal(np.sort(read("data")["t"], axis=0), values[:, 2:].reshape(8, 5))

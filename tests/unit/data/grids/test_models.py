@@ -388,8 +388,8 @@ def test_targets_are_not_permuted_with_an_input_of_their_length():
     assert (np.diff(load("out.nc").value) > 100).all()
 
 
-@pytest.mark.parametrize("classes", [2, 4])
-def test_stations_are_aligned_unless_each_has_a_class(classes, capfd):
+@pytest.mark.parametrize("classes", [2, 3, 5])
+def test_stations_are_aligned_unless_classes_may_name_them(classes, capfd):
     array = xarray.DataArray(
         weather().values[:, 0, :, 0], {"station": [*"abcd"]}, ("time", "station")
     )
@@ -405,6 +405,6 @@ def test_stations_are_aligned_unless_each_has_a_class(classes, capfd):
         command(f"evaluate run --data {data} --json")
         output, messages = capfd.readouterr()
         assert (json.loads(output)["loss"] == pytest.approx(expected)) == (classes == 2)
-        assert ("only the order of 'station'" in messages) == (classes == 4)
+        assert ("only the order of 'station'" in messages) == (classes > 2)
     predict(u=flipped(array, "station"))
     assert any("aligned the order" in text for text in list_warnings(capfd)) == (classes == 2)
