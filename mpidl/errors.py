@@ -327,6 +327,7 @@ _OUTAGE_TEXTS = {  # of MPI-IO and `torch.save`, which report no error number
 _NETWORK_PACKAGES = ("socket", "ssl", "urllib3", "asyncio")  # their ETIMEDOUT is of a connection
 # A DataLoader passes the error of a worker on as the text of its traceback.
 _WORKER_ERRNO = re.compile(r"\ACaught \w+ in DataLoader worker.*\[Errno (\d+)\]", re.DOTALL)
+_WORKER_NETWORK = re.compile(r'<urlopen error|File "[^"]*/(socket\.py|ssl\.py|urllib3/)')
 
 
 def walk_causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -364,7 +365,7 @@ def outage_code(error: BaseException | None) -> int:
 
 def _is_from_network(error: BaseException) -> bool:
     """Return whether one of `_NETWORK_PACKAGES` has raised an error, or the worker's behind it."""
-    if "<urlopen error" in str(error):
+    if _WORKER_NETWORK.search(str(error)):
         return True
     modules = [frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)]
     return bool(modules) and str(modules[-1]).partition(".")[0] in _NETWORK_PACKAGES

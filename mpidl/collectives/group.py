@@ -128,6 +128,7 @@ class Group(Activity):
         checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
         scratch: Reusable receive buffers.
+        subgroups: Groups that are freed with this one.
         rings: The results of `prepare_ring`, by shape, dtype, reduction and name.
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
@@ -153,6 +154,7 @@ class Group(Activity):
         self.guard_buffer = np.zeros(4, np.int64)
         self.plan = PlanCache(self.rank, self.size)
         self.scratch = Scratch()
+        self.subgroups: list[Group] = []
         self.cleanups: list[Callable[[], None]] = []
         self.is_freed = False
 
@@ -264,6 +266,8 @@ class Group(Activity):
         self.is_freed = True
         while self.cleanups:
             self.cleanups.pop()()
+        while self.subgroups:
+            self.subgroups.pop().free()
         self.forget()
         self.fast = None
         if self.shared is not None:

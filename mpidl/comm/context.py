@@ -367,6 +367,9 @@ def _offer_default(context: Context) -> Context:
     # A default of all ranks stays, since programs use it to combine the results of their groups.
     is_partial = _context is not None and _context.size < mpi.load().COMM_WORLD.Get_size()
     if _context is None or (_is_released and is_partial):
+        if _context is not None and _context.size != context.size and context.is_root:
+            sizes = f"{context.size} ranks instead of {_context.size}"
+            logger.notice(f"after shutdown(), calls without comm= now use {sizes}")
         _context = context
         _first = _first or context
         _is_released = False

@@ -230,6 +230,8 @@ class Layer(ABC):
     def _run_guarded(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         """Call `forward`, but protect the input, which the previous layer's backward may read."""
         if not self.fusable and isinstance(x, self.ops.xp.ndarray) and x.dtype.kind not in "iub":
+            if type(x) is not self.ops.xp.ndarray:  # such as a masked array
+                return self.forward(x.copy(), train=train)
             if self.capturable or self.recordable:  # a replay needs a fixed address
                 copy = self.workspace.get("copy of the input", x.shape, x.dtype)
             else:  # the layer may keep it

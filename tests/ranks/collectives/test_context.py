@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.collectives.group import Group
 from mpidl.comm.context import clock_offset
 from mpidl.errors import DataError, MpidlError
 
@@ -84,3 +85,12 @@ def test_empty_arrays_do_not_affect_the_joined_dtype(context: Any) -> None:
     arrays = {"ids": np.array([2**60 + 1]) if last else np.empty(0, np.float32)}
     context.join_arrays(arrays)
     assert arrays["ids"].dtype == np.int64 and arrays["ids"].tolist() == [2**60 + 1]
+
+
+@pytest.mark.ranks(2)
+def test_a_group_frees_the_subgroups_of_a_program(context):
+    group = Group(context.comm)
+    part = Group(context.comm)
+    group.subgroups.append(part)
+    group.free()
+    assert part.is_freed

@@ -172,3 +172,16 @@ def test_the_gradient_of_a_loss_is_checked(name):
     check_gradients(nn.LOSSES[name](create_ops("numpy")), (5,))
     with pytest.raises(GradientError, match="LocalMean"):
         check_gradients(LocalMean(create_ops("numpy")), (5,))
+
+
+def test_a_mask_passes_between_custom_layers():
+    class Masking(nn.Identity):
+        def forward(self, x, *, train):
+            return np.ma.masked_less(x, 0), lambda dy: dy
+
+    class Filling(nn.Identity):
+        def forward(self, x, *, train):
+            return np.ma.filled(x, 0), lambda dy: dy
+
+    model = nn.Model([Masking(), Filling()], (3,), create_ops("numpy"))
+    np.testing.assert_allclose(model.forward(X)[0], np.maximum(X, 0), rtol=1e-6)
