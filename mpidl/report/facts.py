@@ -163,13 +163,16 @@ def _selection_metric(settings: Mapping[str, Any], record: Record) -> tuple[str,
 
 
 def differences(runs: Sequence[TrainingRun | RunFacts]) -> list[dict[str, Any]]:
-    """Return each run's values of the settings that differ between the runs' best results."""
+    """Return each run's values, at its best result, of the settings that differ then or now."""
     trained = [settings_of_result(run) for run in runs]
+    latest = [run.settings for run in runs]
     names = dict.fromkeys(name for settings in trained for name in settings if name != OUTPUT)
-    differing = [
-        name for name in names if any(each.get(name) != trained[0].get(name) for each in trained)
-    ]
+    differing = [name for name in names if _differs(name, trained) or _differs(name, latest)]
     return [{name: each[name] for name in differing if name in each} for each in trained]
+
+
+def _differs(name: str, settings: Sequence[Mapping[str, Any]]) -> bool:
+    return any(each.get(name) != settings[0].get(name) for each in settings)
 
 
 def choose_ranking_metric(runs: Sequence[TrainingRun | RunFacts]) -> str:
@@ -535,7 +538,11 @@ def _rank(record: Flight) -> Rank:
 
 def _read_meta(folder: Path) -> Meta | None:
     """Return the metadata of the newest readable, unencrypted checkpoint, or None."""
-    for path in list_checkpoints(folder / "checkpoints"):
+    try:
+        paths = list_checkpoints(folder / "checkpoints")
+    except OSError:  # for example, the folder is private to a colleague
+        return None
+    for path in paths:
         try:
             with open_checkpoint(path) as file:
                 return read_meta(file, path)

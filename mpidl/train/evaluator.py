@@ -44,6 +44,7 @@ class Evaluator:
             each metric. `try_out` checks them.
         afterwards: Called after each evaluation, whose passes may have changed a module's state.
         weights: Returns a context manager that swaps in the weights to evaluate, such as the EMA.
+        on_start: Called before each evaluation.
         on_batch: Called with the outputs and targets of each batch.
     """
 
@@ -56,6 +57,7 @@ class Evaluator:
         self.needed: dict[str, str] = {}
         self.afterwards: Callable[[], None] = lambda: None
         self.weights: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.on_start: Callable[[], object] = lambda: None
         self.on_batch: OnBatch | None = None
         self._loss = loss
         self._ranks = ranks
@@ -73,6 +75,7 @@ class Evaluator:
 
     def run(self, step: int = 0) -> Evaluation:
         """Evaluate the model as it is now, after `step` training steps. Collective."""
+        self.on_start()
         with self.weights():
             result = self._evaluate(step)
         self.afterwards()

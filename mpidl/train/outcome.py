@@ -119,6 +119,7 @@ class OutcomeObserver(Observer):
             timeline = share_timeline(partial(read_timeline, task, evaluator.reader), self._context)
         test = PairedTest(task, self._metric, len(evaluator.reader), timeline)
         self._errors[split] = ModelErrors(test)
+        evaluator.on_start = self._errors[split].take  # a program may evaluate in between
 
     def _add(self, start: int, scored: Scored) -> None:
         if self._keeper is not None:

@@ -63,8 +63,7 @@ def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: se
         "model was trained on"
     )
     for training in map(Path, _list_training(data)):
-        # Decrypting a dataset that the user has not named would make the results encrypted.
-        if is_sealed(training / NAME) and not is_sealed(folder / NAME):
+        if _adds_encryption(training, folder):
             continue
         if manifest_digest(training) not in known:  # the samples of then are gone
             is_replaced = folder.resolve() in former or _is_split_of(folder, training)
@@ -79,10 +78,15 @@ def _compare_with_training(meta: Meta, checkpoint: Path, folder: Path, known: se
     return ""
 
 
+def _adds_encryption(other: Path, named: Path) -> bool:
+    """Return whether reading a dataset that the user has not named would encrypt the results."""
+    return is_sealed(other / NAME) and not is_sealed(named / NAME)
+
+
 def _is_split_of(folder: Path, training: Path) -> bool:
     """Return whether `--split` has made a dataset from a file that `training` comes from too."""
     sibling = folder.resolve().with_name(training.name)
-    if not (sibling / NAME).is_file():
+    if not (sibling / NAME).is_file() or _adds_encryption(sibling, folder):
         return False
     return bool(_list_sources(folder) & _list_sources(sibling) & _list_sources(training))
 

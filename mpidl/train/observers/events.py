@@ -87,6 +87,10 @@ class StepRecord:
     totals: RunTotals
     updates: Mapping[str, float] = field(default_factory=dict)
 
+    def __setstate__(self, state: Mapping[str, object]) -> None:
+        """Restore a record that a program has pickled; those of 0.8.0 have no `updates`."""
+        vars(self).update({"updates": {}, **state})
+
 
 @dataclass(frozen=True)
 class EvaluationRecord:

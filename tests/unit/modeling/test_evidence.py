@@ -250,3 +250,19 @@ def test_a_relative_loss_gets_the_interval_of_relative_errors():
     mean = next(each for each in run._comparison.baselines if each.name == "mean")
     expected = stats.ttest_rel(*errors).confidence_interval()
     assert (mean.interval.low, mean.interval.high) == pytest.approx(tuple(expected), rel=1e-3)
+
+
+def test_further_evaluations_of_a_program_do_not_change_the_intervals(monkeypatch):
+    x = np.random.default_rng(0).normal(size=(90, 2)).astype("f4")
+    shard_arrays({"x": x, "y": x.sum(axis=1)}, 40)
+    train(optim={"lr": 0.03})
+    expected = verdict()
+    run = mpidl.Trainer.run
+
+    def evaluate_first(trainer):
+        trainer.parts.evaluator.run()
+        return run(trainer)
+
+    monkeypatch.setattr(mpidl.Trainer, "run", evaluate_first)
+    train(optim={"lr": 0.03})
+    assert verdict() == expected
