@@ -16,7 +16,13 @@ from numpy.typing import NDArray
 from mpidl.data.schema.plan import OPEN, AxisPick
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import to_utf8
-from mpidl.data.sources.layout.dates import DATE, Times, read_coordinate_times, read_period
+from mpidl.data.sources.layout.dates import (
+    DATE,
+    Times,
+    has_time_variable,
+    read_coordinate_times,
+    read_period,
+)
 from mpidl.data.sources.layout.picking import describe_axes
 from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
 from mpidl.data.sources.series_order import find_clock, read_column, read_times
@@ -26,8 +32,11 @@ from mpidl.errors import ConfigError, DataError
 
 def find_times(source: Source, where: str) -> Times | None:
     """Return the time of each sample of a source that has all samples of its files."""
-    if times := read_coordinate_times(source):
-        return times
+    return read_coordinate_times(source) or _read_clock(source, where)
+
+
+def _read_clock(source: Source, where: str) -> Times | None:
+    """Return the times in the variable or the columns that order the samples."""
     plan = source.plan or OPEN
     if plan.series and plan.series.order:
         clock = plan.series.order
@@ -86,7 +95,8 @@ def _find_dates(source: Source, name: str, where: str) -> SelectableDimension | 
     """Return the times if `name` means them, or else a table's date column of that name."""
     plan = source.plan or OPEN
     is_clock = name == "time" or (plan.series is not None and plan.series.order == (name,))
-    if is_clock and (times := find_times(source, where)):
+    read = _read_clock if name != "time" and has_time_variable(source) else find_times
+    if is_clock and (times := read(source, where)):
         return SelectableDimension(source.samples, times.values, times.calendar)
     if plan.column(name).kind == "date" and (dates := read_column(source, name)) is not None:
         return SelectableDimension(source.samples, dates, "standard")

@@ -484,4 +484,5 @@ def with_past_fields(source: Source, labels: Iterable[str | None]) -> Source:
             fill=field.fill,
             reference=reference,
         )
-    return source.with_metadata(metadata, read=read, column=None)
+    sizes = {copy: source.sizes[name] for copy, name in copies.items() if name in source.sizes}
+    return source.with_metadata(metadata, read=read, column=None, sizes={**source.sizes, **sizes})

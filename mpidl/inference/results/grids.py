@@ -14,7 +14,13 @@ import numpy as np
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Shape
 from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
-from mpidl.data.schema.grid_comparison import BY_POSITION, compare_grids, is_unnamed, match_axes
+from mpidl.data.schema.grid_comparison import (
+    BY_POSITION,
+    are_same_values,
+    compare_grids,
+    is_unnamed,
+    match_axes,
+)
 from mpidl.data.schema.plan import OPEN
 from mpidl.errors import DataError
 from mpidl.task import FieldSpec, Task
@@ -233,6 +239,10 @@ def _is_same_axis(first: _Origin, second: _Origin) -> bool:
         grid.keeping(name for name, each in grid.coordinates.items() if axis in each.axes)
         for grid, axis in (first, second)
     )
+    times = ours.along(first[1])
+    other = theirs.along(second[1])
+    if times and other and times.meaning == "time":  # `compare_grids` lets times differ
+        return are_same_values(times.values.values, other.values.values)
     result = compare_grids(ours, theirs, aligns=False, transposes=False)
     return ours.shape[first[1]] == theirs.shape[second[1]] and not result.different
 

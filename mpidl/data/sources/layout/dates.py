@@ -39,9 +39,20 @@ def read_coordinate_times(source: Source) -> Times | None:
         axes = (source.plan or OPEN).array(name).axes
         along = sample_axis(axes)
         is_timed = has_steps or (along is not None and axes[along] == "time")
+        if not known.get("slice") and has_time_variable(source):
+            continue  # in Zarr and classic NetCDF files, that variable takes precedence
         if is_timed and (times := read_step_times(known)):
             return times
     return None
+
+
+def has_time_variable(source: Source) -> bool:
+    """Return whether another variable than a dimension's coordinate orders the steps."""
+    series = (source.plan or OPEN).series
+    if series is None or not series.order or series.order == ("time",):
+        return False
+    grids = (known["joined"].first for known in source.metadata.values() if "joined" in known)
+    return not any(series.order[0] in grid.names for grid in grids)
 
 
 def read_step_times(known: FieldMetadata) -> Times | None:

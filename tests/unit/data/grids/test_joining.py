@@ -388,3 +388,25 @@ def test_windows_within_the_trajectories_of_a_classic_file():
     xarray.Dataset({"t": array}).to_netcdf("a.nc", engine="scipy")
     command(f"shard a.nc {FORECAST} --out data")
     np.testing.assert_array_equal(np.sort(read("data")["t"], axis=0), values[:, 2:].reshape(8, 5))
+
+
+@pytest.mark.parametrize("engine", ["scipy", "h5netcdf"])
+def test_a_named_time_variable_decides_its_selection(engine):
+    pytest.importorskip(engine)
+    array = weather(hours=24)
+    array = array.assign_coords(valid=array.time + np.timedelta64(3, "D"))
+    xarray.Dataset({"t": array}).to_netcdf("a.nc", engine=engine)
+    command(f"shard a.nc {FORECAST} --read valid=time --sel valid=2020-01-06: --out data")
+    assert len(read("data")["t"]) == (array.valid >= np.datetime64("2020-01-06")).sum() - 2
+
+
+@both
+def test_trajectories_of_different_lengths_give_their_own_past(name):
+    arrays = [weather(steps)[:, 0] for steps in (4, 5)]
+    for number, array in enumerate(arrays):
+        save(f"{number}.h5", t=array)
+    command(f"{name} 0.h5 1.h5 --sample-per file {FORECAST} --out data")
+    samples = read("data")
+    for actual, steps in (samples["t"], slice(2, None)), (samples["t_past"][:, 0], slice(-2)):
+        expected = np.concatenate([array[steps] for array in arrays])
+        np.testing.assert_array_equal(np.sort(actual, axis=0), np.sort(expected, axis=0))

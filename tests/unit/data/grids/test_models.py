@@ -408,3 +408,15 @@ def test_stations_are_aligned_unless_classes_may_name_them(classes, capfd):
         assert ("only the order of 'station'" in messages) == (classes > 2)
     predict(u=flipped(array, "station"))
     assert any("aligned the order" in text for text in list_warnings(capfd)) == (classes == 2)
+
+
+def test_future_frames_have_the_times_of_the_target():
+    array = xarray.DataArray(
+        weather().values[:, 0], {"time": np.arange(4.0)}, ("sample", "time", "x")
+    )
+    save("a.nc", a=array, b=array)
+    command("shard a.nc --feature a --label b --isel a:time=0:2 --isel b:time=2:4 --out data")
+    train("mlp")
+    command("predict run data --out out.nc")
+    value = load("out.nc").value
+    assert value[value.dims[1]].values.tolist() == [2, 3]
