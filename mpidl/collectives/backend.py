@@ -80,12 +80,20 @@ def take_gpu(name: str, context: Context, *, pytorch: bool = False) -> int:
     selects = uses_cupy and (_is_selected or current not in (0, _gpu))
     if _gpu is None:
         _gpu = context._node_index
-    request = context.node, _gpu % max(1, gpu_count), gpu_count
+    request = context.node, (current if selects else _gpu) % max(1, gpu_count), gpu_count
     requests = context.allgather_object((request, selects), tuple[tuple[int, int, int], bool])
+    on_node = [(gpu, chose) for (node, gpu, _), chose in requests if node == context.node]
     # If one rank of a node has selected a GPU, a rank that is on GPU 0 has selected that.
-    if uses_cupy and any(chose and wish[0] == context.node for wish, chose in requests):
+    if uses_cupy and any(chose for _, chose in on_node):
         _is_selected = True
         _gpu = current
+        used = [gpu if chose else 0 for gpu, chose in on_node]
+        if len(set(used)) < min(len(used), gpu_count) and context.local_rank == 0:
+            _warn_once(
+                f"the ranks of this node keep the GPUs {used} that CuPy has selected, although it "
+                f"has {gpu_count}\n  what to do: unless they should share GPUs, select one for "
+                "each rank, or only within `with cupy.cuda.Device(...)`"
+            )
     else:
         _gpu = divide_gpus([wish for wish, _ in requests])[context.rank]
     return _gpu

@@ -306,7 +306,8 @@ class Watchdog(threading.Thread):
         self._sends: list[Any] = []
         self._query = 0  # number of the latest query or request; replies repeat it
         MPI = mpi.load()
-        self.may_talk = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
+        # The programs of a coupled job may have different thread levels.
+        self.may_talk = objects.smallest(comm, MPI.Query_thread()) >= MPI.THREAD_MULTIPLE
         self._ended_at = math.inf  # when this rank's program ended
         self._has_announced = False  # that its program has ended
         self._knows_of_end = False  # of any rank's program

@@ -195,3 +195,13 @@ assert (dist.size(), mpidl.init().size) == (1, 2)
 def test_a_correct_program_ends_normally(program):
     ended = run(2, PROGRAMS[program])
     assert ended.status == 0, ended.err
+
+
+def test_ranks_with_different_thread_levels_end():
+    code = """
+import mpi4py
+from mpidl.comm import launcher
+mpi4py.rc.thread_level = "funneled" if launcher.rank() else "multiple"
+"""
+    ended = finish(start(2, "python", "-c", f"{code}{HEAD}ring(world); print(MPI.Query_thread())"))
+    assert ended.status == 0 and len(set(ended.out) - {"\n"}) == 2, ended.err

@@ -65,11 +65,14 @@ def test_groups_fit_their_own_models_and_leak_nothing(strategy, context, tmp_pat
 def test_the_gpu_of_a_cupy_program_is_kept(selected, context, monkeypatch):
     monkeypatch.setattr(backend, "_gpu", None)
     monkeypatch.setattr(backend, "_is_selected", False)
+    warnings = []
+    monkeypatch.setattr(backend, "_warn_once", warnings.append)
     with fresh_gpus("devices=4") as cupy:
         cupy.cuda.Device(selected[context.rank]).use()
         for _ in range(2):
             assert backend.create_ops_together("cupy", context).device == selected[context.rank]
         assert mpidl.create_ops("cupy").device == selected[context.rank]
+    assert bool(warnings) == (context.is_root and len(set(selected)) < 3)
 
 
 def test_groups_get_different_gpus(context):
