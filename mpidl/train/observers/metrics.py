@@ -77,9 +77,13 @@ class MetricsObserver(Observer):
         """Write the latest step, unless it has been written already."""
         record, self._last = self._last, None
         if record is not None:
-            values = {"epoch": record.epoch, "loss": record.loss, **record.metrics}
+            values = {
+                "epoch": record.epoch,
+                "loss": record.loss,
+                **record.updates,
+                **record.metrics,
+            }
             values["lr"] = record.lr
-            values.update(record.updates)
             spent = self._spent(record.step, often=True)
             self._add("step", record.step, values | spent | asdict(record.totals))
 

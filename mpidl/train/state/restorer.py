@@ -217,7 +217,7 @@ class Restorer:
             path = self.folder / ckpt.BEST
             return load_snapshot(path, self.context, self.access.file, streamed=self.files.streamed)
 
-        return reproduces_best(self.evaluator, read_best, snapshots, load_weights)
+        return reproduces_best(self.evaluator, read_best, snapshots, load_weights, self.task.best)
 
     def _best_score(self, known: float | None, *, in_memory: bool) -> tuple[float | None, bool]:
         """Return the best score so far by the current `task.best`, and if its definition changed.

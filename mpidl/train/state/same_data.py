@@ -13,7 +13,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.train.evaluator import Evaluator
 
-TOLERANCE = 1e-5  # of the loss; other kernels and rank counts round differently
+TOLERANCE = 1e-5  # of a score; other kernels and rank counts round differently
 LoadWeights = Callable[[Sequence[ckpt.Snapshot]], None]
 
 
@@ -22,8 +22,9 @@ def reproduces_best(
     read_best: Callable[[], ckpt.Snapshot],
     resumed: Sequence[ckpt.Snapshot],
     load_weights: LoadWeights,
+    metric: str,
 ) -> bool:
-    """Return whether best.h5 gets its stored loss on the validation set. Collective.
+    """Return whether best.h5 gets its stored loss and `metric` on the validation set. Collective.
 
     The model has the weights of `resumed` before and after the call.
     """
@@ -34,6 +35,10 @@ def reproduces_best(
     except (CheckpointError, SecurityError):
         return False
     load_weights([best])
-    loss = evaluator.run(best.meta.step).loss
+    scores = evaluator.run(best.meta.step).record()
     load_weights(resumed)
-    return math.isclose(loss, best.meta.metrics.get("loss", math.nan), rel_tol=TOLERANCE)
+    stored = best.meta.metrics
+    return all(
+        math.isclose(scores.get(name, math.nan), stored.get(name, math.nan), rel_tol=TOLERANCE)
+        for name in ("loss", metric if metric in stored else "loss")
+    )

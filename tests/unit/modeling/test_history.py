@@ -7,6 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from mpidl.checkpoint import read_checkpoint
+from mpidl.observe.metrics import read_metrics
 from mpidl.storage import is_sealed
 from tests.support.security.keys import keys as keys
 from tests.support.training.outcome import (
@@ -45,7 +47,7 @@ def test_an_encrypted_neighbor_does_not_encrypt_the_results(keys):
     np.savez("new.npz", x=x, y=x.sum(axis=1))
     command("shard new.npz --like data/train --out site/train --seal-for alice")
     command("shard new.npz --like data/train --out site/public")
-    model = {"name": "mlp", "hidden": [8], "weights": "run"}
+    model = {"name": "mlp", "hidden": [8], "weights": "run/checkpoints/best.h5"}
     train(model=model, data={"test": "site/public"}, train={"output": "tuned"})
     assert not is_sealed(Path("tuned/checkpoints/best.h5"))
 
@@ -63,3 +65,38 @@ def test_runs_are_listed_without_access_to_their_checkpoints(capsys, monkeypatch
     expected = list_runs("run", capsys)
     monkeypatch.setattr("mpidl.report.facts.list_checkpoints", deny)
     assert list_runs("run", capsys) == expected
+
+
+PROBE = """
+import torch
+
+class Probe(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(4, 1)
+
+    def training_step(self, batch):
+        loss = self(batch["x"]).square().mean()
+        return {"loss": loss, "skipped_steps": loss.detach()}
+
+    def validation_step(self, batch):
+        output = self(batch["x"])[:, 0]
+        return {"loss": output.square().mean(), "mse": (output - batch["y"]).square().mean()}
+"""
+
+
+@pytest.mark.parametrize("shift", [0, 9])
+def test_the_selection_restarts_if_only_its_metric_sees_new_labels(shift):
+    pytest.importorskip("torch")
+    Path("probe.py").write_text(PROBE)
+    sections = {"model": {"name": "probe.py:Probe"}, "task": {"best": "mse"}}
+    train(train={"skip_nonfinite": 1}, **sections)
+    step = next(r for r in read_metrics(Path("run/metrics.jsonl")) if r["kind"] == "step")
+    assert step["skipped_steps"] == pytest.approx(step["loss"])
+    arrays = dict(np.load("all.npz"))
+    np.savez("all.npz", x=arrays["x"], y=arrays["y"] + shift)
+    command(f"{SPLIT} --shards 2 --out other")
+    data = {"validation": "other/validation"}
+    train(resume=True, data=data, train={"epochs": 2}, **sections)
+    assert (read_checkpoint(Path("run/checkpoints/best.h5")).meta.metrics["mse"] > 15) == bool(
+        shift
+    )

@@ -18,6 +18,8 @@ class Net(torch.nn.Module):
         super().__init__()
         self.kind, self.linear, self.norm = kind, torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)
         self.register_buffer("shift", torch.zeros(1))
+        if kind == "double":
+            self.double()
 
     def forward(self, x):
         sys.passes.append((len(x), self.training, torch.is_grad_enabled()))
@@ -28,6 +30,8 @@ class Net(torch.nn.Module):
             self.shift.resize_(3).copy_(torch.arange(3.0))
         if self.kind == "caches" and self.training:
             self.latest = x.detach().mean()
+        if self.kind == "double" and self.training:
+            x = x @ torch.eye(3, dtype=torch.float32)
         y = self.norm(self.linear(x)) + self.shift
         if self.kind == "samples":
             return y + torch.randn(len(x), 8, 64).add(0).add(0).add(0).mean((1, 2))[:, None]
@@ -96,3 +100,7 @@ def test_a_module_that_samples_gets_the_batches_of_its_validation(kind, train, m
 
 def test_a_module_may_squeeze_before_its_only_output(train):
     assert train("pools", None, X[:, 0]).predict(X).shape == (16,)
+
+
+def test_a_module_that_training_has_converted_predicts_in_float32(train):
+    assert train("double", None).predict(X).dtype == np.float32

@@ -84,11 +84,10 @@ class ModuleBlueprint:
         self.device = PROCESSORS
         self.precision = ""
         self._samples = min(SAMPLES, self.factory.options.samples)
-        # With mixed precisions, only training passes show whether a run converted the module.
-        dtypes = {tensor.dtype for tensor in named_tensors(self.module).values()}
-        is_mixed = dtypes >= {torch.float32, torch.float64}
-        self._only_evaluates = self.factory.options.only_evaluates and not is_mixed
-        if self.factory.options.only_evaluates and is_mixed:
+        # Only training passes show whether a run has converted a module from float64.
+        is_double = any(each.dtype == torch.float64 for each in named_tensors(self.module).values())
+        self._only_evaluates = self.factory.options.only_evaluates and not is_double
+        if self.factory.options.only_evaluates and is_double:
             self._samples = SAMPLES
         self.trials: dict[Shape, ModuleTrial] = {}
         self.unstable: frozenset[Path] = frozenset()
