@@ -95,7 +95,9 @@ def _find_dates(source: Source, name: str, where: str) -> SelectableDimension | 
     """Return the times if `name` means them, or else a table's date column of that name."""
     plan = source.plan or OPEN
     is_clock = name == "time" or (plan.series is not None and plan.series.order == (name,))
-    read = _read_clock if name != "time" and has_time_variable(source) else find_times
+    is_decoded = source.places is not None and bool(source.places.calendar)
+    is_named = name != "time" and has_time_variable(source)
+    read = _read_clock if is_named and is_decoded else find_times
     if is_clock and (times := read(source, where)):
         return SelectableDimension(source.samples, times.values, times.calendar)
     if plan.column(name).kind == "date" and (dates := read_column(source, name)) is not None:

@@ -22,6 +22,7 @@ from mpidl.data.schema.grid_comparison import (
     match_axes,
 )
 from mpidl.data.schema.plan import OPEN
+from mpidl.data.sources.layout.dates import decode_times
 from mpidl.errors import DataError
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
@@ -233,6 +234,14 @@ def _without_times(grid: FieldGrid) -> FieldGrid:
     return grid.keeping(n for n, c in grid.coordinates.items() if c.axes or c.meaning != "time")
 
 
+def _are_same_times(first: GridCoordinate, second: GridCoordinate) -> bool:
+    if first.attributes == second.attributes:
+        return are_same_values(first.values.values, second.values.values)
+    ours = decode_times(first)
+    theirs = decode_times(second)
+    return bool(ours and theirs and are_same_values(ours.values, theirs.values))
+
+
 def _is_same_axis(first: _Origin, second: _Origin) -> bool:
     """Return whether two axes have one length, and no coordinate along them differs."""
     ours, theirs = (
@@ -242,7 +251,7 @@ def _is_same_axis(first: _Origin, second: _Origin) -> bool:
     times = ours.along(first[1])
     other = theirs.along(second[1])
     if times and other and times.meaning == "time":  # `compare_grids` lets times differ
-        return are_same_values(times.values.values, other.values.values)
+        return _are_same_times(times, other)
     result = compare_grids(ours, theirs, aligns=False, transposes=False)
     return ours.shape[first[1]] == theirs.shape[second[1]] and not result.different
 

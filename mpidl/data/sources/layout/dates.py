@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import GREGORIAN
 from mpidl.data.schema.field import FieldMetadata
+from mpidl.data.schema.grid import GridCoordinate
 from mpidl.data.schema.grid_comparison import write_coordinate
 from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.axes import sample_axis
@@ -49,7 +50,7 @@ def read_coordinate_times(source: Source) -> Times | None:
 def has_time_variable(source: Source) -> bool:
     """Return whether another variable than a dimension's coordinate orders the steps."""
     series = (source.plan or OPEN).series
-    if series is None or not series.order or series.order == ("time",):
+    if series is None or not series.order:
         return False
     grids = (known["joined"].first for known in source.metadata.values() if "joined" in known)
     return not any(series.order[0] in grid.names for grid in grids)
@@ -83,17 +84,26 @@ def read_row_coordinate(known: FieldMetadata, name: str) -> Times | None:
     for block in np.flatnonzero(np.diff(blocks.starts)).tolist():
         if (coordinate := known["joined"].coordinate(name, blocks.key(block))) is None:
             return None
-        values = coordinate.values.values
-        if values.dtype.kind != "S" and (calendar := calendar_of(coordinate.attributes)):
-            try:
-                values = to_seconds(values, coordinate.attributes["units"], calendar)
-            except MpidlError:  # a missing cftime, which training does not need
-                return None
+        if (times := decode_times(coordinate)) is None:
+            return None
+        values, calendar = times
         if picked:
             values = values[picked.values]
         places = blocks.locate(np.arange(*blocks.starts[block : block + 2]))
         parts.append(values[places.rows if blocks.steps is None else places.steps])
     return Times(np.concatenate(parts), calendar) if parts else None
+
+
+def decode_times(coordinate: GridCoordinate) -> Times | None:
+    """Return a coordinate with its dates as seconds; None if they cannot be converted."""
+    values = coordinate.values.values
+    calendar = calendar_of(coordinate.attributes)
+    if values.dtype.kind == "S" or not calendar:
+        return Times(values, "")
+    try:
+        return Times(to_seconds(values, coordinate.attributes["units"], calendar), calendar)
+    except MpidlError:  # a missing cftime, which training does not need
+        return None
 
 
 def read_period(text: str, calendar: str) -> tuple[float, float]:

@@ -420,3 +420,15 @@ def test_future_frames_have_the_times_of_the_target():
     command("predict run data --out out.nc")
     value = load("out.nc").value
     assert value[value.dims[1]].values.tolist() == [2, 3]
+
+
+def test_future_dates_differ_although_their_files_store_the_same_numbers():
+    array = weather(steps=4, hours=24)[:, 0].rename(lon="sample").transpose("sample", ...)
+    array = array.drop_vars("sample")
+    save("a.h5", a=array[:, :2])
+    save("b.h5", b=array[:, 2:])
+    command("shard a.h5 --label-files b.h5 --feature a --label b --out data")
+    train("mlp")
+    command("predict run data --out out.nc")
+    value = load("out.nc").value
+    np.testing.assert_array_equal(value[value.dims[1]], array.time[2:])
