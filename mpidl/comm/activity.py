@@ -188,6 +188,7 @@ class Activity:
         self.comms: list[Any] = []
         self.count = 0
         self.in_progress: tuple[str, Any, str, str] | None = None
+        self._before_exchanges: list[tuple[str, Any, str, str] | None] = []
         with _lock:
             _activities.add(self)
 
@@ -219,11 +220,14 @@ class Activity:
         """Record an operation with the rank `peer`, or `ANY_PEER`, that not all ranks join."""
         self.pairwise += 1
         self.peer = peer
+        self._before_exchanges.append(self.in_progress)
         try:
             with _Recording(self, call):
                 yield
         finally:
             self.peer = None
+            # A send and a receive of two threads may end in either order.
+            self.in_progress = self._before_exchanges.pop()
 
     def queueing(self, call: CollectiveCall) -> _Recording:
         """Return a context manager that marks `call` as in progress until the GPU completes it."""

@@ -59,6 +59,7 @@ LEFT = 5.0  # seconds between checks whether a collective waits for a rank that 
 PAUSE = 0.01  # seconds between two polls for a reply
 HELPER_POLL = 0.25  # seconds between two checks of a helper process
 LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
+MAX_WATCHDOGS = 8  # each keeps a thread and a communicator, and teams may change without end
 NAMED = 20  # maximum number of ranks listed in a report
 ASK, ANSWER, END, REQUEST, GRANT, PROGRESS, GONE = range(11, 18)  # message tags
 Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether it concerns ended ranks
@@ -96,7 +97,9 @@ def watch_group(comm: MPITypes.Intracomm) -> None:
         return
     if world := _find_watchable(comm):
         is_covered = any(thread.world >= world for thread in _watchdogs)
-        if not await_first_collective(comm, _direct_timeout(), is_watched=is_covered):
+        if await_first_collective(comm, _direct_timeout(), is_watched=is_covered):
+            return
+        if objects.largest(comm, len(_watchdogs)) < MAX_WATCHDOGS:
             _add(Watchdog(clone(comm)))
 
 

@@ -237,13 +237,15 @@ class Optimizer(ABC):
     @property
     def count(self) -> int:
         """Steps taken so far. Restore it when you resume, since it also selects dropout masks."""
-        return int(self.__dict__.get("count", 0))  # programs save and restore `vars(optimizer)`
+        if "count" not in self.__dict__:  # a wrapper may delegate it with `__getattr__`
+            raise AttributeError("count")
+        return int(self.__dict__["count"])  # programs save and restore `vars(optimizer)`
 
     @count.setter
     def count(self, count: int) -> None:
         # A subclass may set it before `bind`, or bind an object of its own.
-        if updates := getattr(getattr(self, "parameters", None), "_updates", None):
-            updates.add(int(count) - self.count)
+        if updates := getattr(vars(self).get("parameters"), "_updates", None):
+            updates.add(int(count) - int(vars(self).get("count", 0)))
         self.__dict__["count"] = count
 
     @property

@@ -404,7 +404,7 @@ class _OperatorProbe(EagerDispatchMode):
     Attributes:
         created: The elements of the tensors that they create.
         reduces_batch: Whether one of them may combine the samples of a batch, as `x.mean(0)` does.
-        squeezes: Whether `squeeze` is called without an axis.
+        squeezes: Whether one of them may remove the axis of a single sample, as `x.squeeze()` does.
     """
 
     def __init__(self, samples: int) -> None:
@@ -427,8 +427,10 @@ class _OperatorProbe(EagerDispatchMode):
             dim = given.get("dim")
             axes = [dim] if isinstance(dim, int) else dim
             self.reduces_batch |= not axes or any(axis % args[0].ndim == 0 for axis in axes)
-        if schema.name in ("aten::squeeze", "aten::squeeze_") and len(args) == 1:
-            self.squeezes = True
+        if schema.name in ("aten::squeeze", "aten::squeeze_", "aten::select"):
+            # Without the batch axis, a single channel would be taken for it.
+            has_one_channel = args[0].shape[:2] == (1, 1)
+            self.squeezes |= len(args) == 1 or (has_one_channel and 0 in np.ravel(args[1]))
         if schema.name in PAIRWISE and result.shape == (self._samples, self._samples):
             self.reduces_batch = True
         return result

@@ -205,3 +205,16 @@ mpi4py.rc.thread_level = "funneled" if launcher.rank() else "multiple"
 """
     ended = finish(start(2, "python", "-c", f"{code}{HEAD}ring(world); print(MPI.Query_thread())"))
     assert ended.status == 0 and len(set(ended.out) - {"\n"}) == 2, ended.err
+
+
+def test_changing_teams_start_a_limited_number_of_watchdogs():
+    code = """
+watchdog.MAX_WATCHDOGS = 1
+for outsider in range(3):
+    team = world.Split(world.rank == outsider)
+    ring(team)
+    team.Free()
+assert len(watchdog._watchdogs) == (world.rank > 0)
+"""
+    ended = run(3, code)
+    assert ended.status == 0, ended.err

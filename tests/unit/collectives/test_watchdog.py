@@ -89,3 +89,15 @@ def test_coordinators_are_few_and_far_apart():
     assert watchdog.list_coordinators(1) == [0] and watchdog.list_coordinators(2) == [0, 1]
     coordinators = watchdog.list_coordinators(4096)
     assert coordinators[0] == 0 and len({rank // 256 for rank in coordinators}) == 13
+
+
+def test_overlapping_exchanges_leave_no_call_in_progress(watched):
+    _, activity = watched
+    calls = [
+        activity.exchanging(0, CollectiveCall(what, None, "", "")) for what in ("send", "recv")
+    ]
+    for call in calls:
+        call.__enter__()
+    for call in calls:
+        call.__exit__(None, None, None)
+    assert activity.in_progress is None

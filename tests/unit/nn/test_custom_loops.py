@@ -185,3 +185,16 @@ def test_a_mask_passes_between_custom_layers():
 
     model = nn.Model([Masking(), Filling()], (3,), create_ops("numpy"))
     np.testing.assert_allclose(model.forward(X)[0], np.maximum(X, 0), rtol=1e-6)
+
+
+def test_a_wrapper_may_delegate_the_count_of_its_optimizer():
+    class Wrapper(SGD):
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+    wrapper = Wrapper(build()[1])
+    wrapper.inner.step(0.0)
+    assert wrapper.count == 1

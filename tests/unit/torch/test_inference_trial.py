@@ -104,3 +104,23 @@ def test_a_module_may_squeeze_before_its_only_output(train):
 
 def test_a_module_that_training_has_converted_predicts_in_float32(train):
     assert train("double", None).predict(X).dtype == np.float32
+
+
+@pytest.mark.parametrize("result", ["y.squeeze(0)", "y[0] if len(y) == 1 else y"])
+def test_a_module_may_return_a_single_image_without_its_batch(result, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "net.py").write_text(f"""
+import torch
+
+class Net(torch.nn.Conv2d):
+    def __init__(self):
+        super().__init__(1, 1, 1)
+
+    def forward(self, x):
+        y = super().forward(x)
+        return {result}
+""")
+    x = np.random.default_rng(0).normal(size=(16, 8, 8, 1)).astype("f4")
+    options = {"validation": None, "test": None, "verbose": False}
+    run = mpidl.fit(x, x, model="net.py:Net", epochs=1, batch_size=16, **options)
+    assert run.predict(x).shape == x.shape
