@@ -16,6 +16,7 @@ from mpidl.data.schema.field import Shape
 from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.grid_comparison import (
     BY_POSITION,
+    INDEXED_AXES,
     are_same_values,
     compare_grids,
     is_unnamed,
@@ -65,11 +66,15 @@ class OutputGrids:
         return grid.aligned(grid.restoration)
 
     def without_new_names(self, output: str, grid: FieldGrid) -> FieldGrid:
-        """Remove the names of the axes that 0.8.0 has numbered. Their coordinates remain."""
+        """Give axes the names of 0.8.0, which has numbered some. Their coordinates remain."""
         if self._steps or isinstance(self._task, Rollout):
             return grid
         selected = {axis.picked_as for each in self._given.values() for axis in each.axes}
         guessed = self._guess(grid.shape, output.removeprefix("value_"))
+        has_nodes = len(grid.axes) == 1 and guessed.axes[0].meaning in INDEXED_AXES
+        has_classes = self._task.spec.task == "classification" and output in ("probability", "raw")
+        if has_nodes and has_classes and not guessed.restoration:  # perhaps one class for each node
+            return guessed
         for number, axis in enumerate(guessed.axes):
             if not axis.name or (axis.name in selected and not axis.picked_as):
                 grid = grid.with_axis(number, GridAxis("", axis.size))
@@ -164,6 +169,9 @@ class OutputGrids:
                 if has_own_values or (has_target and has_own_name and self.has_labels):
                     return labels, axis
                 is_proven = target.along(axis) and trained.along(partner)
+                is_apart = has_target and not _is_same_axis((labels, axis), (given, partner))
+                if is_apart and not is_proven:  # the coordinate has varied between training files
+                    return labels, axis
                 if is_proven or not (is_level and has_own_name):
                     return given, partner
             elif not _is_same_axis((given, partner), (trained, partner)):

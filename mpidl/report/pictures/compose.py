@@ -121,7 +121,9 @@ def _draw_series(
         if len(order) > 1:
             x, label = times[order], "time"
             series = [values[order] for values in series]
-            if origins.calendar in GREGORIAN:
+            if origins.calendar and np.ptp(x) < 3:  # the ticks of dates are whole seconds
+                x, label = x - x[0], "seconds after the first forecast"
+            elif origins.calendar in GREGORIAN:
                 x, label = x / DAY, "date"
             elif origins.calendar:
                 x, label = (x - x[0]) / DAY, "days after the first forecast"

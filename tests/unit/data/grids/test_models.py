@@ -432,3 +432,23 @@ def test_future_dates_differ_although_their_files_store_the_same_numbers():
     command("predict run data --out out.nc")
     value = load("out.nc").value
     np.testing.assert_array_equal(value[value.dims[1]], array.time[2:])
+
+
+def test_a_target_keeps_a_coordinate_that_varies_between_training_files():
+    for number in range(3):
+        array = weather()[:, 0].assign_coords(lon=np.arange(6.0) + 10 * number)
+        save(f"{number}.h5", a=array, b=array)
+    command("shard 0.h5 1.h5 --feature a --label b --isel a:lon=:3 --isel b:lon=3: --out data")
+    train("mlp")
+    command("shard 2.h5 --like data --out next")
+    command("predict run next --out out.nc")
+    value = load("out.nc").value
+    assert value[value.dims[-1]].values.tolist() == [23, 24, 25]
+
+
+def test_a_class_for_each_node_has_the_coordinate_of_the_nodes():
+    array = xarray.DataArray(weather().values[:, 0, :, 0], {"node": [5, 6, 7, 8]}, ("time", "node"))
+    save("a.nc", u=array, leak=("time", np.arange(8) % 4))
+    command("index a.nc --feature u --label leak --out data")
+    train("mlp")
+    np.testing.assert_array_equal(predict(u=array).probability.node, array.node)
