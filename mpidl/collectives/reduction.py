@@ -33,6 +33,7 @@ CODES: dict[np.dtype[Any], int] = {
 }
 # By number: looking up a dtype itself takes ten times longer.
 NUMBERS = {dtype.num: code for dtype, code in CODES.items()}
+NUMBERS |= {np.dtype(alias).num: CODES[np.dtype(alias)] for alias in "qQ"}  # C's long long
 HALVES = frozenset({FLOAT16.num, BFLOAT16.num})
 MEAN = "mean"
 OP_CODES = {name: code for code, name in enumerate((*OPERATIONS, MEAN))}  # as in shared.c

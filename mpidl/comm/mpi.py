@@ -408,6 +408,12 @@ def finalize() -> None:
         mpi.Finalize()
 
 
+def is_finalized_by_mpi4py() -> bool:
+    """Return whether mpi4py's options let it finalize MPI at exit."""
+    options = sys.modules["mpi4py"].rc
+    return bool(options.initialize if options.finalize is None else options.finalize)
+
+
 def _run_hooks(*, with_last: bool = True) -> None:
     global _ending
     _ending = True

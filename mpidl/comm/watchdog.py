@@ -14,6 +14,7 @@ temporary permission to ask) from a coordinator. The coordinator is rank 0, or a
 
 from __future__ import annotations
 
+import _thread
 import hashlib
 import math
 import os
@@ -153,6 +154,8 @@ def _leave() -> None:
         while not MPI.Request.Testall(barriers):
             if mpi.finalizes_after_python and time.monotonic() > deadline:
                 deadline = math.inf
+                if not mpi.is_finalized_by_mpi4py():  # the launcher then ends the waiting ranks
+                    break
                 if has_pending_destructors():
                     wait_after_destructors(barriers)
                     break
@@ -287,7 +290,7 @@ def _format_missing(missing: dict[int, str]) -> list[str]:
     return [*islice(missing.values(), NAMED), *[f"and {rest} more ranks"] * (rest > 0)]
 
 
-class Watchdog(threading.Thread):
+class Watchdog:
     """A thread that detects stalled collectives; it checks at least once a second.
 
     Only this thread uses its communicator and its state. It reads the `Activity` records while
@@ -297,13 +300,14 @@ class Watchdog(threading.Thread):
     """
 
     def __init__(self, comm: MPITypes.Intracomm) -> None:
-        super().__init__(name="mpidl-watchdog", daemon=True)
         self.comm = comm
         self.rank = comm.Get_rank()
         self._ranks = {world: rank for rank, world in enumerate(numbers_in_world(comm))}
         self.world = set(self._ranks)
         self.main = threading.main_thread().ident
         self._stopped = threading.Event()
+        self._finished = threading.Event()
+        self._process = os.getpid()
         self._since: dict[bytes, tuple[int, float]] = {}  # group -> its collective, and since when
         self._ended: set[bytes] = set()  # groups whose missing ranks were ended
         self._sends: list[Any] = []
@@ -337,6 +341,10 @@ class Watchdog(threading.Thread):
         """Idle time after which a rank that has not replied counts as unresponsive."""
         return max(2.0, 3 * _tick)
 
+    def start(self) -> None:
+        """Start a thread that `threading` does not list, since programs may join all those."""
+        _thread.start_new_thread(self.run, ())
+
     def run(self) -> None:
         """Monitor collectives until `stop` is called. An internal error aborts the job."""
         try:
@@ -347,6 +355,8 @@ class Watchdog(threading.Thread):
                 self._abort()
             elif not losses.survivable():
                 self._give_up()
+        finally:
+            self._finished.set()
 
     def _give_up(self) -> None:
         """Handle a rank failure when fault tolerance is off: make pending collectives raise.
@@ -393,7 +403,8 @@ class Watchdog(threading.Thread):
 
     def stop(self) -> None:
         self._stopped.set()
-        self.join()
+        if os.getpid() == self._process:  # a forked process has no such thread
+            self._finished.wait()
 
     @property
     def waits_at_exit(self) -> bool:

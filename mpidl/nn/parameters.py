@@ -125,6 +125,10 @@ class FlatParameters:
         self.bindings: dict[str, Binding] = {}
         self.use(WholeStorage(values, message))
 
+    def __getstate__(self) -> dict[str, object]:
+        """Return the attributes of a copy, which takes part in no gradient exchange."""
+        return vars(self) | {"_await_gradients": None}
+
     def use(self, storage: Storage) -> None:
         """Switch to another storage. Values and gradients are not copied.
 

@@ -166,6 +166,21 @@ time.sleep(0.2)
 ring(collectives.Group(first))
 thread.join()
 """,
+    "joining all threads": """
+import threading
+ring(world)
+mpidl.init()
+assert threading.enumerate() == [threading.main_thread()]
+""",
+    "a copy of the parameters": """
+import copy
+from mpidl import fleet, nn, optim
+fleet.init()
+model = nn.Model([nn.Dense(1)], (1,), fleet.create_ops("numpy"))
+optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)
+best = copy.deepcopy(model.parameters, {id(model.ops): model.ops})
+assert not np.shares_memory(best.values, model.parameters.values)
+""",
     "a slow exit handler": """
 import atexit
 atexit.register(lambda: (time.sleep(1.5 * world.rank), ring(world)))
@@ -218,3 +233,9 @@ assert len(watchdog._watchdogs) == (world.rank > 0)
 """
     ended = run(3, code)
     assert ended.status == 0, ended.err
+
+
+def test_a_rank_that_exits_without_finalizing_ends_the_job():
+    code = "ring(world)\nsys.exit(3) if world.rank else world.recv(source=1)"
+    ended = run(2, code, MPI4PY_RC_FINALIZE="0")
+    assert ended.status not in (0, None), ended.err

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from mpidl.collectives import all_reduce
 from mpidl.collectives.group import Group
 from mpidl.comm.context import clock_offset
 from mpidl.errors import DataError, MpidlError
@@ -94,3 +95,11 @@ def test_a_group_frees_the_subgroups_of_a_program(context):
     group.subgroups.append(part)
     group.free()
     assert part.is_freed
+
+
+@pytest.mark.ranks(2)
+@pytest.mark.parametrize("algorithm", ["auto", "ring"])
+def test_long_long_is_summed_as_int64(context, algorithm):
+    values = np.arange(5).astype("q" if context.rank else "l")
+    all_reduce(values, comm=context.comm, algorithm=algorithm)
+    np.testing.assert_array_equal(values, context.size * np.arange(5))
