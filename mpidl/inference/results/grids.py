@@ -16,7 +16,6 @@ from mpidl.data.schema.field import Shape
 from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.grid_comparison import (
     BY_POSITION,
-    INDEXED_AXES,
     are_same_values,
     compare_grids,
     is_unnamed,
@@ -71,9 +70,11 @@ class OutputGrids:
             return grid
         selected = {axis.picked_as for each in self._given.values() for axis in each.axes}
         guessed = self._guess(grid.shape, output.removeprefix("value_"))
-        has_nodes = len(grid.axes) == 1 and guessed.axes[0].meaning in INDEXED_AXES
+        has_places = len(grid.axes) == 1 and guessed.axes[0].meaning != "channel"
         has_classes = self._task.spec.task == "classification" and output in ("probability", "raw")
-        if has_nodes and has_classes and not guessed.restoration:  # perhaps one class for each node
+        if (
+            has_places and has_classes and not guessed.restoration
+        ):  # a class may name a node or time
             return guessed
         for number, axis in enumerate(guessed.axes):
             if not axis.name or (axis.name in selected and not axis.picked_as):
@@ -159,6 +160,8 @@ class OutputGrids:
         is_same_region = True
         for trained, given in self._list_features():
             partner = match_axes(target, trained).get(axis)
+            if partner is None and not has_target:
+                partner = _find_renamed_axis(target, axis, trained)
             if partner is None:
                 continue
             if len(given.axes) != len(trained.axes):
@@ -242,6 +245,20 @@ def _without_times(grid: FieldGrid) -> FieldGrid:
     return grid.keeping(n for n, c in grid.coordinates.items() if c.axes or c.meaning != "time")
 
 
+def _find_renamed_axis(target: FieldGrid, axis: int, feature: FieldGrid) -> int | None:
+    """Return the only axis of an input that has a target's coordinate under another name."""
+    if (wanted := target.along(axis)) is None:
+        return None
+    numbers = [
+        number
+        for number, name in enumerate(feature.names)
+        if name not in target.names
+        and (coordinate := feature.along(number))
+        and are_same_values(coordinate.values.values, wanted.values.values)
+    ]
+    return numbers[0] if len(numbers) == 1 else None
+
+
 def _are_same_times(first: GridCoordinate, second: GridCoordinate) -> bool:
     if first.attributes == second.attributes:
         return are_same_values(first.values.values, second.values.values)
@@ -251,15 +268,17 @@ def _are_same_times(first: GridCoordinate, second: GridCoordinate) -> bool:
 
 
 def _is_same_axis(first: _Origin, second: _Origin) -> bool:
-    """Return whether two axes have one length, and no coordinate along them differs."""
+    """Return whether two axes have one length, and the same coordinate or auxiliary ones."""
     ours, theirs = (
         grid.keeping(name for name, each in grid.coordinates.items() if axis in each.axes)
         for grid, axis in (first, second)
     )
-    times = ours.along(first[1])
+    own = ours.along(first[1])
     other = theirs.along(second[1])
-    if times and other and times.meaning == "time":  # `compare_grids` lets times differ
-        return _are_same_times(times, other)
+    if own and other:
+        if own.meaning == "time":  # `compare_grids` lets times differ
+            return _are_same_times(own, other)
+        ours = ours.keeping([ours.names[first[1]]])  # each file may have its own land mask
     result = compare_grids(ours, theirs, aligns=False, transposes=False)
     return ours.shape[first[1]] == theirs.shape[second[1]] and not result.different
 

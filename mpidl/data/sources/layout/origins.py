@@ -70,8 +70,7 @@ def describe_origins(source: Source) -> SampleOrigins | None:
         lasts = windows.positions(numbers)
         numbers = windows.numbers[lasts - windows.frames + 1]
         if windows.times is not None:
-            has_labels = bool(source.labels)
-            times = _window_times(windows, windows.times, lasts, has_labels=has_labels)
+            times = _window_times(source, windows, windows.times, lasts)
             if windows.ahead:
                 initial = _pack_times(windows.times[lasts])
     elif times is not None and numbers is not None:
@@ -112,17 +111,20 @@ def _is_short_string(value: object) -> bool:
 
 
 def _window_times(
-    windows: WindowPlaces, times: NDArray[Any], lasts: Indices, *, has_labels: bool
+    source: Source, windows: WindowPlaces, times: NDArray[Any], lasts: Indices
 ) -> NDArray[Any]:
     """Return the time of each label, or of each step if there are no labels."""
     if windows.ahead is None:
         return np.asarray(times[lasts[:, None] + np.arange(1 - windows.frames, 1)])
     stops = windows.stops
-    if windows.skips is not None and not has_labels:
-        # A row after a gap does not date a forecast, unless gaps are usual, as weekends are.
+    if windows.skips is not None and not source.labels:
+        # A row after a gap does not date a forecast, unless gaps are usual, as nights are.
         breaks = np.union1d(stops, windows.skips)
         usual = np.delete(np.diff(times), breaks[breaks < len(times)] - 1)
-        if (usual < 1.5 * windows.interval).all():
+        gaps = np.diff(times)[windows.skips - 1]
+        recurs = len(gaps) > 2 and np.isclose(gaps, np.median(gaps), rtol=0.2).mean() > 0.5
+        is_spanned = recurs and not (source.plan and source.plan.skips_gaps)
+        if not is_spanned and (usual < 1.5 * windows.interval).all():
             stops = breaks
     ends = stops[stops.searchsorted(lasts, "right")] - 1
     known = np.minimum(lasts + windows.ahead, ends)

@@ -452,3 +452,23 @@ def test_a_class_for_each_node_has_the_coordinate_of_the_nodes():
     command("index a.nc --feature u --label leak --out data")
     train("mlp")
     np.testing.assert_array_equal(predict(u=array).probability.node, array.node)
+
+
+@pytest.mark.parametrize("name", ["station", "site"])
+def test_a_label_file_may_describe_the_same_stations_in_its_own_way(name):
+    array = xarray.DataArray(
+        weather().values[:, 0, :, 0], {"station": [5, 6, 7, 8]}, ("time", "station")
+    )
+    save("a.nc", u=array.assign_coords(soil=array.station * 2))
+    save("b.nc", v=array.assign_coords(soil=array.station * 3).rename(station=name))
+    command("shard a.nc --label-files b.nc --feature u --label v --out data")
+    train("mlp")
+    other = array.assign_coords(station=array.station + 10)
+    np.testing.assert_array_equal(predict(u=other).value.station, other.station)
+
+
+def test_a_forecast_across_each_night_has_the_time_of_its_label():
+    array = weather(steps=20)
+    array = array[array.time.dt.hour > 0]
+    train_forecast(array)
+    np.testing.assert_array_equal(predict(t=array).source_time[:-1], array.time[2:])
