@@ -25,7 +25,7 @@ from mpidl.messages import MessageText, Option
 from mpidl.storage import signature_path
 
 SCHEDULED_BEST = "best-scheduled.h5"  # see `link_final_as_best`
-PROVISIONAL = ".provisional"  # exists from the checkpoint before the first validation to the next
+PROVISIONAL = ".provisional"  # exists from a checkpoint before the first validation to the next
 _NAME = re.compile(r"step-(\d{8,})\.h5")
 
 
@@ -113,7 +113,7 @@ def retain(path: Path, *, keep: int, every: int = 0, best: bool = False) -> None
 
 
 def is_only_provisional(folder: Path) -> bool:
-    """Return whether the only checkpoint belongs to a job that ended in its first validation."""
+    """Return whether the only checkpoint belongs to a job that ended before its first result."""
     return (folder / PROVISIONAL).exists() and len(list_checkpoints(folder)) == 1
 
 

@@ -176,6 +176,8 @@ class TrainingLoop:
                 with suppress(MpidlError):  # the first error is the cause
                     self._save_mid_epoch()
                     run.saver.files.finish()
+                    if self._first == 0 and run.saver.files.save_count == 1:
+                        run.saver.files.mark_provisional()  # the same command may follow a repair
                     logger.status(f"saved step {step}; a resume continues there")
             raise
 

@@ -199,6 +199,7 @@ class FileStore:
     Attributes:
         saved: The newest complete file that this job has written or read.
         has_failed: Whether the latest checkpoint could not be written.
+        save_count: The calls of `save` in this job.
         streamed: Keep no copy of the parameters and optimizer buffers of a file that is loaded.
         frozen: The file of frozen weights.
     """
@@ -215,6 +216,7 @@ class FileStore:
         self.folder = folder
         self.saved: Path | None = None
         self.has_failed = False
+        self.save_count = 0
         self.streamed = False
         self.frozen = FrozenStore(folder, context, seal_for)
         self._context = context
@@ -264,6 +266,7 @@ class FileStore:
         self.has_failed = False
         self._begun = time.monotonic()
         self._cost = self._begun - since
+        self.save_count += 1
         if not self._background:
             self.finish()
 
@@ -271,6 +274,10 @@ class FileStore:
         """Write a checkpoint that `save` will replace, and wait for it. No file is deleted."""
         path = checkpoint_path(self.folder, snapshot.meta.step)
         begin_writing(path, snapshot, self._context, seal_for=self._seal_for).finish()
+        self.mark_provisional()
+
+    def mark_provisional(self) -> None:
+        """Let a new run move the only checkpoint aside, until another one is written."""
         if self._context.is_root:
             with suppress(OSError):  # it then counts as an ordinary checkpoint
                 (self.folder / PROVISIONAL).touch()

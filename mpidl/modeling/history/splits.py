@@ -83,9 +83,13 @@ def _adds_encryption(other: Path, named: Path) -> bool:
     return is_sealed(other / NAME) and not is_sealed(named / NAME)
 
 
+def _find_sibling(folder: Path, training: Path) -> Path:
+    return folder.resolve().parent / training.absolute().name
+
+
 def _is_split_of(folder: Path, training: Path) -> bool:
     """Return whether `--split` has made a dataset from a file that `training` comes from too."""
-    sibling = folder.resolve().with_name(training.name)
+    sibling = _find_sibling(folder, training)
     if not (sibling / NAME).is_file() or _adds_encryption(sibling, folder):
         return False
     return bool(_list_sources(folder) & _list_sources(sibling) & _list_sources(training))
@@ -98,7 +102,7 @@ def _list_sources(folder: Path) -> set[str]:
 
 
 def _has_other_training_part(folder: Path, training: Path) -> bool:
-    sibling = folder.resolve().with_name(training.name)
+    sibling = _find_sibling(folder, training)
     ours = _list_means(sibling)
     theirs = _list_means(training)
     return not all(_contains(ours, mean) and _contains(theirs, mean) for mean in ours | theirs)

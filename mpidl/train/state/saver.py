@@ -127,14 +127,14 @@ def prepare_folder(output: Path, overwrite: bool) -> None:
 
 
 def _keep_provisional(checkpoint: Path) -> None:
-    """Move aside the checkpoint of a job that has ended in its first validation, and warn."""
+    """Move aside the checkpoint of a job that has ended before its first result, and warn."""
     folder = checkpoint.parent
     target = _find_free_name(folder.with_name("interrupted"))
     target.mkdir()
     for path in (checkpoint, *folder.glob("*.h5.sig"), *folder.glob(frozen.PATTERN)):
         path.replace(target / path.name)
     logger.warning(
-        "starting a new run; the earlier job has ended in its first validation, and "
+        "starting a new run; the earlier job has ended before its first result, and "
         f"--resume-from {target / checkpoint.name} continues it"
     )
 

@@ -1,5 +1,6 @@
 """The baselines of a run equal those of NumPy and scikit-learn."""
 
+import argparse
 import copy
 import dataclasses
 import json
@@ -191,7 +192,7 @@ def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
 
         def add(self, sums, scored):
             self.outputs.extend(scored.outputs)
-            sums += scored.count * settings["factor"]
+            sums += scored.count * settings["factor"] * arguments.factor
 
         def values(self, sums):
             return {type(self).__name__: float(sums[0])}
@@ -201,6 +202,7 @@ def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
             shared.extend(scored.outputs)
 
     shared, settings = [], {"factor": 1}
+    arguments = argparse.Namespace(factor=1)
     keeping = Keeping()
     usual = Regression.make_metrics
     monkeypatch.setattr(Regression, "make_metrics", lambda task: [*usual(task), keeping, Sharing()])

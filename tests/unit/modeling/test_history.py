@@ -100,3 +100,10 @@ def test_the_selection_restarts_if_only_its_metric_sees_new_labels(shift):
     assert (read_checkpoint(Path("run/checkpoints/best.h5")).meta.metrics["mse"] > 15) == bool(
         shift
     )
+
+
+def test_the_training_set_may_be_the_working_directory(monkeypatch, capsys):
+    monkeypatch.chdir("data/train")
+    train(data={"train": ".", "validation": "../validation"})
+    command("evaluate run ../test")
+    assert "too good" not in capsys.readouterr().err

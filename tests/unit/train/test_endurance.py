@@ -10,8 +10,10 @@ import sys
 import threading
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+import mpidl
 from mpidl.checkpoint import read_checkpoint
 from mpidl.checkpoint.file.layout import PendingBlocks
 from mpidl.cli.main import main
@@ -183,3 +185,24 @@ def test_the_newest_defaults_save_by_the_clock(settings, minutes):
     assert type(config.checkpoint.every_minutes) is float  # YAML rejects subclasses
     for each in (config, build_config(config.to_tree(), "test"), copy.deepcopy(config)):
         assert apply_defaults(each).checkpoint.every_minutes == minutes
+
+
+def test_the_same_call_may_follow_the_repair_of_a_sample():
+    class Samples:
+        damaged = 277
+
+        def __len__(self):
+            return 400
+
+        def __getitem__(self, index):
+            if index == self.damaged:
+                raise ValueError("damaged")
+            return np.float32([index, 1]), np.float32([index])
+
+    samples = Samples()
+    options = {"model": "mlp", "epochs": 1, "batch_size": 8, "validation": None, "test": None}
+    with pytest.raises(mpidl.MpidlError, match="damaged"):
+        mpidl.fit(samples, output="run", store=False, **options)
+    samples.damaged = None
+    mpidl.fit(samples, output="run", store=False, **options)
+    assert len(list(Path("run/interrupted-1").glob("step-*.h5"))) == 1
