@@ -17,11 +17,13 @@ class ProcessPlace:
         rank: Its rank; None before `init`.
         local_rank: Its index among the communicator's ranks on its node.
         node_index: Its index among all the job's processes on its node.
+        ops_gpu: The GPU that is current only because `create_ops` has switched to it.
     """
 
     rank: int | None = None
     local_rank: int = 0
     node_index: int = 0
+    ops_gpu: int | None = None
 
     def find_rank(self) -> int:
         """Return `rank`. In an mpi4py program that has not called `init`, ask the launcher."""

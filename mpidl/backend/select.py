@@ -483,12 +483,15 @@ def create_ops(
     """
     # Code that names "numpy" here wants host arrays, also in a job that computes on GPUs.
     speaks = local_rank == 0 and name != "numpy"
+    before = current_cupy_gpu() if name in ("auto", "cupy") else 0
     if local_rank is Unset.GPU:
-        local_rank = current_cupy_gpu() if name in ("auto", "cupy") else 0
+        local_rank = before
     choice = choose(name, local_rank, pytorch=name.startswith("torch"))
     backend = settle(name, choice, speaks=speaks)
     if backend == "cupy":
         _warn_if_groups_share(local_rank)
+        if local_rank % count_gpus() != before:
+            this_process.ops_gpu = local_rank % count_gpus()
     return build_ops(backend, local_rank, threads, tf32=tf32)
 
 

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 from mpidl.accelerator.gpus import current_gpu, hardware_id
-from mpidl.accelerator.process import current_cupy_gpu
+from mpidl.accelerator.process import current_cupy_gpu, this_process
 from mpidl.backend import Ops
 from mpidl.backend.select import (
     ChosenBackend,
@@ -77,7 +77,7 @@ def take_gpu(name: str, context: Context, *, pytorch: bool = False) -> int:
         _gpu = selected.index
     uses_cupy = gpu_count > 0 and not pytorch
     current = current_cupy_gpu() if uses_cupy else 0
-    selects = uses_cupy and (_is_selected or current not in (0, _gpu))
+    selects = uses_cupy and (_is_selected or current not in (0, _gpu, this_process.ops_gpu))
     if _gpu is None:
         _gpu = context._node_index
     request = context.node, (current if selects else _gpu) % max(1, gpu_count), gpu_count

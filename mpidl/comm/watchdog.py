@@ -343,7 +343,12 @@ class Watchdog:
 
     def start(self) -> None:
         """Start a thread that `threading` does not list, since programs may join all those."""
-        _thread.start_new_thread(self.run, ())
+        try:
+            _thread.start_new_thread(self.run, ())
+        except RuntimeError:
+            if threading.main_thread().is_alive():
+                raise
+            self._finished.set()  # Python 3.12 starts no thread in an exit handler
 
     def run(self) -> None:
         """Monitor collectives until `stop` is called. An internal error aborts the job."""

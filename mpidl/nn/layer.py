@@ -230,9 +230,11 @@ class Layer(ABC):
     def _run_guarded(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         """Call `forward`, but protect the input, which the previous layer's backward may read."""
         if not self.fusable and isinstance(x, self.ops.xp.ndarray) and x.dtype.kind not in "iub":
-            if type(x) is not self.ops.xp.ndarray:  # such as a masked array
-                return self.forward(x.copy(), train=train)
-            if self.capturable or self.recordable:  # a replay needs a fixed address
+            is_strided = self.ops.name in ("numpy", "cupy") and not x.flags.c_contiguous
+            is_replayed = self.capturable or self.recordable
+            if type(x) is not self.ops.xp.ndarray or (is_strided and not is_replayed):
+                return self.forward(x.copy(order="K"), train=train)  # with its mask and layout
+            if is_replayed:  # a replay needs a fixed address
                 copy = self.workspace.get("copy of the input", x.shape, x.dtype)
             else:  # the layer may keep it
                 copy = self.ops.xp.empty(x.shape, x.dtype)

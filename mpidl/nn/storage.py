@@ -109,6 +109,10 @@ class UpdateCount:
     steps: int = 0
     on_change: Callable[[], None] | None = None
 
+    def __getstate__(self) -> dict[str, object]:
+        """Keep a copy of the parameters from copying the model's runtime."""
+        return {"steps": self.steps}
+
     def add(self, steps: int) -> None:
         self.steps += steps
         if self.on_change is not None:

@@ -259,8 +259,12 @@ class _Trial:
         operators = _OperatorProbe(self._samples)
         with counting_flops(counter), operators, BatchNormCalls() as norms:
             again = run(0, False)
-        if self._samples == 1 and (operators.squeezes or y.dim() == 1):  # the caller tries again
-            raise self._rejected("it may remove the axis of a single sample", "try two samples")
+        shape = self._input.shape
+        # With one sample, broadcasting may hide that a module adds the channel axis of a volume.
+        is_volume = len(shape) > 3 and shape[-1] == 1 and operators.created < BATCHED_ELEMENTS
+        if self._samples == 1 and (operators.squeezes or y.dim() == 1 or is_volume):
+            # The caller tries again.
+            raise self._rejected("a single sample does not show its axes", "try two samples")
         is_random = self._draws or not are_close(y, again, self._tolerance)
         mixes_samples = operators.reduces_batch and operators.created < BATCHED_ELEMENTS
         if self._needs_autograd:  # it sums over the batch only to differentiate each sample

@@ -176,7 +176,7 @@ assert threading.enumerate() == [threading.main_thread()]
 import copy
 from mpidl import fleet, nn, optim
 fleet.init()
-model = nn.Model([nn.Dense(1)], (1,), fleet.create_ops("numpy"))
+model = nn.Model([nn.Dense(1), nn.BatchNorm()], (1,), fleet.create_ops("numpy"))
 optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, model.ops), model)
 best = copy.deepcopy(model.parameters, {id(model.ops): model.ops})
 assert not np.shares_memory(best.values, model.parameters.values)

@@ -198,3 +198,15 @@ def test_a_wrapper_may_delegate_the_count_of_its_optimizer():
     wrapper = Wrapper(build()[1])
     wrapper.inner.step(0.0)
     assert wrapper.count == 1
+
+
+def test_fortran_order_passes_between_custom_layers():
+    orders = []
+
+    class Fortran(nn.Identity):
+        def forward(self, x, *, train):
+            orders.append(np.isfortran(x))
+            return np.asfortranarray(x), lambda dy: dy
+
+    nn.Model([Fortran(), Fortran()], (3,), create_ops("numpy")).forward(X)
+    assert orders == [False, True]
