@@ -485,7 +485,7 @@ def create_ops(
     speaks = local_rank == 0 and name != "numpy"
     before = current_cupy_gpu() if name in ("auto", "cupy") else 0
     if local_rank is Unset.GPU:
-        local_rank = before
+        local_rank = 0 if before == this_process.ops_gpu else before
     choice = choose(name, local_rank, pytorch=name.startswith("torch"))
     backend = settle(name, choice, speaks=speaks)
     if backend == "cupy":

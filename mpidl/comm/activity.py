@@ -252,7 +252,7 @@ class _Recording:
 
     def __enter__(self) -> None:
         if mpi.is_finalized:
-            raise mpi.finalized_error()
+            mpi.require_running()
         activity = self.activity
         self.before = activity.in_progress
         activity.count += 1

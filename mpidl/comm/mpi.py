@@ -289,7 +289,7 @@ def finalized_error() -> PlatformError:
 
 def require_running() -> None:
     """Raise PlatformError after MPI_Finalize, since any further MPI call would abort the job."""
-    if is_finalized:
+    if is_finalized and load().Is_finalized():  # the program's callbacks may follow `_on_finalize`
         raise finalized_error()
 
 

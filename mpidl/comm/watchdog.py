@@ -107,7 +107,7 @@ def watch_group(comm: MPITypes.Intracomm) -> None:
 def _find_watchable(comm: MPITypes.Intracomm) -> set[int]:
     """Return the job's ranks in `comm`, or none if they get no watchdog without `start`."""
     # With fault tolerance, only the training ranks have a watchdog, which `start` creates.
-    if comm.Get_size() == 1 or losses.reported():
+    if comm.Get_size() == 1 or losses.reported() or mpi.is_finalized:
         return set()
     world = set(numbers_in_world(comm))
     if mpi.load().UNDEFINED in world:  # spawned processes may outlive each other

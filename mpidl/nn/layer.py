@@ -231,6 +231,7 @@ class Layer(ABC):
         """Call `forward`, but protect the input, which the previous layer's backward may read."""
         if not self.fusable and isinstance(x, self.ops.xp.ndarray) and x.dtype.kind not in "iub":
             is_strided = self.ops.name in ("numpy", "cupy") and not x.flags.c_contiguous
+            is_strided = is_strided and 0 not in x.strides  # a broadcast has no layout to keep
             is_replayed = self.capturable or self.recordable
             if type(x) is not self.ops.xp.ndarray or (is_strided and not is_replayed):
                 return self.forward(x.copy(order="K"), train=train)  # with its mask and layout

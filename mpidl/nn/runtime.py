@@ -36,7 +36,10 @@ class _KeyPart:
     def __get__(self, runtime: Runtime | None, owner: type) -> int:
         if runtime is None:
             return _UNSET  # the default of the field
-        return int(runtime._key[self._index])
+        value = runtime._key[self._index]
+        if self._index == 1 and type(value) is _Automatic:
+            return 0  # a program may begin to count with `step += 1`
+        return int(value)
 
     def __set__(self, runtime: Runtime, value: int) -> None:
         parts = [*runtime._key]
@@ -178,8 +181,8 @@ class Runtime:
     Attributes:
         activations: Activation memory of the current pass.
         seed: Seed of the run. With `step` and `micro_batch` it forms the key of random masks.
-        step: Index of the training step. Until a part of the key is assigned, it counts the
-            optimizer's updates.
+        step: Index of the training step. Until a part of the key is assigned, it is 0, and `key`
+            has the optimizer's updates in its place.
         micro_batch: Index of the micro-batch in its step, counted over all ranks, so that random
             masks do not depend on the number of ranks. Until a part of the key is assigned, it is
             the data-parallel rank.

@@ -239,3 +239,14 @@ def test_a_rank_that_exits_without_finalizing_ends_the_job():
     code = "ring(world)\nsys.exit(3) if world.rank else world.recv(source=1)"
     ended = run(2, code, MPI4PY_RC_FINALIZE="0")
     assert ended.status not in (0, None), ended.err
+
+
+def test_a_callback_of_finalize_may_use_the_ring():
+    code = """
+key = MPI.Comm.Create_keyval(delete_fn=lambda *_: (ring(world), print(x[0], flush=True)))
+MPI.COMM_SELF.Set_attr(key, None)
+ring(world)
+MPI.Finalize()
+"""
+    ended = run(2, code)
+    assert (ended.status, ended.out.count("4.0")) == (0, 2), ended.err

@@ -82,6 +82,8 @@ def test_a_backend_on_a_spare_gpu_selects_nothing(context, monkeypatch):
     monkeypatch.setattr(backend.this_process, "ops_gpu", None)
     with fresh_gpus("devices=4"):
         mpidl.create_ops("cupy", 3)
+        assert mpidl.create_ops("cupy").device == 0
+        mpidl.create_ops("cupy", 3)
         assert backend.create_ops_together("cupy", context).device == context.rank
 
 

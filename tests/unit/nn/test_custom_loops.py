@@ -210,3 +210,11 @@ def test_fortran_order_passes_between_custom_layers():
 
     nn.Model([Fortran(), Fortran()], (3,), create_ops("numpy")).forward(X)
     assert orders == [False, True]
+
+
+def test_a_program_begins_its_own_count_at_zero():
+    model, optimizer = build()
+    optimizer.count = 3
+    draw_mask(model)
+    model.runtime.step += 1
+    assert model.runtime.key[1] == 1

@@ -189,13 +189,14 @@ def test_the_newest_defaults_save_by_the_clock(settings, minutes):
 
 def test_the_same_call_may_follow_the_repair_of_a_sample():
     class Samples:
-        damaged = 277
+        reads = 0
 
         def __len__(self):
             return 400
 
         def __getitem__(self, index):
-            if index == self.damaged:
+            Samples.reads += 1
+            if Samples.reads == 700:  # after the pass for the statistics
                 raise ValueError("damaged")
             return np.float32([index, 1]), np.float32([index])
 
@@ -203,6 +204,5 @@ def test_the_same_call_may_follow_the_repair_of_a_sample():
     options = {"model": "mlp", "epochs": 1, "batch_size": 8, "validation": None, "test": None}
     with pytest.raises(mpidl.MpidlError, match="damaged"):
         mpidl.fit(samples, output="run", store=False, **options)
-    samples.damaged = None
     mpidl.fit(samples, output="run", store=False, **options)
     assert len(list(Path("run/interrupted-1").glob("step-*.h5"))) == 1
