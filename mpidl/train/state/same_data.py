@@ -34,6 +34,8 @@ def reproduces_best(
         best = read_best()
     except (CheckpointError, SecurityError):
         return False
+    if best.meta.parameters != resumed[0].meta.parameters:  # it belongs to another model
+        return False
     load_weights([best])
     scores = evaluator.run(best.meta.step).record()
     load_weights(resumed)

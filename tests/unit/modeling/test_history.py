@@ -1,109 +1,111 @@
-"""Scores are related to the data and the settings that a run had at the time."""
+"""A model that meets other splits, settings or inputs than in its training reports that."""
 
 import json
-import shutil
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from mpidl.checkpoint import read_checkpoint
-from mpidl.observe.metrics import read_metrics
-from mpidl.storage import is_sealed
-from tests.support.security.keys import keys as keys
-from tests.support.training.outcome import (
-    command,
-    in_temporary_folder,  # noqa: F401
-    train,
-)
+import mpidl
+from tests.support.data.planned import make_runner
 
-SPLIT = "shard all.npz --split 0.6,0.2,0.2 --overwrite"
-
-
-@pytest.fixture(autouse=True)
-def trained(in_temporary_folder):
-    x = np.random.default_rng(0).normal(size=(100, 4)).astype("f4")
-    np.savez("all.npz", x=x, y=x.sum(axis=1))
-    command(f"{SPLIT} --out data")
-    train(optim={"lr": 0.03})
-
-
-def list_runs(names, capsys):
-    capsys.readouterr()
-    command(f"runs {names} --json")
-    return json.loads(capsys.readouterr().out)["runs"]
-
-
-@pytest.mark.parametrize("folder", ["data", "other"])
-@pytest.mark.parametrize(("option", "is_new"), [("--seed 5", True), ("--shards 2", False)])
-def test_only_a_new_split_gets_a_warning(folder, option, is_new, capsys):
-    command(f"{SPLIT} {option} --out {folder}")
-    command(f"evaluate run {folder}/test")
-    assert ("scores may be too good" in capsys.readouterr().err) == is_new
-
-
-def test_an_encrypted_neighbor_does_not_encrypt_the_results(keys):
-    x = np.random.default_rng(1).normal(size=(30, 4)).astype("f4")
-    np.savez("new.npz", x=x, y=x.sum(axis=1))
-    command("shard new.npz --like data/train --out site/train --seal-for alice")
-    command("shard new.npz --like data/train --out site/public")
-    model = {"name": "mlp", "hidden": [8], "weights": "run/checkpoints/best.h5"}
-    train(model=model, data={"test": "site/public"}, train={"output": "tuned"})
-    assert not is_sealed(Path("tuned/checkpoints/best.h5"))
-
-
-def test_branches_list_the_setting_of_their_common_best_result(capsys):
-    shutil.copytree("run", "branch")
-    train(resume=True, optim={"lr": 30.0}, train={"output": "branch", "epochs": 2})
-    assert [run["settings"]["optim.lr"] for run in list_runs("run branch", capsys)] == [0.03] * 2
-
-
-def test_runs_are_listed_without_access_to_their_checkpoints(capsys, monkeypatch):
-    def deny(folder):
-        raise PermissionError(folder)
-
-    expected = list_runs("run", capsys)
-    monkeypatch.setattr("mpidl.report.facts.list_checkpoints", deny)
-    assert list_runs("run", capsys) == expected
-
-
-PROBE = """
-import torch
-
-class Probe(torch.nn.Linear):
-    def __init__(self):
-        super().__init__(4, 1)
-
-    def training_step(self, batch):
-        loss = self(batch["x"]).square().mean()
-        return {"loss": loss, "skipped_steps": loss.detach()}
-
-    def validation_step(self, batch):
-        output = self(batch["x"])[:, 0]
-        return {"loss": output.square().mean(), "mse": (output - batch["y"]).square().mean()}
+RUN = """
+data = {train = "data/train", validation = "data/test"}
+model = {name = "mlp", hidden = [4]}
+optim = {name = "adam", lr = 0.001}
+train = {epochs = 1, global_batch = 20, output = "runs/a"}
 """
+SPLIT = "--label y --split 0.8,0.2 --overwrite"
 
 
-@pytest.mark.parametrize("shift", [0, 9])
-def test_the_selection_restarts_if_only_its_metric_sees_new_labels(shift):
-    pytest.importorskip("torch")
-    Path("probe.py").write_text(PROBE)
-    sections = {"model": {"name": "probe.py:Probe"}, "task": {"best": "mse"}}
-    train(train={"skip_nonfinite": 1}, **sections)
-    step = next(r for r in read_metrics(Path("run/metrics.jsonl")) if r["kind"] == "step")
-    assert step["skipped_steps"] == pytest.approx(step["loss"])
-    arrays = dict(np.load("all.npz"))
-    np.savez("all.npz", x=arrays["x"], y=arrays["y"] + shift)
-    command(f"{SPLIT} --shards 2 --out other")
-    data = {"validation": "other/validation"}
-    train(resume=True, data=data, train={"epochs": 2}, **sections)
-    assert (read_checkpoint(Path("run/checkpoints/best.h5")).meta.metrics["mse"] > 15) == bool(
-        shift
-    )
+def write_rows(name, seed, first=0, factor=1):
+    rng = np.random.default_rng(seed)
+    rows = np.c_[rng.uniform(0, 10, 100), rng.lognormal(size=100)]
+    rows = np.c_[rows, rows[:, 0]]
+    rows[:25, 0] *= factor
+    np.savetxt(name, rows[first:], "%.5f", ",", header="dose,mass,y", comments="")
 
 
-def test_the_training_set_may_be_the_working_directory(monkeypatch, capsys):
-    monkeypatch.chdir("data/train")
-    train(data={"train": ".", "validation": "../validation"})
-    command("evaluate run ../test")
-    assert "too good" not in capsys.readouterr().err
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    runner = make_runner(tmp_path, monkeypatch, capsys)
+    write_rows("a.csv", 0)
+    Path("run.toml").write_text(RUN)
+    runner(f"shard a.csv {SPLIT} --out data")
+    runner("train run.toml")
+    return runner
+
+
+@pytest.mark.parametrize(
+    ("file", "seed", "first", "folder", "warns"),
+    [
+        ("a.csv", 0, 1, "data", True),
+        ("renamed.csv", 0, 1, "other", True),
+        ("a.csv", 0, 0, "data", False),
+        ("a.csv", 0, 0, "other", False),
+        ("independent.csv", 1, 0, "other", False),
+    ],
+)
+def test_a_new_split_gets_a_warning(run, file, seed, first, folder, warns):
+    write_rows(file, seed, first)
+    run(f"shard {file} {SPLIT} --shards 3 --out {folder}")
+    assert ("--like" in run(f"evaluate runs/a {folder}/test")) == warns
+    data = f"--set data.train={folder}/train --set data.validation={folder}/test"
+    output = run(f"train run.toml {data} --set model.weights=runs/a --set train.output=runs/b")
+    assert output.count("--like") == warns
+    if warns:
+        assert "--like" in run(f"train run.toml {data} --resume", fails=True)
+        assert "validation set" in run("runs")
+
+
+def test_the_same_split_gets_no_warning_with_a_given_mean(run):
+    train = "train run.toml --set data.mean=0.5 --set data.std=2 --set train.output=runs/b"
+    run(train)
+    run(f"shard a.csv {SPLIT} --shards 3 --out data")
+    assert "--like" not in run(f"{train} --resume")
+
+
+def test_an_independent_test_set_gets_no_warning(run):
+    write_rows("new.csv", 1)
+    run("shard new.csv --like data/train --out data/test --overwrite")
+    assert "--like" not in run("evaluate runs/a")
+
+
+def test_a_result_keeps_the_settings_that_it_was_trained_with(run):
+    def read_first():
+        return json.loads(run("runs runs --json"))["runs"][0]
+
+    run("train run.toml --set optim.lr=0.5 --set train.output=runs/b")
+    assert "->" not in run("train run.toml --resume")
+    assert "optim.lr: 0.001 -> 0.5" in run("train run.toml --resume --set optim.lr=0.5")
+    assert read_first()["settings"] == {"optim.lr": 0.001}
+    for _ in range(2):
+        run("train run.toml --resume --set optim.lr=0.02 --set train.epochs=2")
+    first = read_first()
+    assert first["settings"]["optim.lr"] == 0.02
+    assert [list(change.values()) for change in first["changes"]] == [
+        ["optim.lr", 4, 0.001, 0.02],
+        ["train.epochs", 4, 1, 2],
+    ]
+    assert "0.02 at step 4" in run("runs runs/a")
+    assert "0.02 at step 4" in Path("runs/a/report.html").read_text()
+    run("train run.toml --overwrite")
+    assert "changes" not in read_first()
+
+
+def test_predict_names_a_column_in_another_unit_once(run, capsys):
+    write_rows("usual.csv", 1)
+    assert "warning" not in run("predict runs/a usual.csv --out usual.npz")
+    write_rows("scaled.csv", 1, factor=1000)
+    output = run("predict runs/a scaled.csv --out scaled.npz --batch-size 8")
+    assert output.count("'dose'") == 1 and "25 %" in output and "'mass'" not in output
+    loaded = mpidl.load("runs/a")
+    for _ in range(2):
+        loaded.predict([[5000.0, 1.0]])
+    assert capsys.readouterr().err.count("'dose'") == 1
+
+
+def test_resume_names_the_only_checkpoint(run):
+    for path in Path("runs/a/checkpoints").glob("step-*"):
+        path.unlink()
+    assert "--resume-from runs/a/checkpoints/best.h5" in run("train run.toml --resume", fails=True)
