@@ -48,7 +48,7 @@ from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.described.origins_file import save_origins, with_origins
 from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.data.storage.written_file import WrittenFile
-from mpidl.errors import DataError, MpidlError
+from mpidl.errors import DataError, MpidlError, outage_code
 from mpidl.files import reserve, sharedfs, sync, writing
 from mpidl.log import Writer, logger, route_notes
 from mpidl.messages import MessageText, Option
@@ -437,12 +437,17 @@ class SplitWriter:
         parallel = hdf5.is_parallel(self.context.comm) and self.context.size > 1
         writers = self.context.size if parallel else 1
         file = hdf5.open_file(path, "r+", comm=self.context.comm) if parallel else None
-        with self.context.fail_together(f"writing {path}"), writing(path):
-            if self.context.rank < writers:
-                with nullcontext(file) if parallel else hdf5.open_file(path, "r+") as target:
-                    for name, first, rows in self._read_share(writers):
-                        _store_rows(target, name, first, rows)
-                        written.add(name, first, rows)
+        try:
+            with self.context.fail_together(f"writing {path}"), writing(path):
+                if self.context.rank < writers:
+                    with nullcontext(file) if parallel else hdf5.open_file(path, "r+") as target:
+                        for name, first, rows in self._read_share(writers):
+                            _store_rows(target, name, first, rows)
+                            written.add(name, first, rows)
+        except MpidlError as error:
+            if file is not None and error.agreed and not outage_code(error):
+                file.close()  # collective, so it must not be left to the garbage collector
+            raise
         if file is not None:
             file.close()
         self.context.barrier()

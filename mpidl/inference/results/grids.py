@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Shape
@@ -28,6 +29,7 @@ from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 
 STEP = "step"
+CELL_TOLERANCE = 0.02  # the fraction of a cell by which a file may have rounded its coordinate
 _Origin = tuple[FieldGrid, int]  # an axis of a grid
 
 
@@ -70,16 +72,29 @@ class OutputGrids:
             return grid
         selected = {axis.picked_as for each in self._given.values() for axis in each.axes}
         guessed = self._guess(grid.shape, output.removeprefix("value_"))
-        has_places = len(grid.axes) == 1 and guessed.axes[0].meaning != "channel"
-        has_classes = self._task.spec.task == "classification" and output in ("probability", "raw")
-        if (
-            has_places and has_classes and not guessed.restoration
-        ):  # a class may name a node or time
+        if self._keeps_guess(output, grid, guessed):
             return guessed
         for number, axis in enumerate(guessed.axes):
-            if not axis.name or (axis.name in selected and not axis.picked_as):
+            is_selected = axis.picked_as and (guessed.along(number) or not grid.along(number))
+            if not axis.name or (axis.name in selected and not is_selected):
                 grid = grid.with_axis(number, GridAxis("", axis.size))
         return grid
+
+    def _keeps_guess(self, output: str, grid: FieldGrid, guessed: FieldGrid) -> bool:
+        """Return whether nothing contradicts the axes that 0.8.0 has inferred from their sizes."""
+        spec = self._task.spec
+        if guessed.restoration or any(axis.meaning == "channel" for axis in guessed.axes):
+            return False
+        if spec.task == "classification":  # a class may name a node or a time
+            return output in ("probability", "raw")
+        if spec.task != "regression" or not all(grid.names) or grid.coordinates:
+            return False
+        if {*grid.names} & {*guessed.names} or not guessed.coordinates:
+            return False
+        return not any(
+            label.name in self._given or self._trained.get(label.name, NO_GRID).coordinates
+            for label in spec.target.fields
+        )
 
     def has_sizes_of_field(self, shape: Shape) -> bool:
         """Return whether an array has the sizes of some named axes, whatever its axes mean."""
@@ -160,7 +175,7 @@ class OutputGrids:
         is_same_region = True
         for trained, given in self._list_features():
             partner = match_axes(target, trained).get(axis)
-            if partner is None and not has_target:
+            if partner is None and not (has_target or given.restoration):  # no guess moves values
                 partner = _find_renamed_axis(target, axis, trained)
             if partner is None:
                 continue
@@ -206,7 +221,7 @@ class OutputGrids:
         for name in (label.name, *pasts):
             given = self._given.get(name, NO_GRID)
             if given.shape == label.shape and self._describes_target(name):
-                return _without_times(given)
+                return _without_times(self._with_shared_coordinates(given))
         is_described = self._describes_target(pasts[-1] if pasts else label.name)
         grid = self._guess(label.shape, label.name if is_described else "")
         if len(grid.axes) == 1 and grid.restoration:
@@ -219,6 +234,15 @@ class OutputGrids:
         shared = {(pick.dimension, pick.text) for pick in picks if pick.field != label.name}
         apart = {pick.dimension for pick in picks if (pick.dimension, pick.text) not in shared}
         return grid.keeping(name for name in grid.coordinates if name not in apart)
+
+    def _with_shared_coordinates(self, grid: FieldGrid) -> FieldGrid:
+        """Add the coordinates that only another field has along the same dimensions."""
+        coordinates = dict(grid.coordinates)
+        for other in self._given.values():
+            for axis, partner in match_axes(grid, other).items():
+                if (found := other.along(partner)) and grid.axes[axis] == other.axes[partner]:
+                    coordinates.setdefault(grid.names[axis], replace(found, axes=(axis,)))
+        return FieldGrid(grid.axes, coordinates)
 
     def _describes_target(self, name: str) -> bool:
         """Return whether a field is in data with labels, or has names or coordinates of its own."""
@@ -267,6 +291,14 @@ def _are_same_times(first: GridCoordinate, second: GridCoordinate) -> bool:
     return bool(ours and theirs and are_same_values(ours.values, theirs.values))
 
 
+def _are_same_cells(first: GridCoordinate, second: GridCoordinate) -> bool:
+    ours = first.values.values
+    theirs = second.values.values
+    if not (ours.dtype.kind == theirs.dtype.kind == "f" and len(ours) == len(theirs) > 1):
+        return False
+    return bool(np.abs(ours - theirs).max() < CELL_TOLERANCE * np.abs(np.diff(ours)).min())
+
+
 def _is_same_axis(first: _Origin, second: _Origin) -> bool:
     """Return whether two axes have one length, and the same coordinate or auxiliary ones."""
     ours, theirs = (
@@ -278,6 +310,8 @@ def _is_same_axis(first: _Origin, second: _Origin) -> bool:
     if own and other:
         if own.meaning == "time":  # `compare_grids` lets times differ
             return _are_same_times(own, other)
+        if _are_same_cells(own, other):
+            return True
         ours = ours.keeping([ours.names[first[1]]])  # each file may have its own land mask
     result = compare_grids(ours, theirs, aligns=False, transposes=False)
     return ours.shape[first[1]] == theirs.shape[second[1]] and not result.different

@@ -401,3 +401,12 @@ def test_a_rank_bound_to_a_part_of_its_cores_is_told_so(run_folder: Path) -> Non
     cores = len(os.sched_getaffinity(0))
     assert has_line(bound.err, "1 thread", f"1 of {cores} "), bound.err
     assert bound.err.count("--bind-to none") == (1 if cores > 1 else 0), bound.err
+
+
+def test_a_bad_sample_ends_the_writing_of_a_shared_file(tmp_path):
+    values = np.ones((120, 4), "f4")
+    values[90] = np.nan
+    np.savez(tmp_path / "a.npz", x=values, y=np.arange(120) % 2)
+    arguments = ["shard", str(tmp_path / "a.npz"), "--shared", "--out", str(tmp_path / "data")]
+    ended = finish(start(3, "python", "-m", "mpidl", *arguments))
+    assert ended.status == 1 and "sample 90" in ended.err

@@ -117,7 +117,7 @@ def _describe_grid(
 ) -> FieldGrid:
     attributes = {variable.name: variable.attributes for variable in variables}
     meanings = [_find_meaning(name, attributes.get(name, {})) for name in names]
-    coordinates = {}
+    coordinates: dict[str, GridCoordinate] = {}
     for name, axes, values, stored in sorted(variables, key=lambda variable: variable.name):
         if values.shape != tuple(shape[axis] for axis in axes) or len({*axes}) < len(axes):
             continue
@@ -128,7 +128,9 @@ def _describe_grid(
             axes = axes[1:]
         strings = {key: str(stored[key]) for key in ATTRIBUTES if key in stored}
         packed = PackedArray.shared(_decode(values.ravel(), stored))
-        coordinates[name] = GridCoordinate(packed, strings, axes, _find_meaning(name, stored))
+        is_repeated = name in coordinates and coordinates[name].axes != axes and len(axes) == 1
+        key = f"{name}_{axes[0]}" if is_repeated else name
+        coordinates[key] = GridCoordinate(packed, strings, axes, _find_meaning(name, stored))
     return FieldGrid(tuple(map(GridAxis, names, map(int, shape), meanings)), coordinates)
 
 

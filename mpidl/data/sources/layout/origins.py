@@ -122,7 +122,7 @@ def _window_times(
         breaks = np.union1d(stops, windows.skips)
         usual = np.delete(np.diff(times), breaks[breaks < len(times)] - 1)
         gaps = np.diff(times)[windows.skips - 1]
-        recurs = len(gaps) > 2 and np.isclose(gaps, np.median(gaps), rtol=0.2).mean() > 0.5
+        recurs = len(gaps) > 1 and np.isclose(gaps, np.median(gaps), rtol=0.2).mean() > 0.5
         is_spanned = recurs and not (source.plan and source.plan.skips_gaps)
         if not is_spanned and (usual < 1.5 * windows.interval).all():
             stops = breaks

@@ -84,6 +84,15 @@ def _replace_remembered(picks: Sequence[AxisPick]) -> list[AxisPick]:
     ]
 
 
+def _find_coordinate(grid: FieldGrid, axis: int) -> GridCoordinate | None:
+    """Return the coordinate of an axis. If two axes share a scale, the second has it as NAME_N."""
+    for name, coordinate in grid.coordinates.items():
+        stem, _, number = name.rpartition("_")
+        if coordinate.axes == (axis,) and stem == grid.names[axis] and number.isdigit():
+            return grid.along(axis) or coordinate
+    return grid.along(axis)
+
+
 def _pick_axis(
     source: Source, name: str, axis: int, pick: AxisPick, where: str
 ) -> tuple[Source, AxisPick]:
@@ -93,7 +102,7 @@ def _pick_axis(
         raise DataError(what, file=where, option=pick.option, remedy="select in a Python dataset")
     length = field.shape[axis]
     grid = source.grid(name)
-    coordinate = grid.along(axis) if grid.axes else None
+    coordinate = _find_coordinate(grid, axis) if grid.axes else None
     is_selected = length == pick.count and (pick.by_position or coordinate is None)
     if is_selected and length != pick.length:  # new files hold only what training has selected
         return source, pick

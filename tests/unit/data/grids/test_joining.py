@@ -410,3 +410,15 @@ def test_trajectories_of_different_lengths_give_their_own_past(name):
     for actual, steps in (samples["t"], slice(2, None)), (samples["t_past"][:, 0], slice(-2)):
         expected = np.concatenate([array[steps] for array in arrays])
         np.testing.assert_array_equal(np.sort(actual, axis=0), np.sort(expected, axis=0))
+
+
+@both
+def test_one_scale_may_serve_both_axes_of_an_image(name):
+    values = np.arange(32, dtype="f4").reshape(2, 4, 4)
+    with h5py.File("a.h5", "w") as file:
+        file.update(u=values, position=np.arange(4) / 2)
+        file["position"].make_scale("position")
+        for axis in (1, 2):
+            file["u"].dims[axis].attach_scale(file["position"])
+    command(f"{name} a.h5 --feature u --axes u=sample,y,x --sel y=0:0.5 --sel x=0.5:1.5 --out data")
+    np.testing.assert_array_equal(read("data")["u"], values[:, :2, 1:])

@@ -472,3 +472,11 @@ def test_a_forecast_across_each_night_has_the_time_of_its_label():
     array = array[array.time.dt.hour > 0]
     train_forecast(array)
     np.testing.assert_array_equal(predict(t=array).source_time[:-1], array.time[2:])
+
+
+def test_numbered_targets_do_not_follow_numbered_sensors():
+    array = xarray.DataArray(weather().values[:, 0, :, 0], {"sensor": range(4)}, ("time", "sensor"))
+    save("a.nc", u=array, v=array.rename(sensor="mode"))
+    command("shard a.nc --feature u --label v --out data")
+    train("mlp")
+    np.testing.assert_array_equal(predict(u=flipped(array, "sensor")).value, predict(u=array).value)
