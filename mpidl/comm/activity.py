@@ -7,17 +7,18 @@ collectives that are enqueued on a GPU, CUDA events show when they complete.
 
 from __future__ import annotations
 
+import hashlib
 import threading
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache
+from functools import cache, lru_cache
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mpidl.accelerator.streams import TensorStream
-from mpidl.comm import mpi
+from mpidl.comm import codec, mpi
 from mpidl.comm.journal import BEGUN, ENDED, latest
 from mpidl.comm.protected import is_protected
 from mpidl.comm.transport import current_stream, device_selector, mark
@@ -299,6 +300,17 @@ def numbers_in_world(comm: MPITypes.Comm) -> list[int]:
 def activities() -> list[Activity]:
     with _lock:
         return list(_activities)
+
+
+@lru_cache(maxsize=256)
+def hash_key(key: tuple[Any, ...]) -> bytes:
+    """Return a short digest of an `Activity.key`, which lists all ranks of the group."""
+    return hashlib.blake2b(codec.pack(key), digest_size=12).digest()
+
+
+def find_activity(group_id: bytes) -> Activity | None:
+    """Return the record whose key has this result of `hash_key`."""
+    return next((group for group in activities() if hash_key(group.key) == group_id), None)
 
 
 def watched(comm: Any, activity: Activity) -> Any:

@@ -15,7 +15,6 @@ temporary permission to ask) from a coordinator. The coordinator is rank 0, or a
 from __future__ import annotations
 
 import _thread
-import hashlib
 import math
 import os
 import signal
@@ -25,7 +24,6 @@ import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +38,8 @@ from mpidl.comm.activity import (
     RankActivity,
     activities,
     find_abandoned,
+    find_activity,
+    hash_key,
     numbers_in_world,
     retired,
 )
@@ -265,16 +265,6 @@ def _has_completed(group: Activity, count: int) -> bool:
     return call is None or now != count
 
 
-@lru_cache(maxsize=256)
-def _group_id(key: tuple[Any, ...]) -> bytes:
-    """Return a short digest of an `Activity.key`, which lists all ranks of the group."""
-    return hashlib.blake2b(objects.pack(key), digest_size=12).digest()
-
-
-def _find_group(group_id: bytes) -> Activity | None:
-    return next((group for group in activities() if _group_id(group.key) == group_id), None)
-
-
 def list_coordinators(size: int) -> list[int]:
     """Return the ranks that may coordinate a timeout report: 0, size/2, size/4, 3 size/4, ...
 
@@ -433,7 +423,7 @@ class Watchdog:
         Two consecutive checks must agree, because that rank may still complete queued operations.
         """
         now = self._clock()
-        group_id = _group_id(group.key)
+        group_id = hash_key(group.key)
         _, since = self._since.get(group_id, (0, now))
         if now - max(since, self._checked.get(group_id, since)) < LEFT:
             return
@@ -473,7 +463,7 @@ class Watchdog:
         return self.limit()
 
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:
-        now, group_id = self._clock(), _group_id(group.key)
+        now, group_id = self._clock(), hash_key(group.key)
         before = self._since.get(group_id)
         if call is None:
             self._since.pop(group_id, None)
@@ -485,7 +475,7 @@ class Watchdog:
 
     def _state(self, group_id: bytes, wanted: int) -> RankActivity:
         """Return this rank's state; include its stack if it has not reached collective `wanted`."""
-        group = _find_group(group_id)
+        group = find_activity(group_id)
         count, call = group.awaited() if group is not None else (-1, None)
         stack = PROGRAM_ENDED if mpi.is_ending() else ""
         frame = sys._current_frames().get(self.main or 0)
@@ -498,7 +488,7 @@ class Watchdog:
             for describe in _awaited_helpers[:1]:
                 stack = f"a wait for {describe()}"
         if group is None:
-            final = (total for key, total in list(retired) if _group_id(key) == group_id)
+            final = (total for key, total in list(retired) if hash_key(key) == group_id)
             return RankActivity(count, "", stack, next(final, -1))
         peer = group.peer if group.is_lockstep else ANY_PEER
         return RankActivity(count, str(call or ""), stack, count - group.pairwise, peer)
@@ -575,7 +565,7 @@ class Watchdog:
             count: Number of the stalled collective, or -1 if no collective has timed out.
         """
         peers = self._peers(group)
-        replies = self._collect((_group_id(group.key), count), list(peers), ASK)
+        replies = self._collect((hash_key(group.key), count), list(peers), ASK)
         return {peers[peer]: state for peer, state in replies.items()}
 
     # --- leases ---
@@ -594,7 +584,7 @@ class Watchdog:
 
         If no coordinator replies, permission is assumed.
         """
-        topic = _group_id(group.key), is_ending
+        topic = hash_key(group.key), is_ending
         if not self.may_talk:
             return True
         if self._clock() < self._retry.get(topic, 0.0):
@@ -612,7 +602,7 @@ class Watchdog:
         """As coordinator, decide whether `rank` may query a group; only one rank at a time may."""
         now, (group_id, is_ending) = self._clock(), topic
         if not is_ending:
-            since, timeout = self._since.get(group_id), self._timeout(_find_group(group_id))
+            since, timeout = self._since.get(group_id), self._timeout(find_activity(group_id))
             if now - self._progress_heard < timeout:
                 return False
             if rank != self.rank and since and now - since[1] > timeout - HEAD_START:
@@ -676,7 +666,7 @@ class Watchdog:
         Every rank of the group is notified, because only a process on the same node can kill a
         stopped rank.
         """
-        group_id = _group_id(group.key)
+        group_id = hash_key(group.key)
         if losses.end_ranks is None or not missing or group_id in self._ended:
             return False
         lines = [f"waited for over {self._timeout(group):g} s; ending", *_format_missing(missing)]

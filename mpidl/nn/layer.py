@@ -230,11 +230,9 @@ class Layer(ABC):
     def _run_guarded(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         """Call `forward`, but protect the input, which the previous layer's backward may read."""
         if not self.fusable and isinstance(x, self.ops.xp.ndarray) and x.dtype.kind not in "iub":
-            is_strided = self.ops.name in ("numpy", "cupy") and not x.flags.c_contiguous
-            is_strided = is_strided and 0 not in x.strides  # a broadcast has no layout to keep
             is_replayed = self.capturable or self.recordable
-            if type(x) is not self.ops.xp.ndarray or (is_strided and not is_replayed):
-                return self.forward(x.copy(order="K"), train=train)  # with its mask and layout
+            if not is_replayed and self._has_own_form(x):
+                return self.forward(x.copy(order="K"), train=train)
             if is_replayed:  # a replay needs a fixed address
                 copy = self.workspace.get("copy of the input", x.shape, x.dtype)
             else:  # the layer may keep it
@@ -242,6 +240,13 @@ class Layer(ABC):
             self.ops.assign(copy, x)
             x = copy
         return self.forward(x, train=train)
+
+    def _has_own_form(self, x: Array) -> bool:
+        """Return whether a plain copy would lose a mask, or a layout such as Fortran's."""
+        if self.ops.name not in ("numpy", "cupy"):
+            return False
+        is_broadcast = 0 in x.strides
+        return type(x) is not self.ops.xp.ndarray or not (x.flags.c_contiguous or is_broadcast)
 
     def forward_activated(
         self, x: Array, activation: Nonlinearity, *, train: bool
