@@ -43,6 +43,8 @@ class _KeyPart:
 
     def __set__(self, runtime: Runtime, value: int) -> None:
         parts = [*runtime._key]
+        if type(parts[1]) is _Automatic:  # the key must have the step that the program reads
+            parts[1] = _UNSET
         parts[self._index] = value
         runtime._key = parts[0], parts[1], parts[2]
 

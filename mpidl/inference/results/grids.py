@@ -29,7 +29,7 @@ from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 
 STEP = "step"
-CELL_TOLERANCE = 0.02  # the fraction of a cell by which a file may have rounded its coordinate
+CELL_TOLERANCE = 0.1  # the fraction of a cell by which a file may have rounded its coordinate
 _Origin = tuple[FieldGrid, int]  # an axis of a grid
 
 
@@ -174,8 +174,9 @@ class OutputGrids:
         has_target = labels.shape == label.shape and bool(labels.names[axis])
         is_same_region = True
         for trained, given in self._list_features():
-            partner = match_axes(target, trained).get(axis)
-            if partner is None and not (has_target or given.restoration):  # no guess moves values
+            partner = _find_named_axis(target, axis, trained)
+            is_guess = given.restoration and _is_counter(target.along(axis))
+            if partner is None and not (has_target or is_guess):  # no guess moves values
                 partner = _find_renamed_axis(target, axis, trained)
             if partner is None:
                 continue
@@ -265,8 +266,21 @@ class OutputGrids:
         return _fit(NO_GRID, shape)
 
 
+def _is_counter(coordinate: GridCoordinate | None) -> bool:
+    """Return whether a coordinate only numbers its positions, and so does not identify an axis."""
+    values = coordinate.values.values if coordinate else np.empty(0)
+    return any(np.array_equal(values, first + np.arange(len(values))) for first in (0, 1))
+
+
 def _without_times(grid: FieldGrid) -> FieldGrid:
     return grid.keeping(n for n, c in grid.coordinates.items() if c.axes or c.meaning != "time")
+
+
+def _find_named_axis(target: FieldGrid, axis: int, feature: FieldGrid) -> int | None:
+    """Return the axis of an input that has the name or the meaning of a target's axis."""
+    if target.names == feature.names and target.names[axis]:  # also if two axes share a name
+        return axis
+    return match_axes(target, feature).get(axis)
 
 
 def _find_renamed_axis(target: FieldGrid, axis: int, feature: FieldGrid) -> int | None:

@@ -68,15 +68,17 @@ def _list_used_values(method: FunctionType, outer: dict[str, object]) -> Iterato
                 yield from value.values()
             elif type(value) is list and _only_reads(instructions, number):
                 yield from value
-            elif not _reads_constant(value, instructions[number + 1]):
+            elif not _reads_constant(value, instructions[number + 1 :]):
                 yield value
 
 
-def _reads_constant(owner: object, after: dis.Instruction) -> bool:
+def _reads_constant(owner: object, following: list[dis.Instruction]) -> bool:
     """Return whether a loaded object only supplies a number or a string, as in `args.limit`."""
-    if after.opname != "LOAD_ATTR":
-        return False
-    return isinstance(inspect.getattr_static(owner, after.argval, None), int | float | str)
+    for after in following:
+        if after.opname != "LOAD_ATTR":
+            break
+        owner = inspect.getattr_static(owner, after.argval, None)
+    return isinstance(owner, int | float | str)
 
 
 def _only_reads(instructions: list[dis.Instruction], number: int) -> bool:

@@ -18,7 +18,7 @@ from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
 from mpidl.data.sources.layout.dates import read_coordinate_times
 from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
-from mpidl.data.sources.series_order import read_column
+from mpidl.data.sources.series_order import DAY, read_column
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import MpidlError
 from mpidl.log import logger
@@ -121,15 +121,24 @@ def _window_times(
         # A row after a gap does not date a forecast, unless gaps are usual, as nights are.
         breaks = np.union1d(stops, windows.skips)
         usual = np.delete(np.diff(times), breaks[breaks < len(times)] - 1)
-        gaps = np.diff(times)[windows.skips - 1]
-        recurs = len(gaps) > 1 and np.isclose(gaps, np.median(gaps), rtol=0.2).mean() > 0.5
-        is_spanned = recurs and not (source.plan and source.plan.skips_gaps)
+        is_spanned = _has_usual_gaps(source, times, windows.skips, windows.interval)
         if not is_spanned and (usual < 1.5 * windows.interval).all():
             stops = breaks
     ends = stops[stops.searchsorted(lasts, "right")] - 1
     known = np.minimum(lasts + windows.ahead, ends)
     beyond = lasts + windows.ahead - known  # a forecast past the end of its steps
     return np.asarray(times[known] + beyond * windows.interval if beyond.any() else times[known])
+
+
+def _has_usual_gaps(source: Source, times: NDArray[Any], skips: Indices, interval: float) -> bool:
+    """Return whether windows span gaps that recur, or begin at a time of day without any step."""
+    if source.plan and source.plan.skips_gaps:
+        return False
+    gaps = np.diff(times)[skips - 1]
+    if len(gaps) > 1 and np.isclose(gaps, np.median(gaps), rtol=0.2).mean() > 0.5:
+        return True
+    is_dated = bool(source.places and source.places.calendar)
+    return is_dated and not np.isin((times[skips - 1] + interval) % DAY, times % DAY).all()
 
 
 def _pack_times(times: NDArray[Any]) -> PackedColumn:

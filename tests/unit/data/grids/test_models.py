@@ -465,13 +465,17 @@ def test_a_label_file_may_describe_the_same_stations_in_its_own_way(name):
     train("mlp")
     other = array.assign_coords(station=array.station + 10)
     np.testing.assert_array_equal(predict(u=other).value.station, other.station)
+    np.testing.assert_array_equal(
+        predict(u=flipped(array, "station")).value, predict(u=array).value[:, ::-1]
+    )
 
 
 def test_a_forecast_across_each_night_has_the_time_of_its_label():
     array = weather(steps=20)
     array = array[array.time.dt.hour > 0]
     train_forecast(array)
-    np.testing.assert_array_equal(predict(t=array).source_time[:-1], array.time[2:])
+    for part in (array, array[:6]):
+        np.testing.assert_array_equal(predict(t=part).source_time[:-1], part.time[2:])
 
 
 def test_numbered_targets_do_not_follow_numbered_sensors():
