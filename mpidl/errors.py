@@ -364,7 +364,7 @@ def outage_code(error: BaseException | None) -> int:
 
 
 def _is_from_network(error: BaseException) -> bool:
-    """Return whether one of `_NETWORK_PACKAGES` has raised an error, or the worker's behind it."""
+    """Return whether a network library has raised an error, here or in a DataLoader worker."""
     if _WORKER_NETWORK.search(str(error)):
         return True
     modules = [frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)]

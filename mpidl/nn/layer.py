@@ -245,8 +245,12 @@ class Layer(ABC):
         """Return whether a plain copy would lose a mask, or a layout such as Fortran's."""
         if self.ops.name not in ("numpy", "cupy"):
             return False
+        if type(x) is not self.ops.xp.ndarray:
+            return True
+        if x.flags.c_contiguous:
+            return False
         is_broadcast = any(n > 1 and not step for n, step in zip(x.shape, x.strides, strict=True))
-        return type(x) is not self.ops.xp.ndarray or not (x.flags.c_contiguous or is_broadcast)
+        return not is_broadcast
 
     def forward_activated(
         self, x: Array, activation: Nonlinearity, *, train: bool

@@ -188,8 +188,8 @@ class OutputGrids:
                 if has_own_values or (has_target and has_own_name and self.has_labels):
                     return labels, axis
                 is_proven = target.along(axis) and trained.along(partner)
-                is_apart = has_target and not _is_same_axis((labels, axis), (given, partner))
-                if is_apart and not is_proven:  # the coordinate has varied between training files
+                may_vary = has_target and not is_proven  # between the training files
+                if may_vary and not _is_same_axis((labels, axis), (given, partner)):
                     return labels, axis
                 if is_proven or not (is_level and has_own_name):
                     return given, partner

@@ -88,7 +88,7 @@ class StepRecord:
     updates: Mapping[str, float] = field(default_factory=dict)
 
     def __setstate__(self, state: Mapping[str, object]) -> None:
-        """Restore a record that a program has pickled; those of 0.8.0 have no `updates`."""
+        """Restore a pickled record. Records of 0.8.0 have no `updates`."""
         vars(self).update({"updates": {}, **state})
 
 

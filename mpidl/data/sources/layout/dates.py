@@ -36,11 +36,12 @@ class Times(NamedTuple):
 def read_coordinate_times(source: Source) -> Times | None:
     """Return the time coordinate of a source's files by source number."""
     has_steps = source.places is not None and source.places.blocks.steps is not None
+    has_variable = has_time_variable(source)
     for name, known in source.metadata.items():
         axes = (source.plan or OPEN).array(name).axes
         along = sample_axis(axes)
         is_timed = has_steps or (along is not None and axes[along] == "time")
-        if not known.get("slice") and has_time_variable(source):
+        if not known.get("slice") and has_variable:
             continue  # in Zarr and classic NetCDF files, that variable takes precedence
         if is_timed and (times := read_step_times(known)):
             return times

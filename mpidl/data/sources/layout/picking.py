@@ -86,11 +86,13 @@ def _replace_remembered(picks: Sequence[AxisPick]) -> list[AxisPick]:
 
 def _find_coordinate(grid: FieldGrid, axis: int) -> GridCoordinate | None:
     """Return the coordinate of an axis. If two axes share a scale, the second has it as NAME_N."""
+    if own := grid.along(axis):
+        return own
     for name, coordinate in grid.coordinates.items():
         stem, _, number = name.rpartition("_")
         if coordinate.axes == (axis,) and stem == grid.names[axis] and number.isdigit():
-            return grid.along(axis) or coordinate
-    return grid.along(axis)
+            return coordinate
+    return None
 
 
 def _pick_axis(
