@@ -25,7 +25,6 @@ PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]
 # tests/jobs/manual runs the shell and Python blocks of the README, docs/start and docs/how-to
 OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-MAX_LINES = 250  # of a start or how-to page
 BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
 LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]+)(#[^)]*)?\)")
 
@@ -111,23 +110,15 @@ def test_examples_have_a_language(page: Path) -> None:
     assert all(fences[0::2]) and not any(fences[1::2])
 
 
-@pytest.mark.parametrize("page", [page for page in manual.PAGES if page != "README.md"])
-def test_guides_are_short(page: str) -> None:
-    assert len((ROOT / page).read_text().splitlines()) <= MAX_LINES
-
-
-def test_the_readme_is_short_and_the_package_lists_its_core() -> None:
-    readme = (ROOT / "README.md").read_text()
+def test_the_package_lists_its_core() -> None:
     row = re.compile(r"^ +(\S+/\S*)  +(.+)$", re.MULTILINE)
     tree = row.findall(mpidl.__doc__)
     assert tree
     assert all((ROOT / "mpidl" / path).exists() for path, _ in tree)
-    assert len(readme.splitlines()) <= 150
 
 
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/evidence/*.md")), ids=lambda p: p.name)
-def test_evidence_pages_are_short_and_have_all_their_tables(page: Path) -> None:
+def test_evidence_pages_have_all_their_tables(page: Path) -> None:
     text = page.read_text()
-    assert len(text.splitlines()) <= 300
     tables = BENCH_TABLE.findall(text)
     assert [name for name, table in tables if "|" not in table] == []

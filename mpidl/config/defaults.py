@@ -155,15 +155,17 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             depends_on_data=True,
         ),
     ),
+    "0.10": (),
 }
 NEWEST = [*DEFAULTS][-1]
 
 
 def read_release(value: object, where: str) -> str:
     """Return a value of `defaults` as a key of `DEFAULTS`, or raise ConfigError."""
-    release = str(value) if isinstance(value, float) else value  # a shell removes the quotes
-    if isinstance(release, str) and release in DEFAULTS:
-        return release
+    for release in DEFAULTS:
+        # A shell removes the quotes, so "0.10" may arrive as the float 0.1.
+        if value == release or (isinstance(value, float) and value == float(release)):
+            return release
     known = ", ".join(map(write_value, DEFAULTS))
     raise ConfigError(
         f"defaults is {value!r}, but the known values are {known}",

@@ -27,6 +27,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 6): 7,
     ("checkpoint", 7): 8,
     ("checkpoint", 8): 9,
+    ("checkpoint", 9): 10,
 }
 
 

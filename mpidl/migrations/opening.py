@@ -46,7 +46,16 @@ FORMATS = {
     ),
     "checkpoint": Format(
         "`checkpoints/*.h5` of a run, quantized models",
-        {1: "0.1.0", 4: "0.2.0", 5: "0.4.0", 6: "0.5.0", 7: "0.7.0", 8: "0.8.0", 9: "0.9.0"},
+        {
+            1: "0.1.0",
+            4: "0.2.0",
+            5: "0.4.0",
+            6: "0.5.0",
+            7: "0.7.0",
+            8: "0.8.0",
+            9: "0.9.0",
+            10: "0.10.0",
+        },
     ),
     "sealed file": Format("files for recipients, see docs/how-to/protection.md", {1: "0.2.0"}),
     "tuning table": Format("`tune.json` of `mpidl tune`", {1: "0.1.0"}),

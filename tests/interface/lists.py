@@ -5,13 +5,15 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
+from packaging.version import Version
+
 from tests.interface import commands, declared, facts, others, python, settings
 from tests.interface.compare import compare
 
 FOLDER = Path(__file__).parent / "lists"
 PRESENT = FOLDER / "present.txt"
 LEFT_OUT = FOLDER / "left_out.txt"
-RELEASES = tuple(sorted(path.stem for path in FOLDER.glob("*.*.*.txt")))
+RELEASES = tuple(sorted((path.stem for path in FOLDER.glob("*.*.*.txt")), key=Version))
 NAMES = (*RELEASES, "present")
 
 

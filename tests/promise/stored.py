@@ -16,8 +16,13 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
+from packaging.version import Version
+
 FOLDER = Path(__file__).parent / "releases"
-RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))}
+RESULTS = {
+    path.stem: json.loads(path.read_text())
+    for path in sorted(FOLDER.glob("*.json"), key=lambda path: Version(path.stem))
+}
 STORED_IN = "/srv/stored"  # the folder in which the releases wrote these files
 FIRST, SECOND, THIRD, FOURTH = RELEASES = "0.1.0", "0.2.0", "0.3.0", "0.4.0"  # with expected.json
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from packaging.version import Version
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.checkpoint.settings import read_stored_config
@@ -35,7 +36,7 @@ PACKAGES = {
     "xarray": "coordinates|job of maps|^0.8.0",
     "lightning": "lightning",
     "accelerate": "transformers",
-    "torch": r"^0\.[3-9]\.0: (?!data|resume blocks|run dir)",
+    "torch": r"^(?!0\.[12]\.0)[\d.]+: (?!data|resume blocks|run dir)",
 }
 OUTCOMES = {file.name: file for file in (COMPARISON, FITTED, PICTURES)}
 FRACTIONS = "accuracy", "macro_f1", "mean_iou"  # which one sample changes by a whole step
@@ -127,7 +128,7 @@ def open_stored_file(path, run):
 @pytest.mark.parametrize("release", RESULTS)
 def test_every_file_opens(release, run, unpacked):
     """Journals, fingerprints and the states of callbacks are opened by the checks below."""
-    if release > "0.2.0":
+    if Version(release) > Version("0.2.0"):
         require("peft")
     run.enter(unpacked(release))
     failures = {}

@@ -30,7 +30,8 @@ from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.code import is_code
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 9  # earlier ones: see mpidl.migrations
+VERSION = 10  # earlier ones: see mpidl.migrations
+GRIDS_VERSION = 9
 DEFAULTS_VERSION = 8
 NAMED_AXES_VERSION = 7
 SHARED_FILES_VERSION = 6  # also written for sample orders and custom loops
@@ -238,8 +239,12 @@ _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "til
 _KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
 
 
+def _needs_version_10(config: Mapping[str, Any]) -> bool:
+    return config.get("defaults") not in (None, "0.8", "0.9")
+
+
 def _needs_version_9(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
-    if config.get("defaults") not in (None, "0.8"):
+    if config.get("defaults") == "0.9":
         return True
     if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_9):
         return True
@@ -265,11 +270,14 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
     Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
     Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
+    Version 10 adds the defaults of 0.10.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
-    if _needs_version_9(config, spec):
+    if _needs_version_10(config):
         return VERSION
+    if _needs_version_9(config, spec):
+        return GRIDS_VERSION
     if _needs_version_8(config, spec):
         return DEFAULTS_VERSION
     has_axes = spec and any(field.axes for field in (*spec.features, *spec.target.fields))

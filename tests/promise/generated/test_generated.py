@@ -5,6 +5,7 @@ from itertools import count, islice
 
 import numpy as np
 import pytest
+from packaging.version import Version
 
 from tests.jobs.helpers import require
 from tests.paths import ROOT
@@ -20,7 +21,7 @@ from tests.promise.stored import RESULTS
 
 
 def test_the_last_release_is_that_of_the_stored_files():
-    assert max(RESULTS) == LAST_RELEASE
+    assert max(RESULTS, key=Version) == LAST_RELEASE
 
 
 def check_programs(seeds, tmp_path):

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from packaging.version import Version
 
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import ReadingPlan
@@ -27,7 +28,9 @@ def test_samples_are_unchanged_or_the_change_is_listed(name, tmp_path, context):
     assert case.changed in PAGE
 
 
-@pytest.mark.parametrize("release", [release for release in RESULTS if release >= "0.3.0"])
+@pytest.mark.parametrize(
+    "release", [release for release in RESULTS if Version(release) >= Version("0.3.0")]
+)
 def test_a_stored_plan_reads_its_table_as_before(release, tmp_path):
     for name, result in RESULTS[release].items():
         if result:

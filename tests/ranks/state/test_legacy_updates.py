@@ -49,4 +49,6 @@ def test_the_variable_selects_the_update_rule(context, folder, monkeypatch, capf
     trainer.close()
     assert strategy._corrections.is_enabled == (release != "0.5.0")
     assert release != "0.5.0" or factor == 1
-    assert capfd.readouterr().err.count("MPIDL_COMPAT") == (context.is_root and release < "0.5.0")
+    assert capfd.readouterr().err.count("MPIDL_COMPAT") == (
+        context.is_root and release in ("", "0.4.0")
+    )

@@ -36,6 +36,7 @@ def test_the_entries_of_a_release_never_change():
             "data.named_axes = true",
             "data.share_scales = true",
         ],
+        "0.9": ["checkpoint.every_minutes = 10.0", "data.exact_levels = true"],
     }
     assert mpidl.__version__.startswith(f"{NEWEST}.")
     assert not any(each.is_set(configure()) for name in DEFAULTS for each in DEFAULTS[name])
@@ -68,10 +69,15 @@ def test_an_entry_applies_silently_where_it_is_relevant(sync, optimizer, expecte
     )
 
 
-@pytest.mark.parametrize("value", ["9.9", "0.7", "0.8.0", "", 1, True, ["0.8"], {"a": 1}])
+@pytest.mark.parametrize("value", ["9.9", "0.1", "0.7", "0.8.0", "", 1, True, ["0.8"], {"a": 1}])
 def test_an_unknown_value_is_rejected_before_the_settings_that_it_may_explain(value):
     with raises(ConfigError, setting="defaults", match='"0.8"'):
         configure(defaults=value, train={"of_a_later_release": 1})
+
+
+@pytest.mark.parametrize("release", DEFAULTS)
+def test_a_value_may_have_lost_its_quotes(release):
+    assert configure(**tomllib.loads(f"defaults = {release}")).defaults == release
 
 
 def test_the_line_within_a_section_gets_a_hint():
