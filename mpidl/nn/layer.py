@@ -18,6 +18,8 @@ from mpidl.backend import Array, Ops, Workspace
 from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
+from mpidl.log import logger
+from mpidl.nn.construction import record_attributes, record_calls
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import Runtime as Runtime
 from mpidl.nn.specs import ParameterSpec
@@ -27,6 +29,19 @@ from mpidl.nn.specs import Shape as Shape
 # buffer; returns the gradient of the input, or None if it is not needed.
 Backward = Callable[[Array], "Array | None"]
 T = TypeVar("T")
+# The boolean arguments of built-in layers, and the attributes that hold them
+FLAG_ATTRIBUTES = {
+    "relu": "has_relu",
+    "synchronized": "needs_collective",
+    **{name: name for name in ("bias", "causal", "log", "positions", "sequences")},
+}
+
+
+def warn_of_string_flag(layer: Layer, name: str, value: object) -> None:
+    """Warn if a boolean argument is a string, such as relu="tanh"."""
+    if isinstance(value, str) and value:
+        kind = type(layer).__name__
+        logger.warning(f"{kind}: {name} must be True or False, got {value!r}, which means True")
 
 
 def require_opt_in(cls: type, *flags: str) -> None:
@@ -124,6 +139,8 @@ class Layer(ABC):
         """Check that the class defines `kind`, unless it is only a base class (`base=True`)."""
         super().__init_subclass__(**kwargs)
         require_opt_in(cls, "capturable", "fusable")
+        if "__init__" in vars(cls) and not cls.__module__.startswith("mpidl."):
+            cls.__init__ = record_calls(cls.__init__)  # type: ignore[method-assign]
         cls.recordable = vars(cls).get("recordable", False)
         for name in ("fusable_function", "forward_activated"):
             # A fusion that was written for a base class would bypass a new forward pass.
@@ -181,11 +198,20 @@ class Layer(ABC):
                 where=f"layer {self.name}",
                 remedy="create one object per position: [Dense(8), ReLU(), Dense(8), ReLU()]",
             )
+        if is_builtin(self):
+            for argument, attribute in FLAG_ATTRIBUTES.items():
+                warn_of_string_flag(self, argument, getattr(self, attribute, None))
+        elif before is None and not type(self).__module__.startswith("mpidl."):
+            record_attributes(self)
         self.ops = ops
         self.parameters = parameters
         self.runtime = runtime
         self.workspace_name = self.name
         self.is_frozen = parameters.is_frozen(self.name)
+
+    def _require_input_gradient(self) -> None:
+        """Make a bound layer compute its input gradient."""
+        self.needs_input_gradient = True
 
     @property
     def workspace(self) -> Workspace:

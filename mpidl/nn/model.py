@@ -17,11 +17,13 @@ from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ConfigError, ShapeError
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
+from mpidl.nn.gradient_modes import GradientModes, Propagate
+from mpidl.nn.gradient_modes import GradientsReady as GradientsReady
 from mpidl.nn.layer import Backward, Layer, Shape, is_builtin, number_layers, run_layers
 from mpidl.nn.layers.activation import Dropout
 from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
 from mpidl.nn.parameters import FlatParameters
-from mpidl.nn.runtime import ActivationPool, Runtime
+from mpidl.nn.runtime import ActivationPool, Pass, Runtime
 from mpidl.nn.specs import Layout, ParameterSpec
 from mpidl.nn.ties import Ties, check_tied
 
@@ -63,15 +65,28 @@ def describe_layers(layers: Sequence[Layer], input_shape: tuple[int, ...]) -> De
     return None
 
 
-# Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
-GradientsReady = Callable[[int, int], None]
 SAMPLING = 1 << 40  # the step in the key of `sample_dropout`, which no training reaches
 
 
 class ModelBackward(Protocol):
-    """The backward pass that `Model.forward` returns."""
+    """The backward pass of any `Forward`."""
 
     def __call__(self, dy: Array, /, ready: GradientsReady | None = None) -> Array | None:
+        """Take the output gradient, and return the input gradient if the model computes it."""
+
+
+class BackwardPass(Protocol):
+    """The backward pass that `Model.forward` returns."""
+
+    def __call__(
+        self,
+        dy: Array,
+        /,
+        ready: GradientsReady | None = None,
+        *,
+        accumulate: bool | None = None,
+        parameter_gradients: bool = True,
+    ) -> Array | None:
         """Take the output gradient, and return the input gradient if the model computes it."""
 
 
@@ -237,6 +252,9 @@ class Model:
         # Built-in layers only read their weights, and are safe to run twice.
         self._is_pure = part is None and all(map(is_builtin, self.walk()))
         self._packed: PackedWeights | None = None
+        self._is_whole = part is None
+        can_skip = self._is_pure and self.defers_gradients
+        self._gradient_modes = GradientModes(self.parameters, self.runtime, can_skip=can_skip)
 
     def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
         """Record the properties of the full model, of which this rank may hold a part."""
@@ -295,7 +313,7 @@ class Model:
 
     def forward(
         self, x: Array, *, train: bool = False, until: str | None = None, chunk: int = 0
-    ) -> tuple[Array, ModelBackward]:
+    ) -> tuple[Array, BackwardPass]:
         """Compute the output of a batch.
 
         Later passes reuse the output's memory, so keep only copies: `ops.to_host(y).copy()`.
@@ -311,7 +329,9 @@ class Model:
 
         Returns:
             The output and the backward pass, which can be called once. It takes the gradient of
-            the output and optionally a callback for gradients that have become final.
+            the output and optionally a callback for gradients that have become final. It replaces
+            the parameter gradients; `accumulate=True` adds to them, and
+            `parameter_gradients=False` leaves them unchanged.
 
         Raises:
             ShapeError: The shape or the dtype of the samples does not fit the model.
@@ -341,10 +361,7 @@ class Model:
         if recomputes and y.flags.writeable:
             reused = y
 
-        def backward(dy: Array, ready: GradientsReady | None = None) -> Array | None:
-            current.begin_backward()
-            before, self.runtime._key = self.runtime._key, current.key
-            self.runtime.activations = current.activations
+        def propagate(dy: Array, ready: GradientsReady | None) -> Array | None:
             if train:
                 self.runtime._warn_if_repeating()
             self._clear_shared(chunk)
@@ -359,6 +376,39 @@ class Model:
             finally:
                 if reused is not None:
                     reused[...] = output
+
+        return y, self._make_backward(current, propagate)
+
+    def _make_backward(self, current: Pass, propagate: Propagate) -> BackwardPass:
+        """Return a function that calls `propagate` with the activations and masks of a pass."""
+        writes = self._gradient_modes.writes
+
+        def backward(
+            dy: Array,
+            ready: GradientsReady | None = None,
+            *,
+            accumulate: bool | None = None,
+            parameter_gradients: bool = True,
+        ) -> Array | None:
+            if not parameter_gradients and (accumulate or ready or not self.input_gradient):
+                raise ConfigError(
+                    "parameter_gradients=False computes only the input gradient",
+                    remedy="build the model with input_gradient=True, and pass neither accumulate "
+                    "nor a callback",
+                )
+            current.begin_backward()
+            before, self.runtime._key = self.runtime._key, current.key
+            self.runtime.activations = current.activations
+            try:
+                if not parameter_gradients:
+                    return self._gradient_modes.preserve(propagate, dy)
+                overlaps = (
+                    self._is_whole and writes != self._gradient_modes.writes
+                )  # with another pass
+                if overlaps and accumulate is None and ready is None:
+                    self._gradient_modes.warn_if_unused()
+                return self._gradient_modes.write(propagate, dy, ready, accumulate=bool(accumulate))
+            finally:
                 if self.runtime._key == current.key:  # else `ready` has begun another pass
                     self.runtime._key = before
                 if (later := self.runtime.later) is None:
@@ -366,7 +416,7 @@ class Model:
                 else:
                     later.append(current.release)
 
-        return y, backward
+        return backward
 
     def sample_dropout(self, x: Array, count: int, *, seed: int = 0) -> Array:
         """Return `count` predictions with Monte Carlo dropout (Gal and Ghahramani, 2016).

@@ -109,7 +109,15 @@ def _dense(graph: OnnxGraph, layer: nn.Dense, x: Value) -> Value:
 
 def _conv(graph: OnnxGraph, layer: nn.Conv1D | nn.Conv2D | nn.Conv3D, x: Value) -> Value:
     weight = np.moveaxis(weights(layer, "weight"), (-1, -2), (0, 1))
-    inputs = [_channels_first(graph, x), graph.constant(weight)]
+    padded = _channels_first(graph, x)
+    zeros = list(layer.pads)
+    for axis, (width, mode) in enumerate(zip(*layer._ghosts or (), strict=True)):
+        if width:
+            points = np.arange(x.shape[axis])
+            sources = np.pad(points, width, "wrap" if mode == "circular" else "reflect")
+            padded = graph.node("Gather", [padded, graph.constant(sources)], axis=axis + 2)
+            zeros[axis] = 0
+    inputs = [padded, graph.constant(weight)]
     if layer.bias:
         inputs.append(graph.constant(weights(layer, "bias")))
     name = graph.node(
@@ -117,7 +125,7 @@ def _conv(graph: OnnxGraph, layer: nn.Conv1D | nn.Conv2D | nn.Conv3D, x: Value) 
         inputs,
         kernel_shape=layer.kernel_size,
         strides=layer.strides,
-        pads=(*layer.pads, *layer.pads),
+        pads=(*zeros, *zeros),
         dilations=layer.dilation,
         group=layer.groups,
     )

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import lru_cache
+from operator import lt
 from typing import Any
 
 import numpy as np
@@ -12,7 +14,9 @@ from mpidl.backend import Array
 from mpidl.backend.contract.conv import ConvGeometry, PoolGeometry
 from mpidl.backend.contract.normalization import ChannelNorm
 from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.nn.layer import Backward, Layer, Shape, is_builtin
+from mpidl.nn.layers.padding import GhostCells, check_pad_name, read_pad_modes
 from mpidl.nn.specs import ParameterSpec
 
 
@@ -239,14 +243,16 @@ class _Conv(Layer, base=True):
     capturable = True
     defers_gradients = True
     dimensions: int
+    _ghosts: GhostCells | None = None  # None if all padding is zeros
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         channels: int,
         kernel: Sizes = 3,
         *,
         stride: Sizes = 1,
         pad: Sizes | str = "same",
+        pad_mode: str | Sequence[str] = "zeros",
         dilation: Sizes = 1,
         groups: int = 1,
         bias: bool = True,
@@ -263,6 +269,16 @@ class _Conv(Layer, base=True):
         same = tuple(d * (k - 1) // 2 for k, d in zip(self.kernel_size, self.dilation, strict=True))
         self.pads = same if isinstance(pad, str) else self._per_axis(pad)
         self.relu_gradient_is_fused = False
+        if isinstance(pad, str):
+            check_pad_name(pad, same, type(self).__name__)
+        modes = read_pad_modes(pad_mode, self.dimensions, type(self).__name__)
+        widths = tuple(
+            0 if mode == "zeros" else n for mode, n in zip(modes, self.pads, strict=True)
+        )
+        if any(widths):
+            self._ghosts = GhostCells(widths, modes)
+        elif set(modes) != {"zeros"} and any(same) and not any(self.pads):
+            logger.warning(f"{type(self).__name__}: pad_mode has no effect with pad={pad}")
 
     def _per_axis(self, value: Sizes) -> tuple[int, ...]:
         sizes = (value,) * self.dimensions if isinstance(value, int) else tuple(value)
@@ -280,6 +296,15 @@ class _Conv(Layer, base=True):
         windows = self.kernel_size, self.strides, self.pads, self.dilation
         return _conv_geometry(tuple(shape), self.channels, self.groups, windows)
 
+    def _add_ghosts(self, x: Array) -> tuple[Array, ConvGeometry]:
+        """Return the input with its circular or reflected padding, and the geometry for it."""
+        if self._ghosts is None:
+            return x, self._geometry(x.shape[1:])
+        padded = self._ghosts.pad(x, self.ops, self.workspace)
+        zeros = tuple(n - width for n, width in zip(self.pads, self._ghosts.widths, strict=True))
+        windows = self.kernel_size, self.strides, zeros, self.dilation
+        return padded, _conv_geometry(padded.shape[1:], self.channels, self.groups, windows)
+
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) != self.dimensions + 1:
             raise self.shape_error(
@@ -290,6 +315,10 @@ class _Conv(Layer, base=True):
                 shape,
                 f"groups={self.groups} must divide the numbers of input channels ({shape[-1]}) and "
                 f"output channels ({self.channels})",
+            )
+        if self._ghosts is not None and any(map(lt, shape, self._ghosts.min_size)):
+            raise self.shape_error(
+                shape, f"this pad_mode needs a size of at least {self._ghosts.min_size}"
             )
         out = self._geometry(shape).out_size[3 - self.dimensions :]
         if min(out) < 1:
@@ -346,18 +375,22 @@ class _Conv(Layer, base=True):
 
     def convolve(self, x: Array, y: Array, bias: Array | None, **more: Any) -> None:
         """Write act(conv(x, weight) + bias) to `y`. Keyword arguments go to `ops.conv_forward`."""
-        g = self._geometry(x.shape[1:])
+        x, g = self._add_ghosts(x)
         self.ops.conv_forward(x, self.value("weight"), bias, y, g, relu=self.has_relu, **more)
 
     def convolve_and_normalize(self, x: Array, y: Array, norm: ChannelNorm) -> None:
         """Write norm(conv(x, weight) + bias) to `y`, with the norm's running statistics."""
         bias = self.value("bias") if self.bias else None
-        g = self._geometry(x.shape[1:])
+        x, g = self._add_ghosts(x)
         self.ops.conv_norm_forward(x, self.value("weight"), bias, y, g, norm)
 
     def _backward(self, x: Array, dy: Array, dbias: Array | None, dx: Array | None) -> None:
-        g = self._geometry(x.shape[1:])
-        if dx is not None:
+        x, g = self._add_ghosts(x)
+        if dx is not None and self._ghosts is not None:
+            dpadded = self.workspace.passing("dpadded", x.shape, x.dtype)
+            self.ops.conv_backward_input(dy, self.value("weight"), dpadded, g)
+            self._ghosts.fold(dpadded, dx, self.ops)
+        elif dx is not None:
             weight = self.value("weight")
             addend = self._take_gradient_addend((-1, x.shape[-1])) if g.is_product else None
             if addend is None:
@@ -402,7 +435,9 @@ class Conv2D(_Conv):
         channels: Number of output channels.
         kernel: Kernel size.
         stride: Stride of the kernel.
-        pad: Zeros added on each side; "same" keeps height and width (odd kernels, stride 1).
+        pad: Points added on each side; "same" keeps height and width (odd kernels, stride 1).
+        pad_mode: The boundary condition, for all axes or as a tuple with one for each: "zeros",
+            "circular" (periodic), or "reflect" (mirrored, without repeating the edge).
         dilation: Distance between adjacent kernel elements.
         groups: Number of blocks of channels that are convolved separately.
         bias: Whether to add a bias.

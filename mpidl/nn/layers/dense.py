@@ -6,12 +6,13 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, Ops
-from mpidl.errors import ConfigError
-from mpidl.nn.layer import Backward, Layer, Shape
+from mpidl.errors import ConfigError, nearest
+from mpidl.log import logger
+from mpidl.nn.layer import Backward, Layer, Shape, warn_of_string_flag
 from mpidl.nn.layers.activation import check_activation
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.runtime import Activated, Runtime
-from mpidl.nn.specs import ParameterSpec
+from mpidl.nn.specs import INITIALIZERS, ParameterSpec
 
 if TYPE_CHECKING:
     from mpidl.nn.layers.embedding import Embedding
@@ -68,7 +69,12 @@ class Dense(Layer):
                 "but the two sizes must be equal",
                 remedy="set units to the vocabulary size of the embedding",
             )
+        warn_of_string_flag(self, "relu", relu)
+        if isinstance(init, str) and init and init not in INITIALIZERS:
+            logger.warning(f"Dense: unknown init={init!r}; {nearest(init, INITIALIZERS)}")
         if relu:
+            if activation not in (None, "relu"):
+                logger.warning(f"Dense: activation={activation!r} is ignored, because relu is set")
             activation = "relu"
         if activation is not None:
             check_activation(activation)
@@ -78,7 +84,7 @@ class Dense(Layer):
         self.tied = tied
         # The kernel that adds the bias also applies a ReLU, so that no second array is kept for the
         # backward pass. Without a bias there is no such kernel.
-        self.has_relu = activation == "relu" and bias
+        self.has_relu = activation == "relu" and bool(bias)
         self.activation = None if self.has_relu else activation
         self.feeds_dense = self.rectifies = False
 

@@ -302,6 +302,10 @@ class LayerGraph(Composite):
             has_parameters = any(key.startswith(f"{part.name}.") for key in parameters.slots)
             self._needed.append(part.needs_input_gradient or has_parameters)
 
+    def _require_input_gradient(self) -> None:
+        super()._require_input_gradient()
+        self._needed = [True] * len(self._needed)
+
     def forward(self, x: Array, *, train: bool) -> tuple[Array, Backward]:
         results = [x]
         steps: list[tuple[Backward, Split | None]] = []

@@ -49,6 +49,9 @@ class Halo(Wrapper, base=True):
         """Return whether the input rows can be split among the ranks, given the stride and the
         halo.
         """
+        ghosts = getattr(self.layer, "_ghosts", None)
+        if ghosts is not None and ghosts.widths[0]:  # the outer ranks would pad with zeros
+            return False
         rows, left = divmod(shape[0], self.group.size)
         output: Shape = self.layer.output_shape(shape)
         whole = not left and rows % self.stride == 0 and output[0] * self.stride == shape[0]

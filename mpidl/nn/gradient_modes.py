@@ -1,0 +1,107 @@
+"""Backward passes that add to the parameter gradients, or leave them unchanged.
+
+Layers always overwrite their gradients, so both modes work with a copy of the earlier values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from mpidl.backend import Array
+from mpidl.errors import ConfigError
+from mpidl.log import logger
+from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.runtime import Runtime
+
+# Called during backward as soon as the gradients [start, stop) of the flat buffer are final.
+GradientsReady = Callable[[int, int], None]
+Propagate = Callable[[Array, GradientsReady | None], "Array | None"]
+
+
+class GradientModes:
+    """Runs the backward passes of one model.
+
+    Args:
+        can_skip: Whether all parameter gradients are written through `Layer.compute_gradients`.
+
+    Attributes:
+        writes: The number of backward passes that have written parameter gradients.
+    """
+
+    def __init__(self, parameters: FlatParameters, runtime: Runtime, *, can_skip: bool) -> None:
+        self.writes = 0
+        self._parameters = parameters
+        self._runtime = runtime
+        self._can_skip = can_skip
+        self._earlier: Array | None = None
+        self._step_of_write = 0
+        self._has_warned = False
+
+    def warn_if_unused(self) -> None:
+        """Warn once if no optimizer step has followed the latest backward pass."""
+        if self._has_warned or self._step_of_write != self._parameters._updates.steps:
+            return
+        self._has_warned = True
+        logger.warning(
+            "this backward pass replaces the parameter gradients of the previous one\n"
+            "  what to do: pass accumulate=True to add to them, or accumulate=False to replace them"
+        )
+
+    def write(
+        self, propagate: Propagate, dy: Array, ready: GradientsReady | None, *, accumulate: bool
+    ) -> Array | None:
+        """Run a backward pass that replaces the parameter gradients, or adds to them."""
+        self.writes += 1
+        self._step_of_write = self._parameters._updates.steps
+        if not accumulate:
+            return propagate(dy, ready)
+        ops = self._parameters.ops
+        gradients = self._parameters.gradients
+        earlier = self._copy_gradients("accumulate=True")
+        ops.assign(gradients, 0)  # the pass may not reach every layer
+        reported = [(gradients.size, gradients.size)]
+
+        def add(start: int, stop: int) -> None:
+            if start < stop:
+                part = gradients[start:stop]
+                ops.add(part, earlier[start:stop], part, relu=False)
+
+        def report(start: int, stop: int) -> None:
+            assert ready is not None
+            add(start, stop)
+            reported.append((start, stop))
+            ready(start, stop)
+
+        dx = propagate(dy, None if ready is None else report)
+        position = 0
+        for start, stop in sorted(reported):
+            add(position, start)
+            position = stop
+        return dx
+
+    def preserve(self, propagate: Propagate, dy: Array) -> Array | None:
+        """Run a backward pass for the input gradient alone, without auxiliary losses."""
+        runtime = self._runtime
+        earlier = None if self._can_skip else self._copy_gradients("parameter_gradients=False")
+        before = runtime.later, runtime.sample_weight
+        runtime.later = []  # the deferred work is never run
+        runtime.sample_weight = 0.0
+        try:
+            return propagate(dy, None)
+        finally:
+            runtime.later, runtime.sample_weight = before
+            if earlier is not None:
+                self._parameters.ops.assign(self._parameters.gradients, earlier)
+
+    def _copy_gradients(self, option: str) -> Array:
+        parameters = self._parameters
+        if parameters.gradients.size != parameters.length or self._runtime.later is not None:
+            raise ConfigError(
+                f"{option} needs the whole gradient buffer, but it is sharded or written later",
+                where="backward",
+                remedy="use another strategy, or ZeRO stage 1",
+            )
+        if self._earlier is None:
+            self._earlier = parameters.ops.xp.empty(parameters.length, parameters.dtype)
+        parameters.ops.assign(self._earlier, parameters.gradients)
+        return self._earlier
