@@ -1,7 +1,7 @@
-/* Decodes HDF5 chunks and hashes blocks of a file, many in each call and without the GIL.
+/* Decodes HDF5 chunks, many in each call and without the GIL.
  *
- * libdeflate and OpenSSL are called through pointers, so that building needs neither. Called
- * through mpidl.data.storage.arrays.chunk_codec and mpidl.data.storage.arrays.hash_tree. */
+ * libdeflate is called through pointers, so that building does not need it. Called through
+ * mpidl.data.storage.arrays.chunk_codec. */
 #include <stdint.h>
 #include <string.h>
 
@@ -9,12 +9,6 @@ struct libdeflate {
     void *(*allocate)(void);
     void (*release)(void *);
     int (*inflate)(void *, const void *in, size_t bytes, void *out, size_t room, size_t *produced);
-};
-
-struct sha256 {
-    int (*init)(void *);
-    int (*update)(void *, const void *, size_t);
-    int (*final)(uint8_t *, void *);
 };
 
 enum { GZIP = 1, SHUFFLE = 2, FLETCHER32 = 3 }; /* HDF5's filter ids */
@@ -175,19 +169,6 @@ int64_t mpidl_decode_chunks(const void *functions, const uint8_t *raw, const int
     }
     library->release(inflater);
     return status;
-}
-
-/* Write the SHA-256 of each block of `data` to `digests`; the last block may be shorter. */
-int64_t mpidl_hash_blocks(const void *functions, const uint8_t *data, uint8_t *digests,
-                          int64_t bytes, int64_t block) {
-    const struct sha256 *library = functions;
-    uint64_t state[32]; /* SHA256_CTX has 112 bytes */
-    for (int64_t at = 0; at < bytes; at += block, digests += 32)
-        if (!library->init(state) ||
-            !library->update(state, data + at, bytes - at < block ? bytes - at : block) ||
-            !library->final(digests, state))
-            return -1;
-    return 0;
 }
 
 /* Returns the decompressed size of LZF data; see mpidl.data.storage.native.count_lzf_bytes. */

@@ -71,7 +71,8 @@ def store_instance(module: Any, config: Config, folder: Path) -> Path:
 def _open_training(config: Config, *, collates: bool) -> Reader:
     if "train" not in config.data.custom_splits:
         folder, context = config.data.folders[0], single_rank()
-        return open_signed(folder, context, config.security, driver="posix", verify=False)
+        verify = config.security.require_signatures
+        return open_signed(folder, context, config.security, driver="posix", verify=verify)
     reader = open_reader(config, open_split(config, "train"), collates=collates)
     if not collates:
         reader.describe(find_object("data.train").fields)

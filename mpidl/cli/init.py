@@ -255,9 +255,9 @@ def _collect_facts(args: InitCommand) -> Facts:
 
 def _open_training(facts: Facts) -> Mixture:
     from mpidl.data.storage.mixture import Mixture
-    from mpidl.data.storage.reader import Reader
+    from mpidl.data.storage.reader import SurveyReader
 
-    return Mixture([Reader(folder, driver="posix", verify=False) for folder in facts.folders])
+    return Mixture([SurveyReader(folder, driver="posix", verify=False) for folder in facts.folders])
 
 
 def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Suggestion]:

@@ -23,6 +23,9 @@ Listener = Callable[[str, int], None]
 _phase, _step = PHASES[0], 0
 _listeners: dict[str, tuple[Listener, ...]] = {}  # by phase
 _progress = 0
+# Called on one rank of a `ShardWriter` that appends: with "" when it resumes, and after each
+# commit with a text that identifies the commit
+commit_listeners: list[Callable[[str], None]] = []
 
 
 def enter(phase: str, step: int | None = None) -> None:

@@ -12,10 +12,25 @@ from mpidl.registry import export_lazily
 
 if TYPE_CHECKING:
     from mpidl.data.prepare.appending import ShardWriter
+    from mpidl.data.prepare.growing.parts import FieldPart
 
-__all__ = ["Batch", "Field", "LaneSampler", "Loader", "Manifest", "Reader", "Shard", "ShardWriter"]
+__all__ = [
+    "Batch",
+    "Field",
+    "FieldPart",
+    "LaneSampler",
+    "Loader",
+    "Manifest",
+    "Reader",
+    "Shard",
+    "ShardWriter",
+]
 
-export_lazily(__name__, "mpidl.data.prepare.appending:ShardWriter")
+export_lazily(
+    __name__,
+    "mpidl.data.prepare.appending:ShardWriter",
+    "mpidl.data.prepare.growing.parts:FieldPart",
+)
 
 for _kind in (Field, Manifest):
     with_former_names(_kind)

@@ -5,21 +5,21 @@ Each check runs only if the security settings require it.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.manifest import FORMAT, MAX_MANIFEST_BYTES, NAME, Manifest, parse_manifest
+from mpidl.data.schema.manifest import FORMAT, MAX_MANIFEST_BYTES, NAME, Manifest
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_checks import verify_shard
+from mpidl.data.storage.signed import check_signed, not_covered, open_manifest
 from mpidl.errors import ConfigError, SecurityError
 from mpidl.files import read_limited, reading
 from mpidl.files.outages import retrying
 from mpidl.log import logger
-from mpidl.storage import Access, SecurityConfig, is_sealed, unseal_bytes
+from mpidl.storage import Access, SecurityConfig, is_sealed
 
 
 class DataAccess(Access):
@@ -45,31 +45,13 @@ class DataAccess(Access):
         if statement is None:
             return ""
         signed = statement.digests
-        where = str(Path(folder) / NAME)
-        if statement.predicate.serialization.hash_type != "sha256" or NAME not in signed:
-            raise _not_covered(f"the signature holds no SHA-256 of {NAME}", where)
-        manifest, digest, stored = _read(folder)
-        # If the dataset was encrypted before signing, the signature covers the encrypted files.
-        # The plaintext checksums are then trusted through the signed manifest.
-        as_sealed = digest != signed[NAME]
-        if as_sealed and stored != signed[NAME]:
-            raise _not_covered("has changed since it was signed", where)
-        for shard in manifest.shards:
-            if shard.sha256 is None:
-                raise SecurityError(
-                    f"the manifest has no SHA-256 of {shard.file}, so that file cannot be verified",
-                    file=where,
-                    remedy="make the index with 'mpidl index --checksum', then sign it",
-                )
-            known = shard.file in signed if as_sealed else signed.get(shard.file) == shard.sha256
-            if shard.mtime_ns is None and not known:
-                raise _not_covered(f"the signature does not cover {shard.file}", where)
+        manifest, digest = check_signed(Path(folder), _read_stored(folder), signed)
         from mpidl.data.storage.described.origins_file import ORIGINS, verify_origins
 
         origins = Path(original or folder, ORIGINS)
         if manifest.origins and ORIGINS in signed and origins.parent.is_dir():
             if not origins.exists():
-                raise _not_covered("was signed, and is missing now", str(origins))
+                raise not_covered("was signed, and is missing now", str(origins))
             verify_origins(origins, manifest)
         return digest
 
@@ -154,7 +136,7 @@ def check_opened(reader: Reader | Mixture, digests: Sequence[str], context: Cont
     with together(context, "verifying signatures"):
         for opened, digest in zip(readers_of(reader), digests, strict=True):
             if digest and opened.digest != digest:
-                raise _not_covered("was replaced after its verification", str(opened.folder / NAME))
+                raise not_covered("was replaced after its verification", str(opened.folder / NAME))
 
 
 def open_signed(
@@ -181,10 +163,6 @@ def open_signed(
     signed = verify_datasets(access, [str(folder)], context, verify=verify)
     reader = Reader(folder, context=context, signed=any(signed), **options)
     check_opened(reader, signed, context)
-    shards = map(reader.path, range(len(reader.manifest.shards)))
-    with together(context, "looking for plain files"):
-        if context is None or context.is_root:
-            access.check_sealed(reader.folder / NAME, *shards)
     return reader
 
 
@@ -198,20 +176,12 @@ def manifest_digest(folder: Path | str) -> str:
     return _read(folder)[1]
 
 
-@retrying
-def _read(folder: Path | str) -> tuple[Manifest, str, str]:
-    """Return a manifest, the SHA-256 of its plaintext, and the SHA-256 of its stored file.
+def _read(folder: Path | str) -> tuple[Manifest, str]:
+    return open_manifest(Path(folder), _read_stored(folder))
 
-    The digests differ if the file is encrypted. The plaintext digest identifies the dataset, so a
-    signature stays valid if the dataset is encrypted later.
-    """
+
+@retrying
+def _read_stored(folder: Path | str) -> bytes:
     path = Path(folder) / NAME
     with reading(path):
-        stored = read_limited(path, MAX_MANIFEST_BYTES)
-        raw = unseal_bytes(stored, path)
-    content, file = (hashlib.sha256(each).hexdigest() for each in (raw, stored))
-    return parse_manifest(raw, path), content, file
-
-
-def _not_covered(what: str, where: str) -> SecurityError:
-    return SecurityError(what, file=where, remedy="sign the dataset again (mpidl sign)")
+        return read_limited(path, MAX_MANIFEST_BYTES)

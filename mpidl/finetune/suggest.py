@@ -15,6 +15,7 @@ from mpidl.config.suggest.training import suggest_micro_batches
 from mpidl.data import Reader
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.finetune.memory import GPU_GIB, MemoryPlan, ModelSize, plan_memory
@@ -162,7 +163,7 @@ def _check_data(
     held_out = [folder for split, folder in request.data.items() if split != "train"]
     datasets = (*request.training_sets, *held_out)
     counts = {name: _check_dataset(name, processor, fields, stored) for name in datasets}
-    with Reader(first, verify=False) as reader:
+    with SurveyReader(first, verify=False) as reader:
         _, sample = next(_read_samples(reader, 1))
     logger.notice(describe_sample(processor, sample, fields, labels, base_classes))
     for name in datasets if processor.takes == "text" else ():
@@ -234,7 +235,7 @@ def _check_dataset(
     dataset: str, processor: Processor, fields: Mapping[str, str], expected: Mapping[str, Field]
 ) -> tuple[TokenCounts, int]:
     """Encode the longest records to find a bad one early; return their counts and top length."""
-    with Reader(dataset, verify=False) as reader:
+    with SurveyReader(dataset, verify=False) as reader:
         if (label := fields.get(LABEL)) is not None:
             field, names = reader.fields.get(label), _class_names(expected[label])
             actual = _class_names(field) if field else []

@@ -6,10 +6,19 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
 
+from mpidl.comm import launcher, mpi, objects
+from mpidl.comm.context import Context, current
 from mpidl.comm.signals import StopRequest
+from mpidl.errors import ConfigError
+from mpidl.log import logger
 from mpidl.patches.workers import shield_workers
 
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
+
+UNANSWERED_SECONDS = 10.0  # in which a loop that has taken steps should take the next one
 _begun = time.monotonic()
 
 
@@ -35,6 +44,8 @@ class Stops:
         self.poll: Callable[[bool], bool] | None = None
         self._signals: StopRequest | None = None
         self._until: float | None = None
+        self._pending_since: float | None = None
+        self._has_warned = False
 
     @property
     def requested(self) -> bool:
@@ -46,6 +57,24 @@ class Stops:
         """Record the number of ranks that requested a stop, as summed by a training step."""
         self.carried = True
         self.agreed |= bool(requests)
+
+    def warn_if_unanswered(self) -> None:
+        """Warn once if no step has passed on a request that an earlier call has already seen."""
+        if self._has_warned or self.agreed or self.apart or not self.requested:
+            return
+        if self._pending_since is None:
+            self._pending_since = time.monotonic()
+            return
+        if self.carried and time.monotonic() - self._pending_since < UNANSWERED_SECONDS:
+            return
+        self._has_warned = True
+        context = current()
+        if not (context.rank if context else launcher.rank()):
+            logger.warning(
+                "a stop was requested, but should_stop() returns False until a step of a "
+                "distributed optimizer has sent the request to all ranks\n  what to do: in a loop "
+                "without such steps, call should_stop(comm=comm) on all ranks"
+            )
 
     def listen(self, seconds: float | None) -> None:
         """Set the time limit and, in the main thread, install the signal handlers."""
@@ -61,7 +90,7 @@ class Stops:
 stops = Stops()
 
 
-def should_stop(*, after: float | None = None) -> bool:
+def should_stop(*, after: float | None = None, comm: MPITypes.Comm | Context | None = None) -> bool:
     """Return whether the loop should save a checkpoint and exit. Call it after each step.
 
     After the first call, SIGUSR1 and SIGTERM no longer terminate the process. Batch systems send
@@ -72,6 +101,8 @@ def should_stop(*, after: float | None = None) -> bool:
 
     Args:
         after: Also stop this many seconds after the program started; None for no time limit.
+        comm: The ranks of a loop without a distributed optimizer, such as a simulation. The call
+            is then collective, and returns True on all of them once any has a request.
 
     Example:
         >>> from mpidl import fleet
@@ -79,6 +110,21 @@ def should_stop(*, after: float | None = None) -> bool:
         False
     """
     stops.listen(after)
+    if comm is not None:
+        return _stop_together(comm)
     if stops.poll is not None and not (stops.carried or stops.apart):
         stops.agreed |= stops.poll(stops.requested)
+    stops.warn_if_unanswered()
     return (stops.agreed and not stops.is_postponed) or (stops.apart and stops.requested)
+
+
+def _stop_together(ranks: MPITypes.Comm | Context) -> bool:
+    mpi.require_running()
+    comm = ranks.comm if isinstance(ranks, Context) else ranks
+    if not (comm and hasattr(comm, "Allreduce")):
+        what = f"must be an mpi4py communicator that contains this rank, got {comm!r}"
+        raise ConfigError(what, option="comm", remedy="for PETSc, pass comm.tompi4py()")
+    stops.agreed = bool(
+        objects.largest(cast("MPITypes.Intracomm", comm), stops.requested or stops.agreed)
+    )
+    return stops.agreed

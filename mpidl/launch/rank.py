@@ -24,7 +24,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
-from mpidl.comm import launcher
+from mpidl.comm import launcher, phases
 from mpidl.compat import differences
 from mpidl.environment import DECRYPTED
 from mpidl.errors import LOST, OUTAGE, STOPPED, ConfigError, MpidlError, os_words, outage_code
@@ -187,6 +187,7 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
         sys.exit(status)
     notes = JobNotes(settings.notes)
     observer.on_exit = partial(_announce, logs, notes)
+    phases.commit_listeners.append(partial(_note_commit, observer, notes))
     observer.on_poll.append(keep_ignoring_warning)
     if settings.is_supervised and "SLURM_STEP_NUM_TASKS" in os.environ:
         observer.on_poll.append(PreemptionWatch(observer.recorder, notes).poll)
@@ -206,6 +207,15 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
     if settings.rank == 0 and observer.ranks > 1:
         after_import("mpi4py.MPI", lambda mpi: logger.warning(UNCONNECTED))
     return observer, arguments
+
+
+def _note_commit(observer: ScriptObserver, notes: JobNotes, mark: str) -> None:
+    """Record that a simulation can resume, or that it has made progress."""
+    observer.note_activity()
+    if mark:
+        notes.write("progress", mark)
+    else:
+        notes.write("resumes", notes.read("resumes") or "")
 
 
 def _open_logs(settings: ScriptLaunch, rank: int, plan: JobPlan) -> RankLogs:

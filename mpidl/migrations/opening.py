@@ -71,6 +71,9 @@ FORMATS = {
         "`config.json`, `checkpoints.json` and `ending.json` of a script's run", {1: "0.5.0"}
     ),
     "sample origins": Format("`origins.bin` of a dataset", {1: "0.7.0"}),
+    "writer record": Format(
+        "`writer.bin` and `.writing/*` of a dataset with commits", {1: "0.10.0"}
+    ),
     "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
     "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),
     "run outcome": Format(

@@ -8,9 +8,9 @@ from __future__ import annotations
 import io
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
@@ -19,10 +19,13 @@ from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
 from mpidl.files import write_atomically
 from mpidl.storage.operation import Operation, current_operation
-from mpidl.storage.sealed import EncryptedInput, Recipient
+from mpidl.storage.reading import BLOCK_BYTES, open_encrypted
+from mpidl.storage.sealed import EncryptedInput, Recipient, is_sealed
 from mpidl.storage.settings import site_security
 
 if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
     from mpidl.security.sealing.keys import SealingKey, Skip
 
 REMEDY = (
@@ -36,6 +39,9 @@ class Protection:
     """The recipients for whom a result is encrypted. The object is falsy for a plaintext result."""
 
     recipients: tuple[Recipient, ...] = ()
+    # How they were chosen: the names that the caller gave, and the recipients of each input
+    names: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    inputs: tuple[tuple[Recipient, ...], ...] = field(default=(), compare=False, repr=False)
 
     def __bool__(self) -> bool:
         return bool(self.recipients)
@@ -47,6 +53,25 @@ class Protection:
         from mpidl.security.sealing.keys import SealingKey
 
         return SealingKey.make(self.recipients)
+
+    def list_new_inputs(self) -> list[EncryptedInput]:
+        """Return the encrypted inputs whose recipients were unknown when these were chosen."""
+        inputs = current_operation().encrypted_inputs
+        return [file for file in inputs if file.recipients not in self.inputs]
+
+    def satisfies(self, required: Protection) -> bool:
+        """Return whether only recipients of `required`, if it has any, can read the result."""
+        allowed = {recipient.key for recipient in required.recipients}
+        return not allowed or (bool(self) and all(item.key in allowed for item in self.recipients))
+
+    def check_new_inputs(self, remedy: str) -> None:
+        """Raise SecurityError if a file that was decrypted since the choice is more restricted."""
+        inputs = self.list_new_inputs()
+        if inputs and not self.satisfies(choose_protection(self.names)):
+            what = "is encrypted, but the results are not, because the first inputs were not"
+            if self:
+                what = "is encrypted for fewer recipients than the results that have been begun"
+            raise SecurityError(what, file=inputs[-1].path, remedy=remedy)
 
 
 PLAINTEXT = Protection()
@@ -86,16 +111,28 @@ def choose_protection(
     return protection
 
 
+def read_protection(path: Path) -> Protection:
+    """Return the recipients of an existing file for whom new files may still be encrypted."""
+    if not is_sealed(path):
+        return PLAINTEXT
+    from mpidl.security.sealing.keys import revalidate
+
+    with open_encrypted(path) as file:
+        stored = [Recipient(entry.name, entry.key) for entry in file.header.recipients]
+    return Protection(tuple(revalidate(stored, lambda name, reason: None) or stored))
+
+
 def _choose(
     operation: Operation, seal_for: Sequence[str], inputs: Sequence[EncryptedInput], stored: bool
 ) -> Protection:
+    basis = Protection((), tuple(seal_for), tuple(file.recipients for file in inputs))
     names = tuple(seal_for) or operation.seal_for
     if inputs and operation.plaintext and not names:
         operation.access.require("export")
         inputs = ()
     site_names = site_security().seal_for if stored or inputs else ()
     if not (names or inputs or site_names):
-        return PLAINTEXT
+        return basis
     from mpidl.security.sealing.keys import find_expired_job, resolve_names
 
     skipped: dict[str, str] = {}
@@ -117,7 +154,7 @@ def _choose(
     if inherits and not names:
         listed = ", ".join(recipient.name for recipient in unique)
         operation.note(f"an input is encrypted, so results are encrypted too, for {listed}")
-    return Protection(unique)
+    return replace(basis, recipients=unique)
 
 
 def _common_recipients(inputs: Sequence[EncryptedInput], skip: Skip) -> list[Recipient]:
@@ -181,14 +218,69 @@ def open_output(path: Path | str, seal_for: SealFor = ()) -> Iterator[BinaryIO]:
     The file is written atomically and encrypted as in `write_output`. Content that must be
     encrypted is buffered in memory until the block ends.
     """
-    protection = choose_protection(seal_for)
-    if protection:
+    if choose_protection(seal_for):
         buffer = io.BytesIO()
         yield buffer
-        write_output(path, buffer.getbuffer(), protection)
-    else:
-        with write_atomically(path) as partial, open(partial, "wb") as file:
+        write_output(path, buffer.getbuffer(), seal_for)
+        return
+    with write_atomically(path) as unfinished, open(unfinished, "w+b") as disk:
+        guarded = _GuardedFile(disk.fileno(), lambda: bool(choose_protection(seal_for)))
+        guarded.name = str(unfinished)
+        with io.BufferedRandom(guarded) as file:
             yield file
+        if protection := choose_protection(seal_for):
+            guarded.move_to_memory()
+            write_stream(unfinished, _read_all(disk.fileno()), protection.create_key())
+
+
+def _read_all(descriptor: int) -> Iterator[bytes]:
+    for offset in range(0, os.fstat(descriptor).st_size, BLOCK_BYTES):
+        yield os.pread(descriptor, BLOCK_BYTES, offset)
+
+
+class _GuardedFile(io.FileIO):
+    """A plaintext file that moves into memory before a write that follows a decryption.
+
+    Args:
+        is_secret: Returns whether the files that were decrypted so far require that.
+    """
+
+    def __init__(
+        self, descriptor: int, is_secret: Callable[[], bool], *, closefd: bool = False
+    ) -> None:
+        super().__init__(descriptor, "r+", closefd)
+        self._descriptor = descriptor
+        self._is_secret = is_secret
+        self._operation = current_operation()
+        self._inputs = len(self._operation.encrypted_inputs)
+        self._is_in_memory = False
+
+    def write(self, data: ReadableBuffer) -> int:
+        self._check_inputs()
+        return super().write(data)
+
+    def fileno(self) -> int:
+        self._check_inputs()  # NumPy writes through the descriptor
+        return super().fileno()
+
+    def _check_inputs(self) -> None:
+        inputs = len(self._operation.encrypted_inputs)
+        if inputs > self._inputs:
+            with self._operation:
+                if self._is_secret():
+                    self.move_to_memory()
+            self._inputs = inputs
+
+    def move_to_memory(self) -> None:
+        """Make the descriptor refer to a copy of the file in memory, at the same position."""
+        if self._is_in_memory:
+            return
+        with open(os.memfd_create("mpidl"), "w+b") as memory:
+            memory.writelines(_read_all(self._descriptor))
+            memory.flush()
+            os.lseek(memory.fileno(), os.lseek(self._descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+            os.dup2(memory.fileno(), self._descriptor, inheritable=False)
+        self._is_in_memory = True
 
 
 def temporary_file() -> BinaryIO:
@@ -196,4 +288,5 @@ def temporary_file() -> BinaryIO:
     operation = current_operation()
     if operation.seal_for or operation.security.seal_for or operation.encrypted_inputs:
         return open(os.memfd_create("mpidl"), "w+b")
-    return tempfile.TemporaryFile(prefix="mpidl-")
+    with tempfile.TemporaryFile(prefix="mpidl-") as disk:
+        return io.BufferedRandom(_GuardedFile(os.dup(disk.fileno()), lambda: True, closefd=True))

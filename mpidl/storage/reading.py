@@ -38,14 +38,14 @@ def content_sha256(path: Path, after_block: Callable[[], None] = lambda: None) -
         after_block: Called after each block of the file has been read.
     """
     digest = hashlib.sha256()
-    with closing(_read_blocks(path)) as blocks:
+    with closing(read_plaintext_blocks(path)) as blocks:
         for block in blocks:
             digest.update(block)
             after_block()
     return digest.hexdigest()
 
 
-def _read_blocks(path: Path) -> Generator[Any]:
+def read_plaintext_blocks(path: Path) -> Generator[Any]:
     """Yield a file's plaintext in blocks, each valid until the next block is read."""
     if is_sealed(path):
         with open_encrypted(path) as file:

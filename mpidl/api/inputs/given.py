@@ -169,8 +169,8 @@ def _named_folder(split: str, argument: Any) -> Path | None:
     raise ConfigError(
         f"{split} is {argument!r}, but x is a stored dataset, which cannot be split again",
         where=WHERE,
-        remedy=f"name a folder with {split} data, or split the raw data: mpidl shard --split "
-        "0.8,0.2",
+        remedy=f"name a folder with {split} data, or split the dataset first: mpidl shard DATASET "
+        "--split 0.8,0.2 --out FOLDER",
     )
 
 

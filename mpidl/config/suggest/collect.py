@@ -17,7 +17,7 @@ from mpidl.data.loading.training import count_class_samples
 from mpidl.data.schema.field import Field, is_cut, is_one_hot
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.storage.mixture import Mixture
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.options import Place
@@ -158,7 +158,7 @@ def collect(
         DataError: A dataset is unusable, or the datasets are incompatible.
         ConfigError: A requested field or task does not match the data.
     """
-    readers = [Reader(folder, driver="posix", verify=False) for folder in folders]
+    readers = [SurveyReader(folder, driver="posix", verify=False) for folder in folders]
     with Mixture(readers) as mixture:
         facts = read_manifest(mixture.manifest, folders, test, wish, cores)
         facts = replace(facts, validation=None if validation is None else str(validation))
@@ -353,7 +353,7 @@ def _sample(readers: Sequence[Reader], name: str, field: Field, max_rows: int = 
     max_rows = max_rows or max(1, LOOKED_AT // max(1, field.sample_bytes))
     parts = []
     for reader in readers:
-        with Reader(reader.folder, driver="posix", verify=False, fields=[name]) as dataset:
+        with SurveyReader(reader.folder, driver="posix", verify=False, fields=[name]) as dataset:
             count = min(len(dataset), max_rows)
             if count:
                 rows = [index * len(dataset) // count for index in range(count)]

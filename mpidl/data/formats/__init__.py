@@ -22,6 +22,7 @@ from mpidl.data.formats.roles import (
     with_field_names,
     with_user_plan,
 )
+from mpidl.data.formats.stored import holds_dataset, open_stored_dataset
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
@@ -166,6 +167,10 @@ def _open_inputs(
     few, training = options.pop("few", 0), options.pop("training", UNTRAINED)
     flags = {key: options.pop(key) for key in _FLAGS if key in options}
     where = name_files(paths)
+    if not (format or options) and holds_dataset(paths[0]):
+        with together(context, f"opening {where}"):
+            roles = replace(roles, plan=plan, training=training, **flags)
+            return open_stored_dataset(paths, roles, channels)
     with together(context, f"opening {where}"):
         current_operation().authorize_data(*filter(Path.exists, paths))
         paths = expand_folders(paths)

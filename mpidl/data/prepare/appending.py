@@ -1,97 +1,56 @@
-"""`ShardWriter`: each rank appends its own samples to one dataset.
-
-An HDF5 dataset is contiguous only if its length is known in advance. Batches therefore go to a
-spool, which `SplitWriter` turns into a shard whenever it is full. A shared file needs the counts of
-all ranks, so it is written from the spools at the end.
-"""
+"""`ShardWriter`: ranks add their samples, or their parts of a sample, to one dataset."""
 
 from __future__ import annotations
 
-import io
-import math
-import shutil
-import tempfile
-import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from itertools import accumulate
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Literal, Self, overload
 
-import numpy as np
+from msgspec import structs
 
-from mpidl.comm import mpi
+from mpidl.comm import codec, mpi
 from mpidl.comm.context import Context, using_ranks
 from mpidl.comm.nodes.handshake import confirm_shared
-from mpidl.comm.protected import start_barrier
-from mpidl.comm.transport import array_module, is_device
-from mpidl.data.prepare.fields import Tally, has_statistics, infer_fields
-from mpidl.data.prepare.writer import SplitWriter, WriteOptions, create_seal
-from mpidl.data.schema.field import Arrays, Field, FieldMetadata, to_storable
-from mpidl.data.schema.manifest import Manifest, Shard, save_manifest
-from mpidl.data.sources.source import LABEL_NAMES, Source
-from mpidl.data.storage.folder import finish_folder, start_folder
-from mpidl.environment import WATCHDOG
-from mpidl.errors import DataError
-from mpidl.files import sharedfs, writing
+from mpidl.comm.objects import largest, smallest
+from mpidl.data.prepare.growing import spool
+from mpidl.data.prepare.growing.fields import (
+    FieldDeclaration,
+    as_stored,
+    check_appended,
+    list_field_types,
+    list_given_names,
+    read_given_coordinate,
+    require_same_types,
+    to_host_array,
+    warn_of_leading_channels,
+)
+from mpidl.data.prepare.growing.meeting import LEAVING, WriterRanks
+from mpidl.data.prepare.growing.parts import DecomposedSample
+from mpidl.data.prepare.growing.recipients import WriterRecipients
+from mpidl.data.prepare.growing.records import RankValues, SampleSchema
+from mpidl.data.prepare.growing.store import GrowingDataset
+from mpidl.data.prepare.growing.values import ProgramValues, choose_values, gather_values
+from mpidl.data.prepare.writer import WriteOptions
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.manifest import NAME, Manifest
+from mpidl.errors import DataError, MpidlError
+from mpidl.files import sharedfs
+from mpidl.files.outages import running_job
 from mpidl.log import logger
+from mpidl.storage import current_operation
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
-SHARD_BYTES = 256 << 20  # a spool of this size becomes a shard
-BLOCK_BYTES = 2 << 20  # per read of a spool
-FAILED = "failed"  # a file in the unfinished folder, by which one rank stops the others
-POLL_SECONDS = 5.0  # between a rank's checks for that file
-FAILURE_SECONDS = 60.0  # for which a rank with an error waits for the others
-FieldTypes = dict[str, tuple[str, tuple[int, ...]]]  # the dtype and sample shape of each field
-
-
-class _Spool:
-    """Samples that await their shard, in one unnamed file per field.
-
-    Args:
-        folder: Where the files are. None keeps them in memory, for data that will be encrypted.
-    """
-
-    def __init__(self, types: FieldTypes, folder: Path | None) -> None:
-        self.types = types
-        self.samples = 0
-        self.nbytes = 0
-        self._files: dict[str, IO[bytes]] = {}
-        for name in types:
-            if folder is None:
-                self._files[name] = io.BytesIO()
-            else:
-                self._files[name] = tempfile.TemporaryFile(dir=folder)
-
-    def add(self, arrays: Arrays, count: int) -> None:
-        for name, file in self._files.items():
-            self.nbytes += file.write(np.ascontiguousarray(arrays[name]).data)
-        self.samples += count
-
-    def read(self, start: int, stop: int) -> Arrays:
-        arrays = {}
-        for name, (dtype, shape) in self.types.items():
-            sample_bytes = np.dtype(dtype).itemsize * math.prod(shape)
-            self._files[name].seek(start * sample_bytes)
-            raw = self._files[name].read((stop - start) * sample_bytes)
-            arrays[name] = np.frombuffer(raw, dtype).reshape(stop - start, *shape)
-        return arrays
-
-    def close(self) -> None:
-        for file in self._files.values():
-            with suppress(OSError):  # it flushes bytes that are no longer needed
-                file.close()
-
 
 class ShardWriter:
-    """Writes one dataset from the samples that each rank produces, in bounded memory.
+    """Writes one dataset from the samples that the ranks produce, in bounded memory.
 
-    Entering and leaving the `with` block are collective; `append` is not, so counts may differ or
-    be zero. The dataset has the samples of rank 0, then those of rank 1, and so on, with checksums
-    and statistics. It appears when the block ends, or not at all.
+    Entering and leaving the `with` block are collective, and so are all methods but `append`.
+    Without `commit`, the dataset appears when the block ends, or not at all. It then has the
+    samples of rank 0, those of rank 1, and so on, with checksums and statistics.
 
     Args:
         folder: The dataset's folder, on a file system that all ranks share.
@@ -99,10 +58,11 @@ class ShardWriter:
         labels: The fields to predict; all others are features. By default those with a name such
             as "y", "label" or "target". Integer labels are classes.
         shared: Write one file instead of shards of about 256 MiB. This needs twice the dataset's
-            size on disk until the block has ended.
+            size on disk until the block has ended, and excludes `commit` and `append=True`.
         compression: "gzip" or "lzf", for shards.
         missing: Accept NaN as a missing value.
-        overwrite: Replace an existing dataset.
+        overwrite: Replace an existing dataset, at the first commit or at the end of the block.
+        append: Add to the dataset if it exists. The number of ranks may have changed.
 
     Attributes:
         manifest: The description of the dataset, after the block has ended.
@@ -134,39 +94,55 @@ class ShardWriter:
         compression: str | None = None,
         missing: bool = False,
         overwrite: bool = False,
+        append: bool = False,
     ) -> None:
         self._folder = Path(folder).expanduser().absolute()
         self._comm = comm
-        self._labels = [labels] if isinstance(labels, str) else labels
-        self._missing = missing
+        names = None if labels is None else list_given_names(labels)
+        self._declared = FieldDeclaration(names, bool(missing))
         self._options = WriteOptions(1, shared, compression, overwrite)
+        self._appends = append
         self._is_open = False
 
     def __enter__(self) -> Self:
-        """Check the options, and create a temporary folder. Collective."""
+        """Check the options, and create or open the dataset. Collective."""
         with using_ranks(self._comm) as context:
             self._check_options(context)
             confirm_shared(context, self._folder.resolve().parent)
-            self._seal = create_seal(self._options, context)
-            self._unfinished = context.on_root(self._start, f"preparing {self._folder}", Path)
             # A rank that fails must not be matched with the program's collectives on other ranks.
-            self._context = context.select(0)
-        self._fields: dict[str, Field] = {}
-        self._tallies: dict[str, Tally] = {}
-        self._shards: list[Shard] = []
-        self._spool = _Spool({}, None)
-        self._samples = 0
-        self._write_error: Exception | None = None
-        self._is_stopped = False  # by another rank's error
-        self._polled = time.monotonic()
+            self._context = context = context.select(0)
+        self._operation = current_operation()
+        self._ranks = WriterRanks(context, self._folder)
+        self._dataset = dataset = GrowingDataset(self._folder.resolve(), context, self._options)
+        self._recipients = WriterRecipients(dataset, context, is_shared=self._options.shared)
+        self._schema: SampleSchema | None = None  # once this rank has seen a sample
+        self._failure: Exception | None = None  # after which samples are lost, even if it is caught
+        self._samples = 0  # that this rank has appended, or has had a part of
+        self._unpublished = 0  # samples of `append`
+        self._in_turn = 0  # samples of `append_parts` since rank 0 began its turn
+        self._has_parts = False
+        self._follows_commit = False
+        self._resources = ExitStack()
+        self._resources.enter_context(running_job(lambda: False))
+        self._resources.callback(dataset.ledger.unlock)
         self._is_open = True
+        with self._closing_on_error():
+            if self._appends:
+                self._recipients.begin(dataset.open())
+                dataset.recover()
+                if dataset.schema is not None and self._declared.missing:
+                    dataset.schema = structs.replace(dataset.schema, missing=True)
+            else:
+                self._recipients.begin(None)
+                dataset.create()
         return self
 
     def _check_options(self, context: Context) -> None:
         options = self._options
         local = (
-            f"{self._folder.resolve()}, labels={self._labels}, shared={options.shared}, "
-            f"compression={options.compression}, missing={self._missing}"
+            f"{self._folder.resolve()}, labels={self._declared.labels}, shared={options.shared}, "
+            f"compression={options.compression}, missing={self._declared.missing}, "
+            f"append={self._appends}"
         )
         first = context.bcast_object(local, str)
         with context.fail_together("opening a ShardWriter"):
@@ -181,14 +157,87 @@ class ShardWriter:
             if options.compression and options.shared:
                 what = "a shared file cannot be compressed"
                 raise DataError(what, option="compression", remedy="omit it, or omit shared")
+            if self._appends and (options.shared or options.overwrite):
+                what = "cannot be combined with shared=True or overwrite=True"
+                raise DataError(what, option="append", remedy="omit one of them")
 
-    def _start(self) -> Path:
-        if self._folder.exists() and not self._options.overwrite:
-            remedy = "choose another folder, or pass overwrite=True"
-            raise DataError("exists already", file=self._folder, remedy=remedy)
-        return start_folder(self._folder, (), overwrite=self._options.overwrite)
+    def describe(
+        self,
+        *,
+        axes: Mapping[str, str | Sequence[str]] | None = None,
+        coordinates: Mapping[str, object] | None = None,
+        units: Mapping[str, str] | None = None,
+        others: str | Sequence[str] = (),
+    ) -> None:
+        """Say what the fields mean, before the first sample. Collective.
 
-    # --- on each rank by itself ---
+        The arguments must be equal on all ranks, and in each job that calls this method.
+
+        Args:
+            axes: By field, a name for each axis of one sample, such as ("variable", "y", "x").
+                They are interpreted like the dimensions of a NetCDF file.
+            coordinates: By axis, its numbers or strings. Any other coordinate is a pair of its
+                axes and its values, as in xarray.
+            units: By field or coordinate.
+            others: Fields that are neither features nor labels, such as the time.
+        """
+        self._begin("describe")
+        with self._context.fail_together("describing the fields"):
+            self._require_unused("describe")
+            before = self._declared
+            given = {n: read_given_coordinate(n, c) for n, c in (coordinates or {}).items()}
+            declared = replace(
+                before,
+                axes={**before.axes, **{n: list_given_names(a) for n, a in (axes or {}).items()}},
+                coordinates={**before.coordinates, **given},
+                units={**before.units, **(units or {})},
+                others=(*before.others, *list_given_names(others)),
+            )
+            summary = declared.summarize()
+        first = self._context.bcast_object(summary, dict[str, str])
+        with self._context.fail_together("describing the fields"):
+            for option in (option for option in first if first[option] != summary[option]):
+                remedy = "describe the whole fields in the same way on all ranks"
+                raise DataError("must be the same as on rank 0", option=option, remedy=remedy)
+        self._declared = declared
+
+    @overload
+    def resume(self, *, all_ranks: Literal[False] = False) -> ProgramValues: ...
+
+    @overload
+    def resume(self, *, all_ranks: Literal[True]) -> list[ProgramValues]: ...
+
+    def resume(self, *, all_ranks: bool = False) -> ProgramValues | list[ProgramValues]:
+        """Return the values of the last commit, or {} if there is none. Collective.
+
+        The program is expected to continue from these values. If an earlier block has ended with
+        samples after its last commit, the new samples therefore replace them.
+
+        Args:
+            all_ranks: Return a list with the values of each rank of that commit. This is needed if
+                they differed between ranks, and the number of ranks has changed.
+        """
+        self._begin("resume")
+        with self._context.fail_together("resuming"):
+            self._require_unused("resume")
+            if not self._appends:
+                what = "only a writer that appends can resume"
+                raise DataError(what, option="append", remedy="pass append=True to ShardWriter")
+        stored = self._context.bcast_object(self._dataset.ledger.values, RankValues)
+        values: ProgramValues | list[ProgramValues]
+        if all_ranks:
+            values = [codec.decode(entry or stored[0]) for entry in stored]
+        else:
+            values = choose_values(stored, self._context)
+        self._dataset.resume()
+        self._follows_commit = True
+        return values
+
+    def _require_unused(self, method: str) -> None:
+        if self._samples:
+            what = f"{method} cannot follow the first sample"
+            raise DataError(what, file=self._folder, remedy="call it at the start of the block")
+
     def append(self, batch: Mapping[str, object] | None = None, /, **fields: object) -> None:
         """Add samples of this rank. The arrays are copied, so the caller may reuse them.
 
@@ -199,197 +248,250 @@ class ShardWriter:
         Raises:
             DataError: The batch is invalid or unlike the first, and none of it was stored.
         """
-        if not self._is_open:
-            remedy = "call append within `with ShardWriter(folder) as writer:`"
-            raise DataError("the writer is not open", file=self._folder, remedy=remedy)
-        self._poll_others()
-        if not isinstance(batch, Mapping | None):
-            raise DataError("the fields must have names", remedy="call append(x=x, y=y)")
-        arrays = {name: _to_host(value) for name, value in {**(batch or {}), **fields}.items()}
+        self._require_open()
+        local = self._dataset.spool
+        self._ranks.poll(local.folder)
+        arrays = {name: to_host_array(value) for name, value in _merge(batch, fields).items()}
         count = _count_samples(arrays)
         if not count:
             return
-        described = self._fields or self._describe(arrays, count)
-        self._check_batch(arrays, described)
-        self._fields = described
+        schema = self._check_fields(arrays)
+        arrays = {name: as_stored(array) for name, array in arrays.items()}
+        for name, array in arrays.items():
+            check_appended(name, array, schema, self._samples)
+        self._accept(schema)
         try:
-            with writing(self._folder):
-                self._store(arrays, count)
-        except Exception as error:
-            self._write_error = error  # samples are lost even if the program catches it
+            with self._own_operation():
+                self._recipients.follow_alone()
+            local.journal.add(arrays, count)
+            is_full = local.journaled * schema.sample_bytes >= spool.SHARD_BYTES
+            if is_full and not self._options.shared:
+                local.finish_shard(schema)
+        except BaseException as error:
+            self._failure = _as_failure(error)
             raise
         self._samples += count
+        self._unpublished += count
 
-    def _poll_others(self) -> None:
-        if self._context.size > 1 and time.monotonic() - self._polled > POLL_SECONDS:
-            self._polled = time.monotonic()
-            sharedfs.refresh(self._unfinished / FAILED)
-            self._is_stopped = (self._unfinished / FAILED).exists()
-        if self._is_stopped:
-            raise DataError("another rank has failed", file=self._folder, remedy="see its error")
+    def append_parts(self, sample: Mapping[str, object] | None = None, /, **fields: object) -> None:
+        """Add one sample whose fields are distributed over the ranks. Collective.
 
-    def _describe(self, arrays: Arrays, count: int) -> dict[str, Field]:
-        labels = self._labels
-        if labels is None:
-            labels = [name for name in arrays if name.lower() in LABEL_NAMES]
-        if unknown := [name for name in labels if name not in arrays]:
-            what = f"the label {unknown[0]!r} must be one of the fields {list(arrays)}"
-            raise DataError(what, option="labels", remedy="append it, or correct its name")
-        roles: dict[str, FieldMetadata] = {
-            name: {"role": "label" if name in labels else "feature"} for name in arrays
-        }
-        first = {name: array[:1] for name, array in arrays.items()}
-        return infer_fields(Source(count, lambda start, stop: first, roles))
+        These samples keep their order, also across jobs. No rank needs memory for a whole field.
 
-    def _check_batch(self, arrays: Arrays, fields: dict[str, Field]) -> None:
-        types = {name: (array.dtype.name, array.shape[1:]) for name, array in arrays.items()}
-        _require_same(_types_of(fields), types, "the first batch", f"sample {self._samples}")
-        for name, array in arrays.items():
-            if array.dtype.kind != "f" or np.isfinite(array).all():
-                continue
-            allows_nan = self._missing and has_statistics(fields[name])
-            bad = np.isinf(array) if allows_nan else ~np.isfinite(array)
-            if bad.any():
-                sample = self._samples + int(bad.reshape(len(bad), -1).any(axis=1).argmax())
-                raise DataError(
-                    f"field {name!r} must be finite, but sample {sample} holds {array[bad][0]}",
-                    column=name,
-                    remedy="skip that sample; if NaN marks missing values, pass missing=True",
-                )
+        Args:
+            sample: The fields as a dictionary, instead of keywords.
+            fields: For each field, this rank's `FieldPart` or a list of them. A number or an array
+                is a whole field, and must be equal on all ranks that pass it. None is no part.
 
-    def _store(self, arrays: Arrays, count: int) -> None:
-        if not self._spool.types:
-            sharedfs.refresh(self._unfinished)
-            folder = self._unfinished if self._seal is None else None
-            self._spool = _Spool(_types_of(self._fields), folder)
-        self._spool.add(arrays, count)
-        if self._spool.nbytes >= SHARD_BYTES:
-            self._write_shard()
-
-    def _write_shard(self) -> None:
-        spool = self._spool
-        if self._options.shared or not spool.samples:
-            return
-        index = len(self._shards) * self._context.size + self._context.rank
-        writer = self._create_writer(Source(spool.samples, spool.read))
-        for _ in writer.write_shard(index, 0, spool.samples):
-            pass
-        self._shards += [shard for _, shard in writer.written]
-        spool.close()
-        self._spool = _Spool({}, None)
-
-    def _create_writer(self, source: Source) -> SplitWriter:
-        """Return a writer of `source` that continues this rank's statistics."""
-        writer = SplitWriter(
-            replace(source, missing=self._missing),
-            self._unfinished,
-            self._fields,
-            self._options,
-            self._context,
-            lambda count: None,
-            self._seal,
-            BLOCK_BYTES,
-        )
-        writer.tallies = self._tallies = self._tallies or writer.tallies
-        return writer
-
-    # --- on all ranks together ---
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Publish the dataset, or delete it if any rank has failed. Collective."""
-        self._is_open = False
-        mpi.require_running()
+        Raises:
+            DataError: On all ranks, if parts overlap, leave a gap or are invalid. None is stored.
+        """
+        fields = _merge(sample, fields)
+        self._begin("append_parts")
         context = self._context
-        failure = self._write_error
-        if isinstance(error, Exception):
-            failure = error
-        elif error is not None:
-            failure = DataError(f"writing was interrupted by {error!r}", remedy="write it again")
+        parts = DecomposedSample(fields, context)
+        with context.fail_together("checking a sample"):
+            schema = self._check_fields(parts.empty)
+            parts.check_values(schema, self._samples)
+        self._accept(schema)
+        with self._closing_on_error():
+            self._recipients.follow_together()
+            owner = self._choose_owner(schema)
+            boxes = parts.stream(schema, owner)
+            with context.fail_together(f"writing {self._folder}"):
+                try:
+                    for box in boxes:
+                        self._dataset.spool.journal.write(box)
+                finally:
+                    for _ in boxes:  # the other ranks keep sending after an error
+                        pass
+            if context.rank == owner:
+                self._dataset.spool.journal.samples += 1
+        self._samples += 1
+        self._in_turn += 1
+        self._has_parts = True
+
+    def _choose_owner(self, schema: SampleSchema) -> int:
+        """Return the rank that stores the next sample. Each in turn takes enough for one shard."""
+        if self._options.shared:
+            return 0
+        if self._in_turn == _fill_count(schema) * self._context.size:
+            with self._context.fail_together(f"writing {self._folder}"):
+                self._dataset.spool.finish_shard(schema)  # on all ranks at once
+            self._dataset.spool.turn += 1
+            self._in_turn = 0
+        return self._in_turn // _fill_count(schema)
+
+    def commit(self, values: Mapping[str, object] | None = None, /, **named: object) -> None:
+        """Make all samples so far durable, together with the program's own values. Collective.
+
+        After a kill, a writer with `append=True` continues from here, and `resume` returns the
+        values. Readers see the samples once enough have gathered, or when the block has ended.
+
+        Args:
+            values: The values as a dictionary, instead of keywords.
+            named: Numbers, strings and arrays, also in lists and dicts. They may differ by rank.
+        """
+        named = _merge(values, named)
+        self._begin("commit")
+        if self._options.shared:
+            what = "a shared file cannot grow, so it has no commits"
+            raise DataError(what, option="shared", remedy="omit shared=True", agreed=True)
+        stored = gather_values(named, self._context)
+        with self._closing_on_error():
+            self._agree_on_fields()
+            self._recipients.follow_together()
+            filled = max(self._unpublished, self._in_turn // self._context.size)
+            is_full = self._schema is not None and filled >= _fill_count(self._schema)
+            if self._dataset.commit(stored, is_full=is_full):
+                self._unpublished = 0
+                self._in_turn = 0
+        self._follows_commit = True
+
+    def _check_fields(self, arrays: Arrays) -> SampleSchema:
+        """Return the schema, after checking that a batch has its fields."""
+        if self._schema is not None:
+            empty = {name: as_stored(array[:0]) for name, array in arrays.items()}
+            types = {name: (array.dtype.name, array.shape[1:]) for name, array in empty.items()}
+            expected = list_field_types(self._schema.fields)
+            require_same_types(expected, types, "the first batch", f"sample {self._samples}")
+            return self._schema
+        if self._dataset.schema is not None:
+            self._declared.require_dataset(self._dataset.schema, arrays)
+            return self._dataset.schema
+        return self._declared.build_schema(arrays)
+
+    def _accept(self, schema: SampleSchema) -> None:
+        if self._context.is_root and not (self._schema or self._dataset.schema):
+            warn_of_leading_channels(schema)
+        self._schema = schema
+
+    def _agree_on_fields(self) -> None:
+        context = self._context
+        if self._dataset.schema is not None:
+            return
+        first = smallest(context.comm, context.rank if self._schema else context.size)
+        if first == context.size:
+            return
+        schema = context.bcast_object(self._schema, SampleSchema, root=first)
+        with context.fail_together(f"writing {self._folder}"):
+            types = (
+                list_field_types(schema.fields),
+                list_field_types((self._schema or schema).fields),
+            )
+            require_same_types(*types, f"rank {first}", f"rank {context.rank}")
+        self._accept(schema)
+        self._dataset.schema = schema
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Publish the samples; if any rank has failed, only the committed ones. Collective."""
+        if not self._is_open:  # an error in a collective call has closed it
+            if error is None and self._failure is not None:
+                raise self._failure
+            return
+        if error is not None:
+            self._failure = _as_failure(error)
         try:
-            self._await_others(failure)
-            context.raise_on_all(None if self._is_stopped else failure, f"writing {self._folder}")
-            self._publish()
-        except Exception as raised:
-            self._spool.close()
-            is_agreed = getattr(raised, "agreed", False)
-            if context.is_root or not is_agreed:
-                shutil.rmtree(self._unfinished, ignore_errors=True)
-            if is_agreed:
-                context.barrier()
-                context.comm.Free()
+            self._begin(LEAVING)
+            with self._closing_on_error():
+                self._finish()
+        except Exception:
             if isinstance(error, Exception | None):  # an exit or Ctrl-C continues as it is
                 raise
         else:
-            context.comm.Free()
+            self._close(is_together=True)
 
-    def _await_others(self, failure: Exception | None) -> None:
-        """Wait until all ranks have left the block.
-
-        They never will if they wait for a failed rank in the simulation's own communication. That
-        rank therefore raises its error alone after a while, which ends the job.
-        """
-        limit = math.inf
-        if failure is not None and not self._is_stopped:
-            limit = (mpi.set_limit(None) or math.inf) if WATCHDOG.value else FAILURE_SECONDS
-            with suppress(OSError):
-                (self._unfinished / FAILED).touch()
-        barrier = start_barrier(self._context.comm)
-        start = time.monotonic()
-        while not barrier.Test():
-            if failure is not None and time.monotonic() - start > limit:
-                logger.error(
-                    f"writing {self._folder} has failed ({failure!r}), and other ranks have not "
-                    f"left the ShardWriter within {limit:g} s ({WATCHDOG.name})",
-                    rank=self._context.rank,
-                )
-                raise failure
-            time.sleep(0.001)
-
-    def _publish(self) -> None:
-        context = self._context
-        counts = context.allgather_object(self._samples, int)
-        first = next((rank for rank, samples in enumerate(counts) if samples), None)
-        if first is None:
+    def _finish(self) -> None:
+        dataset = self._dataset
+        self._agree_on_fields()
+        if dataset.schema is None and not dataset.is_durable:
             remedy = "call append on at least one rank"
             raise DataError("there are no samples", file=self._folder, remedy=remedy, agreed=True)
-        fields = context.bcast_object(self._fields, dict[str, Field], root=first)
-        with context.fail_together(f"writing {self._folder}"):
-            local = _types_of(self._fields or fields)
-            _require_same(_types_of(fields), local, f"rank {first}", f"rank {context.rank}")
-            self._write_shard()
-        self._fields = fields
-        bounds = (0, *accumulate(counts))
-        offset = bounds[context.rank]
+        if largest(self._context.comm, dataset.spool.uncommitted):
+            self._recipients.follow_together()
+        manifest = dataset.finish(follows_commit=self._follows_commit, has_parts=self._has_parts)
+        sharedfs.refresh(self._folder / NAME)
+        if manifest is not None:
+            self.manifest = manifest
 
-        def read(start: int, stop: int) -> Arrays:
-            return self._spool.read(start - offset, stop - offset)
+    def _require_open(self) -> None:
+        if not self._is_open:
+            remedy = "call its methods within `with ShardWriter(folder) as writer:`"
+            raise DataError("the writer is not open", file=self._folder, remedy=remedy)
 
-        writer = self._create_writer(Source(bounds[-1], read, bounds=bounds))
-        if self._options.shared:
-            writer.write_shared()
-        else:
-            # The numbers only order the shards, and no rank has more shards than samples.
-            writer.written = list(enumerate(self._shards, offset))
-        self._spool.close()
-        writer.gather()
-        manifest = writer.describe({"": writer})
+    def _own_operation(self) -> AbstractContextManager[object]:
+        """Restore the writer's security settings, if the program is within another `Operation`."""
+        return nullcontext() if current_operation() is self._operation else self._operation
 
-        def finish() -> None:
-            save_manifest(self._unfinished, manifest, self._seal)
-            finish_folder(self._unfinished, self._folder, overwrite=self._options.overwrite)
+    def _begin(self, call: str) -> None:
+        self._require_open()
+        with self._closing_on_error():
+            mpi.require_running()
+            self._ranks.synchronize(call, self._failure, self._dataset.spool.folder)
 
-        context.on_root(finish, f"publishing {self._folder}")
-        sharedfs.refresh(self._folder)
-        self.manifest = manifest
+    @contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        """Close the writer at once after an error, since other ranks may have left the block."""
+        with self._own_operation():
+            try:
+                yield
+            except BaseException as error:
+                self._failure = _as_failure(error)
+                # An error of the program itself may be agreed among other ranks than these.
+                is_together = getattr(error, "agreed", False) and not self._ranks.is_alone
+                try:
+                    self._abandon(error, is_together=is_together)
+                finally:
+                    self._close(is_together=is_together)
+                raise
+
+    def _abandon(self, error: BaseException, *, is_together: bool) -> None:
+        context = self._context
+        dataset = self._dataset
+        lost = dataset.spool.uncommitted
+        if is_together:
+            lost = sum(context.allgather_object(lost, int))
+        kept = dataset.abandon(is_together=is_together)
+        if is_together:
+            kept = context.bcast_object(kept, str)
+        if kept and isinstance(error, MpidlError):
+            error.remedy = "; ".join(filter(None, [error.remedy, kept]))
+        if not context.is_root and is_together:
+            return
+        if kept:
+            logger.notice(kept)
+        elif lost:
+            rest = "the commits are kept" if dataset.is_durable else "writer.commit() keeps samples"
+            logger.warning(
+                f"{lost:,} uncommitted sample(s) of {self._folder} are discarded, because the "
+                f"writer's block has not ended normally; {rest}"
+            )
+
+    def _close(self, *, is_together: bool) -> None:
+        self._is_open = False
+        self._resources.close()
+        if is_together:
+            self._context.barrier()  # the lock is free, and the files are as they will stay
+            self._context.comm.Free()
 
 
-def _to_host(value: object) -> np.ndarray:
-    if is_device(value):
-        value = array_module(value).asarray(value).get()
-    if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        remedy = "pass array.filled(numpy.nan), and open the writer with missing=True"
-        raise DataError("a masked array cannot be stored with its mask", remedy=remedy)
-    array: np.ndarray = to_storable(np.asarray(value))
-    return array
+def _fill_count(schema: SampleSchema) -> int:
+    """Return the number of samples that fill a shard."""
+    return -(-spool.SHARD_BYTES // schema.sample_bytes)
+
+
+def _as_failure(error: BaseException) -> Exception:
+    if isinstance(error, Exception):
+        return error
+    return DataError(f"writing was interrupted by {error!r}", remedy="run the program again")
+
+
+def _merge(given: Mapping[str, object] | None, named: dict[str, object]) -> dict[str, object]:
+    if not isinstance(given, Mapping | None):
+        raise DataError(
+            "the fields must have names", remedy="pass keywords, as in append(x=x, y=y)"
+        )
+    return {**(given or {}), **named}
 
 
 def _count_samples(arrays: Arrays) -> int:
@@ -401,22 +503,3 @@ def _count_samples(arrays: Arrays) -> int:
             remedy="pass arrays (n, ...); for one sample, pass x[None]",
         )
     return int(lengths.pop()[0])
-
-
-def _types_of(fields: Mapping[str, Field]) -> FieldTypes:
-    return {name: (field.dtype, field.shape) for name, field in fields.items()}
-
-
-def _require_same(expected: FieldTypes, actual: FieldTypes, first: str, second: str) -> None:
-    """Raise DataError unless the fields of `second` are those of `first`."""
-    for name in expected | actual:
-        if expected.get(name) != actual.get(name):
-            before, now = (
-                "{} of shape {}".format(*types[name]) if name in types else "absent"
-                for types in (expected, actual)
-            )
-            raise DataError(
-                f"field {name!r} is {before} in {first}, but {now} in {second}",
-                column=name,
-                remedy="give all batches on all ranks the same fields, dtypes and sample shapes",
-            )

@@ -17,6 +17,7 @@ from mpidl.data.schema.field import (
     MAX_CLASSES,
     Field,
     LevelMoments,
+    Shape,
     Statistics,
     is_one_hot,
     plain_name,
@@ -24,6 +25,7 @@ from mpidl.data.schema.field import (
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, statistics_of
 from mpidl.data.schema.plan_options import write_option
+from mpidl.data.schema.ranges import Box
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from mpidl.log import logger
@@ -74,8 +76,12 @@ class Tally:
             tally.levels = cls(Moments.empty(math.prod(field.shape[n] for n in tally.level_axes)))
         return tally
 
-    def add(self, array: NDArray[Any], role: str) -> None:
-        """Update the running statistics with an array of samples."""
+    def add(self, array: NDArray[Any], role: str, part: tuple[Shape, Box] | None = None) -> None:
+        """Update the running statistics with an array of samples.
+
+        Args:
+            part: The shape of a whole sample and a box in it, if `array` has only that box.
+        """
         if self.moments is not None:
             before = self.moments.count.sum()
             self.moments.add(array)
@@ -84,7 +90,15 @@ class Tally:
             if self.levels is not None and (moments := self.levels.moments) is not None:
                 axes = [axis + 1 for axis in self.level_axes]
                 by_level = np.moveaxis(array, axes, range(len(axes)))
-                moments.add(by_level.reshape(len(moments.mean), -1).T)
+                if part is None:
+                    moments.add(by_level.reshape(len(moments.mean), -1).T)
+                else:
+                    shape, box = part
+                    numbers = np.arange(len(moments.mean)).reshape(
+                        [shape[n] for n in self.level_axes]
+                    )
+                    levels = numbers[tuple(box[n] for n in self.level_axes)].ravel()
+                    moments.add_channels(levels, by_level.reshape(len(levels), -1).T)
         elif role == "label" and array.size:
             self.lowest = min(self.lowest, int(array.min()))
             self.highest = max(self.highest, int(array.max()))
@@ -110,6 +124,24 @@ class Tally:
             bounds = np.array([plain.min(), plain.max()], np.float64)
         low, high = bounds.tolist()
         self.extent = (min(self.extent[0], low), max(self.extent[1], high))
+
+
+def merge_tallies(tallies: Sequence[Tally]) -> Tally:
+    """Return one tally with a single segment, from the finished tallies of consecutive samples."""
+    merged = Tally(
+        missing=sum(tally.missing for tally in tallies),
+        lowest=min(tally.lowest for tally in tallies),
+        highest=max(tally.highest for tally in tallies),
+        values=set(sorted(set().union(*(tally.values for tally in tallies)))[: 2 * MANY]),
+        extent=(min(t.extent[0] for t in tallies), max(t.extent[1] for t in tallies)),
+        level_axes=tallies[0].level_axes,
+    )
+    for tally in tallies:
+        for moments in _list_segments([tally]):
+            merged.segments.setdefault(0, Moments.empty(len(moments.mean))).merge(moments)
+    if levels := [tally.levels for tally in tallies if tally.levels]:
+        merged.levels = merge_tallies(levels)
+    return merged
 
 
 def without_moments(tallies: Mapping[str, Tally]) -> dict[str, Tally]:

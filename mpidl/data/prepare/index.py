@@ -44,7 +44,7 @@ from mpidl.data.sources.source import Source
 from mpidl.data.storage.arrays.shard_index import index_file_name, write_index_file
 from mpidl.data.storage.described.origins_file import with_origins
 from mpidl.data.storage.folder import finish_folder, start_folder
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import sync, writing
 from mpidl.log import WarningText, Writer, logger, route_notes
@@ -315,7 +315,7 @@ class _Scan:
     ) -> dict[str, MissingValues]:
         """Add `rows` evenly spaced samples of some fields to their statistics. Collective."""
         local = {name: MissingValues() for name in names}
-        reader = Reader(self.folder, context=self.context, driver="posix", fields=names)
+        reader = SurveyReader(self.folder, context=self.context, driver="posix", fields=names)
         with self.context.fail_together("reading the samples"), reader:
             memory: Arrays | None = None
             step = max(1, READ_BYTES // sum(field.sample_bytes for field in reader.fields.values()))

@@ -35,7 +35,7 @@ from mpidl.data.sources.source import LABEL_NAMES
 from mpidl.data.storage.arrays.hdf5_values import open_array_rows
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import is_hdf5, open_file, trusted_dataset
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError, wrap
 from mpidl.files import reading
 from mpidl.log import logger, route_messages
@@ -275,7 +275,7 @@ def _is_hdf5(path: Path) -> bool:
 
 
 def _data_set(folder: Path) -> FieldGroup:
-    reader = Reader(folder, driver="posix", verify=False)
+    reader = SurveyReader(folder, driver="posix", verify=False)
     reader.check_all_files()
     manifest = reader.manifest
     first = manifest.shards[0]

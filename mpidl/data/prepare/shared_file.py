@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.storage import hdf5
+from mpidl.data.storage.mpi_io import MpiFileWriter
 from mpidl.errors import DataError
 from mpidl.files import sharedfs
 
@@ -24,7 +25,7 @@ def find_placements(path: Path, names: list[str]) -> dict[str, Placement]:
 
 
 def write_rows(
-    file: sharedfs.PageWriter, placement: Placement, first: int, rows: NDArray[Any]
+    file: sharedfs.PageWriter | MpiFileWriter, placement: Placement, first: int, rows: NDArray[Any]
 ) -> None:
     """Write rows of a contiguous HDF5 dataset without HDF5, starting at row `first`."""
     offset, dtype = placement

@@ -7,10 +7,10 @@ import math
 import shutil
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, pairwise
+from itertools import chain, pairwise, product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 import mpidl
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
-from mpidl.comm.objects import gather_to_root
+from mpidl.comm.objects import gather_to_root, largest
 from mpidl.data.prepare.fields import (
     Tally,
     absent_classes,
@@ -35,10 +35,12 @@ from mpidl.data.prepare.fields import (
 )
 from mpidl.data.prepare.shared_file import Placement, WrittenRows, find_placements, write_rows
 from mpidl.data.schema.field import Arrays, Field, to_storable
+from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.manifest import Layout, Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.packing import find_fill
 from mpidl.data.schema.ragged import Ragged, offsets_of
+from mpidl.data.schema.ranges import Box, split_ranges
 from mpidl.data.sources.layout.origins import describe_origins
 from mpidl.data.sources.series_windows import WrittenSource
 from mpidl.data.sources.source import Source, rank_range
@@ -47,12 +49,15 @@ from mpidl.data.storage.arrays.shard_index import append_index
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.described.origins_file import save_origins, with_origins
 from mpidl.data.storage.folder import finish_folder, start_folder
+from mpidl.data.storage.mpi_io import MpiFileWriter
+from mpidl.data.storage.scales import write_scales
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.errors import DataError, MpidlError, outage_code
 from mpidl.files import reserve, sharedfs, sync, writing
+from mpidl.files.outages import Backoff, retry_io
 from mpidl.log import Writer, logger, route_notes
 from mpidl.messages import MessageText, Option
-from mpidl.storage import SealFor, choose_protection
+from mpidl.storage import Protection, SealFor, choose_protection, current_operation
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
@@ -150,9 +155,10 @@ def _require_equal_lengths(parts: Mapping[str, Source], context: Context) -> Non
             )
 
 
-def create_seal(options: WriteOptions, context: Context) -> SealingKey | None:
+def _create_seal(
+    protection: Protection, options: WriteOptions, context: Context
+) -> SealingKey | None:
     """Return the key that encrypts this rank's files, if they need one. Collective."""
-    protection = choose_protection(options.seal_for, context)
     with context.fail_together("sealing for the recipients"):
         if protection and options.shared:
             raise DataError(
@@ -183,7 +189,8 @@ def write_parts(
     """
     confirm_shared(context, folder.resolve().parent)
     _require_equal_lengths(parts, context)
-    seal = create_seal(options, context)
+    protection = choose_protection(options.seal_for, context)
+    seal = _create_seal(protection, options, context)
     samples = parts
     with context.fail_together("cutting the series"):
         stored = {name: WrittenSource.of(part) for name, part in parts.items()}
@@ -202,7 +209,14 @@ def write_parts(
     try:
         writers = {
             name: SplitWriter(
-                part, unfinished / name, plans[name], options, context, progress, seal
+                part,
+                unfinished / name,
+                plans[name],
+                options,
+                context,
+                progress,
+                seal,
+                protection=protection,
             )
             for name, part in parts.items()
         }
@@ -221,7 +235,7 @@ def write_parts(
 
         def publish() -> None:
             for name, manifest in manifests.items():
-                save_manifest(unfinished / name, manifest, seal)
+                retry_io(partial(save_manifest, unfinished / name, manifest, seal))
             finish_folder(unfinished, folder, overwrite=options.overwrite)
 
         context.on_root(publish, f"publishing {folder}")
@@ -309,6 +323,9 @@ class SplitWriter:
     progress: Progress
     seal: SealingKey | None
     read_bytes: int = 0  # per read of the source, instead of READ_BYTES
+    protection: Protection | None = None  # of `seal`, if reading may decrypt further files
+    grids: Mapping[str, FieldGrid] | None = None  # to be stored as dimension scales
+    read_box: Callable[[str, Box], NDArray[Any]] | None = None  # the next box of a field
 
     def __post_init__(self) -> None:
         self.written: list[tuple[int, Shard]] = []  # by this rank
@@ -321,7 +338,20 @@ class SplitWriter:
 
     def write_shared(self) -> None:
         """Write the single file of all ranks. Collective."""
-        self.written = self._write_shared()
+        backoff = None
+        while True:
+            try:
+                self.written = self._write_shared(is_retry=backoff is not None)
+                return
+            except MpidlError as error:
+                backoff = backoff or Backoff()
+                may_pass = error.agreed and outage_code(error)
+                if not may_pass or largest(self.context.comm, backoff.gives_up()):
+                    raise
+                if self.context.is_root:
+                    current_operation().note(backoff.describe(error))
+            backoff.pause()
+            self.tallies = {name: Tally.of(field) for name, field in self.fields.items()}
 
     def gather(self) -> None:
         """Exchange the written files and their statistics. Collective."""
@@ -391,30 +421,66 @@ class SplitWriter:
 
     def write_shard(self, index: int, start: int, stop: int) -> Generator[int]:
         """Write the samples [start, stop) as file `index`, yielding as `write_shards` does."""
-        path = self.folder / f"shard-{index:05d}.h5"
+        path = self.folder / name_shard(index)
         sharedfs.refresh(path)
         with writing(path):
             with hdf5.open_file(path, "w", seal=self.seal) as file:
                 self._create(file, start, stop)
                 file.flush()  # write the metadata now, so that encryption need not rewrite it
-                for rows in self._read_rows(start, index, (start, stop)):
-                    _store_rows(file, *rows)
-                    yield self._position
+                sample_bytes = sum(field.sample_bytes for field in self.fields.values())
+                if self.read_box is not None and sample_bytes > self.read_bytes:
+                    self._store_boxes(file, index, range(start, stop))
+                else:
+                    for rows in self._read_rows(start, index, (start, stop)):
+                        _store_rows(file, *rows)
+                        yield self._position
                 entry = Shard(path.name, stop - start, 0)
                 shard: Shard = file.close_with(lambda end: append_index(end, entry, self.fields))
             sync(path)
         self.written.append((index, shard))
 
-    def _write_shared(self) -> list[tuple[int, Shard]]:
+    def _store_boxes(self, file: hdf5.h5py.File, segment: int, samples: range) -> None:
+        """Store samples that are too large for one read box by box, with the fields sorted."""
+        assert self.read_box is not None
+        datasets = {name: file[name] for name in sorted(self.fields)}
+        for row, sample in enumerate(samples):
+            for name, dataset in datasets.items():
+                field = self.fields[name]
+                for box in list_boxes(field):
+                    values = self.read_box(name, box)[None]
+                    checked = self._checked(name, values, sample)
+                    self.tallies[name].add(checked, field.role, (field.shape, box))
+                    dataset[row : row + 1, *box] = values
+                    hdf5.check_written(file)
+        for tally in self.tallies.values():
+            tally.finish_segment(segment)
+
+    def _write_shared(self, *, is_retry: bool) -> list[tuple[int, Shard]]:
         """Create the file on rank 0; then each rank writes its rows, and verifies them."""
         path, context = self.folder / SHARED_FILE, self.context
         context.on_root(lambda: self._create_shared(path), f"creating {path}")
         written = WrittenRows()
-        # With a serial h5py, rank 0 would have to read the samples of the others.
-        if self._spans_hosts or (self.source.bounds and not hdf5.is_parallel(context.comm)):
-            self._write_pages(path, written)
+        names = [f"{name}/values" if name in self.offsets else name for name in self.fields]
+        find = partial(find_placements, path, names)
+        placements = context.on_root(find, f"reading {path}", dict[str, Placement])
+        is_parallel = hdf5.is_parallel(context.comm) and context.size > 1
+        writers = context.size if is_parallel or self._spans_hosts or self.source.bounds else 1
+
+        def fill(file: sharedfs.PageWriter | MpiFileWriter) -> None:
+            for name, first, rows in self._read_share(writers) if context.rank < writers else ():
+                write_rows(file, placements[name], first, rows)
+                written.add(name, first, rows)
+
+        if is_parallel and not (self._spans_hosts or is_retry):
+            with (
+                closing(MpiFileWriter(path, context)) as file,
+                context.fail_together(f"writing {path}"),
+                writing(path),
+            ):
+                fill(file)
+                sync(path)  # here, so that the deadline of the close does not include it
         else:
-            self._write_hyperslabs(path, written)
+            self._write_pages(path, fill)
         with context.fail_together("checking the shared file"), writing(path):
             if context.size > 1:
                 written.verify(path, is_shared=self._spans_hosts)
@@ -432,38 +498,15 @@ class SplitWriter:
         """Return whether several hosts write one file."""
         return self.options.shared and self.context.nodes > 1 and self.context.size > 1
 
-    def _write_hyperslabs(self, path: Path, written: WrittenRows) -> None:
-        """Write through mpio; with a serial h5py, rank 0 writes everything."""
-        parallel = hdf5.is_parallel(self.context.comm) and self.context.size > 1
-        writers = self.context.size if parallel else 1
-        file = hdf5.open_file(path, "r+", comm=self.context.comm) if parallel else None
-        try:
-            with self.context.fail_together(f"writing {path}"), writing(path):
-                if self.context.rank < writers:
-                    with nullcontext(file) if parallel else hdf5.open_file(path, "r+") as target:
-                        for name, first, rows in self._read_share(writers):
-                            _store_rows(target, name, first, rows)
-                            written.add(name, first, rows)
-        except MpidlError as error:
-            if file is not None and error.agreed and not outage_code(error):
-                file.close()  # collective, so it must not be left to the garbage collector
-            raise
-        if file is not None:
-            file.close()
-        self.context.barrier()
-
-    def _write_pages(self, path: Path, written: WrittenRows) -> None:
+    def _write_pages(self, path: Path, fill: Callable[[sharedfs.PageWriter], None]) -> None:
         """Write without MPI-IO, whose ranks would update the same pages from several hosts."""
         context = self.context
-        names = [f"{name}/values" if name in self.offsets else name for name in self.fields]
-        find = partial(find_placements, path, names)
-        placements: dict[str, Placement] = context.on_root(
-            find, f"reading {path}", dict[str, Placement]
-        )
-        with context.fail_together(f"writing {path}"), closing(sharedfs.PageWriter(path)) as file:
-            for name, first, rows in self._read_share(context.size):
-                write_rows(file, placements[name], first, rows)
-                written.add(name, first, rows)
+        with (
+            context.fail_together(f"writing {path}"),
+            writing(path),
+            closing(sharedfs.PageWriter(path, is_shared=self._spans_hosts)) as file,
+        ):
+            fill(file)
             file.sync()
         fragments = chain(*gather_to_root(context.comm, file.fragments, list[sharedfs.Fragment]))
         context.on_root(partial(sharedfs.write_fragments, path, fragments), f"writing {path}")
@@ -495,6 +538,8 @@ class SplitWriter:
             file[f"{name}/offsets"] = offsets
             if len(field.axes) > 1:
                 file[f"{name}/sizes"] = self.source.sizes[name][start:stop]
+        if self.grids is not None:
+            write_scales(file, self.fields, self.grids)
 
     def _create_rows(self, file: Any, path: str, rows: int, field: Field) -> None:
         """Create an HDF5 dataset with `rows` rows, which is contiguous unless it is compressed."""
@@ -525,17 +570,19 @@ class SplitWriter:
     @property
     def _step(self) -> int:
         """Return the number of samples that are read at a time."""
-        largest = sum(math.prod(f.shape) * np.dtype(f.dtype).itemsize for f in self.fields.values())
+        size = sum(math.prod(f.shape) * np.dtype(f.dtype).itemsize for f in self.fields.values())
         if self.source.separate:
-            return max(1, min(SEPARATE_SAMPLES, SEPARATE_BYTES // max(1, largest)))
+            return max(1, min(SEPARATE_SAMPLES, SEPARATE_BYTES // max(1, size)))
         # A read of a small split must not run ahead of the other splits in the source.
         span = self.source.number(self.source.samples - 1) - self.source.number(0) + 1
         density = self.source.samples / max(span, self.source.samples)
-        return max(1, int((self.read_bytes or READ_BYTES) * density) // max(1, largest))
+        return max(1, int((self.read_bytes or READ_BYTES) * density) // max(1, size))
 
     def _read(self, low: int, high: int) -> Arrays:
         """Read and validate the samples [low, high), and add them to the running statistics."""
         raw = self.source.read(low, high)
+        if self.protection is not None:
+            self.protection.check_new_inputs("add --seal-for RECIPIENT, or --plaintext")
         self._position = self.source.number(high - 1)
         arrays = {name: to_storable(raw[name]) for name in self.fields}
         for name, field in self.fields.items():
@@ -568,7 +615,7 @@ class SplitWriter:
             what = f"field {name!r} of sample {number} of the source holds {what}"
             return DataError(what, column=name, remedy=remedy)
 
-        if array.dtype.kind == "f" and not np.isfinite(array.sum(dtype=np.float64)):
+        if array.dtype.kind == "f" and not np.isfinite(array).all():
             bad = np.isinf(array) if missing else ~np.isfinite(array)
             if bad.any():
                 option = Option("--missing", "mean")
@@ -586,6 +633,22 @@ class SplitWriter:
             remedy = "replace it in the file, or remove that sample"
             raise error(bad, f"{array[bad][0]:g}, {what}", remedy)
         return array
+
+
+def name_shard(number: int) -> str:
+    """Return the file name of a shard."""
+    return f"shard-{number:05d}.h5"
+
+
+def list_boxes(field: Field) -> Iterator[Box]:
+    """Cut a sample into boxes that follow each other in C order, as the chunks of a shard do."""
+    layout = ChunkLayout((1, *field.shape), np.dtype(field.dtype).itemsize, None, ())
+    steps = layout.better_chunks(MAX_CHUNK_BYTES)[1:]
+    cuts = [
+        [slice(low, high) for low, high in split_ranges([(0, size)], step)]
+        for size, step in zip(field.shape, steps, strict=True)
+    ]
+    return product(*cuts)
 
 
 def _store_rows(file: Any, name: str, first: int, rows: NDArray[Any]) -> None:

@@ -23,6 +23,7 @@ from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import check_file_size, meant, read_error, read_limited, reading, write_value
 from mpidl.files.decoding import decode_tree
+from mpidl.files.folders import complete_replacement
 from mpidl.files.outages import retrying
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.storage import unseal_bytes, write_sealed
@@ -310,6 +311,8 @@ def read_stored_manifest(folder: Path | str) -> bytes:
     try:
         return read_limited(path, MAX_MANIFEST_BYTES)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
+        if complete_replacement(path.parent) or complete_replacement(path.parent.parent):
+            return read_stored_manifest(folder)
         what, remedy = "cannot read the manifest", _missing_manifest_remedy(Path(folder))
         raise DataError(f"{what}: {error.strerror}", file=path, remedy=remedy) from error
     except OSError as error:

@@ -8,16 +8,38 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.backend.signature import C, Kernel
 from mpidl.data.schema.axes import channels_of
+from mpidl.data.schema.binding import bind
 from mpidl.data.schema.field import Statistics
 
 BLOCK = 1 << 20  # elements converted to float64 at a time
 Exact = NDArray[np.float64]
+_KERNEL = Kernel(
+    "moments",
+    "x:uint8(rows*columns*item) out:float64(4*columns) rows:size columns:size item:size",
+    None,
+    (C,),
+)
+_bind_kernel = cache(lambda: bind("column_moments", _KERNEL))
+
+
+def _compute_in_c(block: NDArray[Any]) -> Exact | None:
+    """Return the means, squares, minima and maxima of finite floats, or None if NumPy is needed."""
+    is_plain = block.flags.c_contiguous and block.flags.aligned
+    if not (is_plain and block.dtype in (np.float32, np.float64) and (bound := _bind_kernel())):
+        return None
+    binder, function = bound
+    out = np.empty((4, block.shape[1]))
+    raw = np.asarray(block).reshape(-1).view(np.uint8)
+    function(*binder.pointers((raw, out, *block.shape, block.itemsize)))
+    return out if np.isfinite(out).all() else None
 
 
 @dataclass
@@ -48,6 +70,8 @@ class Moments:
     @np.errstate(over="ignore")  # the caller rejects infinities and names the field
     def of(cls, block: NDArray[Any]) -> Moments:
         """Return the moments of a non-empty array of shape (n, channels)."""
+        if (computed := _compute_in_c(block)) is not None:
+            return cls(np.full(block.shape[1], float(len(block))), *computed)
         exact = np.array(block.T, np.float64, order="C")  # rows are summed pairwise, and faster
         if np.isnan(exact).any():
             return cls._of_incomplete(exact)
@@ -78,6 +102,13 @@ class Moments:
         step = max(1, BLOCK // len(self.mean))
         for start in range(0, len(rows), step):
             self.merge(Moments.of(rows[start : start + step]))
+
+    def add_channels(self, channels: NDArray[np.int64], rows: NDArray[Any]) -> None:
+        """Update the moments of some channels with an array (n, len(channels))."""
+        padded = Moments.empty(len(self.mean))
+        for name, values in vars(Moments.of(rows)).items():
+            getattr(padded, name)[channels] = values
+        self.merge(padded)
 
     @np.errstate(over="ignore", invalid="ignore")
     def merge(self, other: Moments) -> None:

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 Indices = NDArray[np.int64]
 Ranges = Sequence[tuple[int, int]]  # (start, stop) pairs
+Box = tuple[slice, ...]  # a range with a start and a stop on each axis of a sample
 
 
 def overlaps(starts: Sequence[int], low: int, high: int) -> Iterator[tuple[int, int, int]]:

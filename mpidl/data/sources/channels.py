@@ -204,7 +204,7 @@ def _find_axes(
             if not plan.axes:
                 labeled = bool(source.labels)
                 try:
-                    plan = _guess_axes(name, array, channels, where, labeled=labeled)
+                    plan = guess_axes(name, array, channels, where, labeled=labeled)
                 except DataError:
                     if not in_place:
                         raise
@@ -239,7 +239,7 @@ def _trained_axes(name: str, plan: ArrayPlan, specified: ReadingPlan) -> Axes:
     return () if plan.why == SAID else of_samples(_trained_plan(name, 0, specified).axes)
 
 
-def _guess_axes(
+def guess_axes(
     name: str, array: NDArray[Any], channels: Channels | None, where: str, *, labeled: bool
 ) -> ArrayPlan:
     """Guess unnamed axes from the array's shape; raise a `DataError` if it is ambiguous."""

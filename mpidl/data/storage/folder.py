@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-import glob
 import re
-import secrets
 import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.storage.described.origins_file import ORIGINS
 from mpidl.errors import DataError
-from mpidl.files import partial_path, publish
+from mpidl.files.folders import (
+    complete_replacement,
+    list_temporary,
+    name_unfinished,
+    replace_folder,
+)
+from mpidl.files.lock import LOCK_NAME, RunLockError, check_unlocked
+from mpidl.files.outages import retrying
 from mpidl.storage import SIGNATURE
 
+STATE = "writer.bin"  # what a `ShardWriter` needs to continue the dataset
+WORK = ".writing"  # a folder with its journals
 ABANDONED = 24 * 3600.0  # seconds without a change after which a temporary folder is deleted
 _SHARD = re.compile(r"shard-\d{5,}\.h5|index-\d{5,}\.bin")
 
@@ -31,6 +39,7 @@ def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Pa
         DataError: `folder` cannot be replaced, or contains an input.
     """
     final = folder.resolve()
+    complete_replacement(final)
     _check_replaceable(final, overwrite=overwrite)
     for path in inputs:
         if final.exists() and path.resolve().is_relative_to(final):
@@ -40,14 +49,18 @@ def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Pa
                 option="--overwrite",
                 remedy="choose another --out",
             )
-    partial = partial_path(final.with_name(f"{final.name}-{secrets.token_hex(4)}"))
+    partial = name_unfinished(final)
     partial.mkdir(parents=True)
-    now = partial.stat().st_mtime  # by the clock of the file server
-    for path in final.parent.glob(f"{glob.escape(final.name)}-{'[0-9a-f]' * 8}.partial"):
+    with suppress(OSError):  # another job may be writing or deleting them
+        _remove_abandoned(final, now=partial.stat().st_mtime)  # by the clock of the file server
+    return partial
+
+
+def _remove_abandoned(final: Path, now: float) -> None:
+    for path in list_temporary(final, ".partial"):
         changed = max(entry.stat().st_mtime for entry in (path, *path.rglob("*")))
         if now - changed > ABANDONED:
             shutil.rmtree(path, ignore_errors=True)
-    return partial
 
 
 def finish_folder(partial: Path, folder: Path, *, overwrite: bool) -> None:
@@ -57,20 +70,12 @@ def finish_folder(partial: Path, folder: Path, *, overwrite: bool) -> None:
         DataError: Something that cannot be replaced has appeared at `folder`.
         OSError: The rename failed; `folder` is unchanged.
     """
-    final, old = folder.resolve(), partial.with_suffix(".old")
+    final = folder.resolve()
     _check_replaceable(final, overwrite=overwrite)
-    replaces = final.exists()
-    if replaces:
-        final.rename(old)
-    try:
-        publish(partial, final)
-    except OSError:
-        if replaces and not final.exists():
-            old.rename(final)
-        raise
-    shutil.rmtree(old, ignore_errors=True)
+    replace_folder(partial, final)
 
 
+@retrying
 def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
     if not folder.exists():
         return
@@ -81,7 +86,7 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
             option="--out",
             remedy="choose another --out, or add --overwrite",
         )
-    foreign = next(_foreign(folder), None) if folder.is_dir() else folder
+    foreign = next(list_foreign(folder), None) if folder.is_dir() else folder
     if foreign is not None:
         raise DataError(
             f"is not a dataset, or holds other files too: --overwrite would delete {foreign}",
@@ -89,15 +94,29 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
             option="--overwrite",
             remedy="choose another --out, or move away what is to be kept",
         )
+    with explaining_lock():
+        check_unlocked(folder)
 
 
-def _foreign(folder: Path) -> Iterator[Path]:
+@contextmanager
+def explaining_lock() -> Iterator[None]:
+    """Reword the errors of a dataset folder's lock, which refer to training runs."""
+    try:
+        yield
+    except RunLockError as error:
+        what = error.what.replace("is training in it", "is writing samples into it")
+        remedy = "wait for that job to end or cancel it, or choose another folder"
+        raise DataError(what, file=error.file, remedy=remedy) from error
+
+
+def list_foreign(folder: Path) -> Iterator[Path]:
     """Yield the paths in a dataset folder that mpidl has not written, searching all splits."""
-    is_dataset = (folder / NAME).is_file()
+    is_dataset = (folder / NAME).is_file() or (folder / STATE).is_file() or (folder / WORK).is_dir()
     for path in sorted(folder.iterdir()):
+        name = path.name.removesuffix(".partial")
         if not path.is_symlink() and (path / NAME).is_file():
-            yield from _foreign(path)
-        elif path.name != SIGNATURE and not (
-            is_dataset and (path.name in (NAME, ORIGINS) or _SHARD.fullmatch(path.name))
-        ):
+            yield from list_foreign(path)
+        elif name == SIGNATURE or name.startswith(LOCK_NAME):
+            continue
+        elif not (is_dataset and (name in (NAME, ORIGINS, STATE, WORK) or _SHARD.fullmatch(name))):
             yield path

@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.kernels import load_library
 from mpidl.backend.signature import Binder, C, Kernel
+from mpidl.data.schema.binding import bind
 from mpidl.data.schema.ranges import Indices
 
 Keys = NDArray[np.uint64]
@@ -53,19 +53,6 @@ _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 @cache
 def _bound(name: str) -> tuple[Binder, Any] | None:
     return bind(name, CALLS[name])
-
-
-def bind(name: str, kernel: Kernel) -> tuple[Binder, Any] | None:
-    """Return the argument binder and the C function `mpidl_NAME`, or None without the C library."""
-    loaded = load_library()
-    if loaded is None or not hasattr(loaded[0], f"mpidl_{name}"):  # or built from older sources
-        return None
-    function = loaded[0][f"mpidl_{name}"]  # a new object: other threads may be calling theirs
-    function.restype = ctypes.c_int64 if name != "shuffle_rows" else None
-    function.argtypes = [
-        ctypes.c_void_p if a.is_array else ctypes.c_int64 for a in kernel.arguments
-    ]
-    return Binder(name, kernel, np.dtype(np.float32)), function
 
 
 class LibraryKernel:

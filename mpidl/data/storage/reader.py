@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import hashlib
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -22,8 +21,6 @@ from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import (
     NAME,
     Manifest,
-    decrypt_manifest,
-    parse_manifest,
     read_stored_manifest,
 )
 from mpidl.data.schema.ragged import Ragged
@@ -37,12 +34,13 @@ from mpidl.data.storage.hdf5 import is_parallel
 from mpidl.data.storage.shard_cache import ShardCache
 from mpidl.data.storage.shard_checks import Stamp, check_layout, verify_shard
 from mpidl.data.storage.shard_file import ShardFile
+from mpidl.data.storage.signed import check_signed, open_manifest
 from mpidl.data.storage.staged_copy import arriving, copied_name, find_copy
 from mpidl.data.storage.verification import ChecksumPolicy, ShardVerifier, check_shard_size
 from mpidl.errors import DataError, outage_code
 from mpidl.files.outages import retrying
 from mpidl.log import logger
-from mpidl.storage import MAGIC, current_operation
+from mpidl.storage import MAGIC, Access, current_operation, site_security
 
 if TYPE_CHECKING:
     from mpidl.data.storage.described.slices import SliceReader
@@ -81,6 +79,7 @@ class Reader:
 
     Raises:
         DataError: On every rank, if the dataset or the driver cannot be used.
+        SecurityError: It lacks the encryption or the signature that `MPIDL_SECURITY` requires.
 
     Example:
         >>> import numpy as np, pathlib, mpidl
@@ -131,7 +130,16 @@ class Reader:
             if source != str(self.folder) or self.copy is not None or not self.folder.exists():
                 stored = self._read_manifest()
             self._open(stored, driver, fields)
-            self._trusts_crcs = not (signed or stored.startswith(MAGIC))
+        if context is None or context.size == 1:
+            with together(context, activity):
+                must_verify = self._apply_site(stored)
+        else:
+            must_verify = context.on_root(partial(self._apply_site, stored), activity, bool)
+        if must_verify and not verify:
+            current_operation().note("verify=False has no effect: the site requires signatures")
+            verify = True
+        with together(context, activity):
+            self._trusts_crcs = not (must_verify or signed or stored.startswith(MAGIC))
             self._check_shards(stored, verify, verification)
             if verify and verification is None:
                 is_small = sum(shard.bytes for shard in self.manifest.shards) <= EAGER_BYTES
@@ -167,10 +175,19 @@ class Reader:
         """
         return (str(self.folder), self._read_manifest()) if self.copy is None else ("", b"")
 
+    @retrying
+    def _apply_site(self, stored: bytes) -> bool:
+        """Enforce the site's requirements, and return whether they include a signature."""
+        access = Access.of_site()
+        if self.copy is None and site_security().require_sealed:  # a copy may still be arriving
+            access.check_sealed(self.folder / NAME, *map(self.path, range(len(self.starts) - 1)))
+        if (statement := access.signed_statement(self.folder)) is not None:
+            check_signed(self.folder, stored, statement.digests)
+        return statement is not None
+
     def _open(self, stored: bytes, driver: str, fields: Sequence[str] | None) -> None:
-        plaintext = decrypt_manifest(stored, self.folder / NAME)
-        self.digest = hashlib.sha256(plaintext).hexdigest()
-        self.manifest: Manifest = parse_manifest(plaintext, self.folder / NAME)
+        self.manifest: Manifest
+        self.manifest, self.digest = open_manifest(self.folder, stored)
         names = list(self.manifest.fields) if fields is None else list(fields)
         self.fields: dict[str, Field] = {name: self.manifest.fields[name] for name in names}
         self.starts = [0, *accumulate(shard.samples for shard in self.manifest.shards)]
@@ -561,6 +578,7 @@ class Reader:
         except Exception as error:
             if entry is not None and outage_code(error):
                 self._cache.discard(entry)  # a stale handle never works again
+                self._cache.memory.verified.pop(self.manifest.shards[index].file, None)
             raise
         finally:
             if entry is not None:
@@ -653,3 +671,10 @@ class Reader:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None or self.driver == "posix":  # closing an mpio file is collective
             self.close()
+
+
+class SurveyReader(Reader):
+    """A reader for commands that create or describe a dataset, which is signed only afterwards."""
+
+    def _apply_site(self, stored: bytes) -> bool:
+        return False

@@ -41,6 +41,7 @@ from mpidl.data.storage.hdf5 import (
     read_ranges_collectively,
     trusted_dataset,
 )
+from mpidl.data.storage.mpi_io import mpi_io_deadline
 from mpidl.data.storage.shard_checks import (
     Stamp,
     check_field,
@@ -240,7 +241,10 @@ class ShardFile:
 
     def open_mpio(self, context: Context) -> None:
         """Make all later reads go through MPI-IO. Collective."""
-        self._mpio = open_file(self.path, comm=context.comm)
+        activity = f"opening {self.path}"
+        with context.fail_together(activity), mpi_io_deadline(context, activity):
+            self._mpio = open_file(self.path, comm=context.comm)
+        self._closing = partial(mpi_io_deadline, context, f"closing {self.path}", ends_job=False)
         self._together = partial(_reading_collectively, context, self.path)
 
     @property
@@ -526,6 +530,9 @@ class ShardFile:
         self._datasets.clear()
         self._slabs.clear()
         self._close_hdf5()
-        for file in (self._file, self._index_file, self._mpio):
+        for file in (self._file, self._index_file):
             if file is not None:
                 file.close()
+        if self._mpio is not None:
+            with self._closing():
+                self._mpio.close()

@@ -37,7 +37,7 @@ from mpidl.log import logger
 from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn import Model
 from mpidl.nn.verify.compare import count_samples
-from mpidl.storage import write_output
+from mpidl.storage import site_security, write_output
 from mpidl.task import Task
 
 NONE: Mapping[str, str] = {}
@@ -94,7 +94,8 @@ class Onnx(Exporter):
         try:
             task.check(load_manifest(folder), folder, needs_label=False)
             # A few samples do not justify the checksums of a whole training set.
-            with open_signed(folder, context, driver="posix", verify=False) as reader:
+            verify = site_security().require_signatures
+            with open_signed(folder, context, driver="posix", verify=verify) as reader:
                 reader.select([field.name for field in task.spec.features])
                 checked = CheckedReader(reader, task.missing_in(reader.manifest.fields))
                 return checked.read(0, count_samples(len(reader), elements))

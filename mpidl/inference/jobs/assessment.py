@@ -11,7 +11,7 @@ import msgspec
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.data.schema.manifest import NAME
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.work import ChunkWork
@@ -87,7 +87,7 @@ class Assessment:
         task = self._predictor.task
         if not (count_steps_ahead(task) and (self._data / NAME).is_file()):
             return NO_TIMELINE
-        with Reader(self._data, verify=False) as reader:
+        with SurveyReader(self._data, verify=False) as reader:
             return read_timeline(task, reader)
 
     def _name_split(self) -> str:

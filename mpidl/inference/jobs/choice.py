@@ -12,6 +12,7 @@ from typing import Any
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
+from mpidl.data.formats.stored import describe_stored
 from mpidl.data.prepare.recall import open_for_step, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
@@ -28,7 +29,9 @@ from mpidl.data.storage.described.origins_file import (
     load_origins,
     note_missing_origins,
 )
+from mpidl.data.storage.folder import STATE
 from mpidl.data.storage.hdf5 import is_hdf5
+from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.files import reading
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
@@ -140,7 +143,12 @@ class WorkChooser:
         manifest = load_manifest(folder)
         if self._context.is_root:
             note_missing_origins(folder, manifest)
-        return _with_grids(load_origins(folder, manifest), work, manifest.fields)
+        origins = load_origins(folder, manifest)
+        is_written = manifest.grids or (folder / STATE).exists()  # by a ShardWriter
+        if is_written and not (manifest.origins or manifest.in_place):
+            with Reader(folder) as reader:
+                origins = describe_origins(describe_stored(reader))
+        return _with_grids(origins, work, manifest.fields)
 
     def _open_arrays(
         self, paths: Sequence[Path], choice: DataChoice, resources: ExitStack

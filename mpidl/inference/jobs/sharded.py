@@ -24,14 +24,14 @@ from mpidl.comm.context import Context
 from mpidl.comm.protected import is_protected
 from mpidl.comm.signals import StopRequest
 from mpidl.compat.names import provide_former_names
-from mpidl.errors import DataError, SecurityError, outage_code
+from mpidl.errors import DataError, outage_code
 from mpidl.files.threads import OptionalThread
 from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, assemble_chunk
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.memory import MemoryStore
 from mpidl.inference.results.store import OtherPrediction, PredictionFile
-from mpidl.storage import choose_protection, current_operation
+from mpidl.storage import PLAINTEXT, choose_protection
 
 OVER = 1 << 40  # larger than any chunk number
 
@@ -310,13 +310,10 @@ def _note(
 
 
 def _check_protection(store: Store) -> None:
-    """Reject plaintext results of an encrypted input that was opened after the job had begun."""
-    inputs = current_operation().encrypted_inputs
-    is_plain = isinstance(store, PredictionFile) and not store.layout.seal_for
-    if inputs and is_plain and choose_protection():
-        what = "is encrypted, but the results are not, because the first inputs were not"
+    """Reject a more restricted input than those from which the recipients were chosen."""
+    if isinstance(store, PredictionFile):
         remedy = "add --seal-for RECIPIENT and --restart, or --plaintext"
-        raise SecurityError(what, file=inputs[0].path, remedy=remedy)
+        choose_protection(store.layout.seal_for or PLAINTEXT).check_new_inputs(remedy)
 
 
 def _claim(

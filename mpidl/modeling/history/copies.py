@@ -9,7 +9,7 @@ import numpy as np
 
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import spread_ranges
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import MpidlError
 
 MAX_BYTES = 16 << 20  # read limit per dataset for the overlap check
@@ -27,7 +27,10 @@ def estimate_copies(training: Path, held_out: Path) -> float:
     have so few distinct values that independent samples would be equal too.
     """
     try:
-        with Reader(training, verify=False) as first, Reader(held_out, verify=False) as second:
+        with (
+            SurveyReader(training, verify=False) as first,
+            SurveyReader(held_out, verify=False) as second,
+        ):
             samples = _read_samples(first)
             trained = _hash_samples(samples)
             evaluated = _hash_samples(_read_samples(second))

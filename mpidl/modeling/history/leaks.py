@@ -14,7 +14,7 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import spread_ranges
-from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import MpidlError
 from mpidl.modeling.history.copies import LEAST, estimate_copies
 
@@ -75,7 +75,7 @@ def _leaking_columns(manifest: Manifest, folder: Path, used: Sequence[str]) -> l
     label = manifest.fields[labels[0]]
     if label.shape not in ((), (1,)) or label.ragged:
         return []
-    with Reader(folder, verify=False, fields=[*tables, *labels]) as reader:
+    with SurveyReader(folder, verify=False, fields=[*tables, *labels]) as reader:
         arrays = reader.read(spread_ranges(manifest.samples, SAMPLES, PIECES))
     targets, is_class = arrays[labels[0]].reshape(-1), label.classes is not None
     shares: dict[str, float] = {}

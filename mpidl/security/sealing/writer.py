@@ -43,8 +43,13 @@ class ChunkCipher:
     @staticmethod
     def create_header(key: SealingKey) -> bytes:
         """Generate a new file key, and return a header from which the recipients can decrypt it."""
+        return ChunkCipher.create(key)[0]
+
+    @staticmethod
+    def create(key: SealingKey) -> tuple[bytes, ChunkCipher]:
+        """Return a header as `create_header` does, and its cipher, without decrypting anything."""
         header, keys = new_header(key)
-        return keys.authenticated(header)
+        return keys.authenticated(header), ChunkCipher((keys.segments, header.identity))
 
     @staticmethod
     def open_secret(stored: bytes, path: Path) -> tuple[tuple[bytes, bytes], set[bytes]]:

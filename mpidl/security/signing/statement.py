@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
 from typing import Annotated, Final, Literal
@@ -84,11 +84,19 @@ class Statement(msgspec.Struct, frozen=True):
         return {resource.name: resource.digest for resource in self.predicate.resources}
 
 
-def describe(path: Path, *, signature: Path) -> bytes:
+def describe(
+    path: Path,
+    *,
+    signature: Path,
+    digests: Mapping[str, str] | None = None,
+    unsigned: Sequence[str] = (),
+) -> bytes:
     """Hash a file or a folder, and return the list of digests to sign (an in-toto JSON statement).
 
     Args:
         signature: Path of the future signature file, which is excluded.
+        digests: The SHA-256 of each file of the folder, if the caller knows them.
+        unsigned: Further paths in the folder that are excluded.
 
     Raises:
         SecurityError: The folder is empty, or contains links or special files.
@@ -96,9 +104,12 @@ def describe(path: Path, *, signature: Path) -> bytes:
     ignored: tuple[str, ...] = ()
     if path.is_dir():
         relative = os.path.relpath(signature, path)
-        ignored = (*GIT, *([] if relative.startswith("..") else [relative]))
+        ignored = (*GIT, *unsigned, *([] if relative.startswith("..") else [relative]))
     how = Serialization("files", "sha256", False, ignored)
-    resources = measure(path, how)
+    if digests is None:
+        resources = measure(path, how)
+    else:
+        resources = tuple(Resource(name, "sha256", digests[name]) for name in sorted(digests))
     if not resources:
         raise SecurityError("there is no file to sign", file=path, remedy="check the path")
     subject = SignedSubject(path.resolve().name, {"sha256": _root_digest(resources)})

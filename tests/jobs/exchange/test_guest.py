@@ -106,8 +106,8 @@ for comm, size in ((MPI.COMM_SELF, 1), (world, 2), (None, 1)):
 
 def test_an_error_in_the_writer_ends_a_simulation_that_waits_for_that_rank(tmp_path):
     code = f"""
-from mpidl.data.prepare import appending
-appending.FAILURE_SECONDS = 0.2
+from mpidl.data.prepare.growing import meeting
+meeting.FAILURE_SECONDS = 0.2
 with mpidl.data.ShardWriter("{tmp_path}/set") as writer:
     writer.append(x=x / (1 // (1 - world.rank)))
     world.Barrier()

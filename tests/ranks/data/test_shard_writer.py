@@ -7,7 +7,7 @@ import pytest
 
 import mpidl
 from mpidl.data import Reader, ShardWriter
-from mpidl.data.prepare import appending
+from mpidl.data.prepare.growing import meeting, spool
 from mpidl.data.prepare.writer import WriteOptions, write_dataset
 from mpidl.data.sources.source import source_from_arrays
 from mpidl.data.storage import hdf5
@@ -42,8 +42,8 @@ def draw_batches(seed, rank):
 @pytest.mark.parametrize("seed", range(4))
 def test_the_dataset_has_the_samples_of_all_ranks(seed, layout, folder, context, monkeypatch):
     seed += context.size == 1
-    monkeypatch.setattr(appending, "SHARD_BYTES", 700)
-    monkeypatch.setattr(appending, "BLOCK_BYTES", 300)
+    monkeypatch.setattr(spool, "SHARD_BYTES", 700)
+    monkeypatch.setattr(spool, "BLOCK_BYTES", 300)
     if "serial" in layout:
         monkeypatch.setattr(hdf5, "is_parallel", lambda comm: False)
     compression = "gzip" if layout == "gzip" else None
@@ -95,7 +95,7 @@ def test_a_fault_of_one_rank_keeps_the_dataset(batch, follows_good, shared, fold
 
 
 def test_a_failed_rank_stops_the_others(folder, context, monkeypatch):
-    monkeypatch.setattr(appending, "POLL_SECONDS", 0)
+    monkeypatch.setattr(meeting, "POLL_SECONDS", 0)
     with raises(MpidlError, match="diverged"), ShardWriter(folder) as writer:
         while context.rank != 1:
             writer.append(x=np.ones((0, 3)))

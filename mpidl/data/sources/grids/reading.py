@@ -39,7 +39,7 @@ MAX_LABELS = 1 << 20  # strings of a coordinate
 MAX_LABEL = 256  # characters
 
 
-class _Variable(NamedTuple):
+class CoordinateVariable(NamedTuple):
     """A coordinate as the file stores it, with the array's axis for each of its dimensions."""
 
     name: str
@@ -62,7 +62,7 @@ def read_hdf5_grid(dataset: Any, path: Path | str) -> FieldGrid:
             raise
         except (*DAMAGED, DataError):
             continue
-    return _describe_grid(names, dataset.shape, variables)
+    return build_field_grid(names, dataset.shape, variables)
 
 
 def _list_hdf5_coordinates(dataset: Any, names: Sequence[str]) -> Iterator[tuple[str, int | None]]:
@@ -78,7 +78,7 @@ def _list_hdf5_coordinates(dataset: Any, names: Sequence[str]) -> Iterator[tuple
             yield posixpath.normpath(posixpath.join(dataset.parent.name, name)), None
 
 
-def _read_hdf5_variable(item: Any, names: Sequence[str], axis: int | None) -> _Variable:
+def _read_hdf5_variable(item: Any, names: Sequence[str], axis: int | None) -> CoordinateVariable:
     """Read a coordinate; raise `ValueError` if it has a dimension that the array lacks."""
     values = np.asarray(LibraryRows(item)[()])
     if values.dtype == "S1" and values.ndim > 1:  # NetCDF's strings of characters
@@ -88,7 +88,7 @@ def _read_hdf5_variable(item: Any, names: Sequence[str], axis: int | None) -> _V
     else:
         axes = (axis,)
     attributes = read_attributes(item, ATTRIBUTES) | packing_attributes(item)
-    return _Variable(item.name.rpartition("/")[2], axes, values, attributes)
+    return CoordinateVariable(item.name.rpartition("/")[2], axes, values, attributes)
 
 
 def read_xarray_grid(array: Any, read: Callable[[str], NDArray[Any]]) -> FieldGrid:
@@ -100,8 +100,8 @@ def read_xarray_grid(array: Any, read: Callable[[str], NDArray[Any]]) -> FieldGr
         is_foreign = not item.dims and name not in str(listed).split()
         if _is_usable(item, is_dimension=item.dims == (name,)) and not is_foreign:
             axes = tuple(map(array.dims.index, item.dims))
-            variables.append(_Variable(str(name), axes, read(name), item.attrs))
-    return _describe_grid(tuple(map(str, array.dims)), array.shape, variables)
+            variables.append(CoordinateVariable(str(name), axes, read(name), item.attrs))
+    return build_field_grid(tuple(map(str, array.dims)), array.shape, variables)
 
 
 def _is_usable(item: Any, *, is_dimension: bool) -> bool:
@@ -112,9 +112,10 @@ def _is_usable(item: Any, *, is_dimension: bool) -> bool:
     return bool(is_text and 0 < item.size <= MAX_LABELS)
 
 
-def _describe_grid(
-    names: Sequence[str], shape: Sequence[int], variables: Sequence[_Variable]
+def build_field_grid(
+    names: Sequence[str], shape: Sequence[int], variables: Sequence[CoordinateVariable]
 ) -> FieldGrid:
+    """Return the grid of an array with these axis names, with the coordinates that fit it."""
     attributes = {variable.name: variable.attributes for variable in variables}
     meanings = [_find_meaning(name, attributes.get(name, {})) for name in names]
     coordinates: dict[str, GridCoordinate] = {}

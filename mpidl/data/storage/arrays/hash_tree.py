@@ -32,7 +32,7 @@ MAX_BOUNDS = 1 << 17  # limits the record of a file's verified ranges if reads a
 _HASH_BLOCKS = LibraryKernel(
     "hash_blocks",
     Kernel(
-        "chunks",
+        "sha256",
         "functions:int64(3) data:uint8(bytes) digests:uint8 bytes:size block:size",
         None,
         (C,),

@@ -10,6 +10,7 @@ import zlib
 import numpy as np
 import pytest
 
+from mpidl.backend.kernels import load_library
 from mpidl.data import Reader
 from mpidl.data.schema.field import Part
 from mpidl.data.storage import native, shard_cache, shard_file
@@ -31,7 +32,7 @@ def either_kernels(request, monkeypatch):
 
 
 def test_the_kernels_find_their_libraries():
-    has_kernels = native.load_library() is not None
+    has_kernels = load_library() is not None
     assert chunk_codec._DECODE_CHUNKS.is_available == has_kernels
     assert hash_tree._HASH_BLOCKS.is_available == has_kernels
 

@@ -1,0 +1,161 @@
+"""Opens a dataset of mpidl as a source, so that it can be split or cut into windows.
+
+Its manifest has the roles, axes and units of the fields, so nothing is guessed or converted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+import numpy as np
+from msgspec import structs
+
+from mpidl.data.formats.roles import (
+    check_plan_applies,
+    check_roles,
+    user_roles,
+    with_named_roles,
+    with_user_plan,
+)
+from mpidl.data.schema.description import FieldSlice, SampleBlocks
+from mpidl.data.schema.field import Field, FieldMetadata, is_cut
+from mpidl.data.schema.grid import NO_GRIDS
+from mpidl.data.schema.manifest import FORMAT, NAME
+from mpidl.data.schema.plan import OPEN, Role, SeriesPlan
+from mpidl.data.sources.channels import Channels, channels_last
+from mpidl.data.sources.grids.aligning import align_and_pick
+from mpidl.data.sources.labels import real_labels, without_missing
+from mpidl.data.sources.layout.places import SourcePlaces
+from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
+from mpidl.data.sources.source import NO_ROLES, Roles, Source
+from mpidl.data.sources.variables import calendar_of, to_seconds
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import DataError
+from mpidl.storage import MAGIC
+
+
+def holds_dataset(path: Path) -> bool:
+    """Return whether a path is a folder with a manifest of mpidl, and not of another program."""
+    with suppress(OSError), (path / NAME).open("rb") as file:
+        head = file.read(256)
+        return head.startswith(MAGIC) or FORMAT.encode() in head
+    return False
+
+
+def open_stored_dataset(paths: Sequence[Path], roles: Roles, channels: Channels | None) -> Source:
+    """Return the samples of a dataset, with the roles and selections that the user has given."""
+    folder, *others = paths
+    where = str(folder)
+    if others:
+        remedy = "convert each on its own, and list the results in data.train"
+        raise DataError("is a dataset, so it must be the only input", file=folder, remedy=remedy)
+    reader = Reader(folder)
+    fields = reader.fields.values()
+    if reader.manifest.in_place or any(field.ragged or is_cut(field) for field in fields):
+        what = "a dataset with windows, ragged fields or files in place cannot be a source"
+        raise DataError(what, file=folder, remedy="name the original files instead")
+    roles = replace(roles, labels=(*roles.labels, *user_roles(roles.plan, "label")))
+    check_roles(roles, where)
+    for name in {*roles.features, *roles.labels} - reader.fields.keys():
+        what = f"has no field {name!r}, only {', '.join(reader.fields)}"
+        raise DataError(what, file=folder, column=name, remedy="name one of these")
+    source = with_named_roles(describe_stored(reader, roles), Roles(plan=roles.plan), where)
+    source = with_user_plan(real_labels(source, roles.plan, where), roles.plan)
+    if not roles.in_place:
+        source = without_missing(source, roles.plan)
+    elif roles.plan.missing or any(array.missing for array in roles.plan.arrays.values()):
+        what = "cannot apply to a dataset that stays in place"
+        raise DataError(what, option="--missing-value", remedy="use 'mpidl shard'")
+    named = [name for name, array in roles.plan.arrays.items() if array.axes and not array.why]
+    if channels or roles.plan.axes or named:
+        source = _with_new_axes(source, roles, channels, where)
+    source = align_and_pick(
+        source, roles.plan, where, by_position=roles.by_position, is_new=not roles.known
+    )
+    source = with_past_fields(source, find_past_fields(roles)[1])
+    return source if roles.known else check_plan_applies(source, roles.plan, where)
+
+
+def _with_new_axes(source: Source, roles: Roles, channels: Channels | None, where: str) -> Source:
+    """Apply --axes or --channels-first, which replace the stored meanings of all axes."""
+    metadata = {name: known.copy() for name, known in source.metadata.items()}
+    for known in metadata.values():
+        known.pop("axis_names", None)
+    plan = source.plan or OPEN
+    arrays = {name: structs.replace(array, axes=()) for name, array in plan.arrays.items()}
+    source = replace(source, metadata=metadata, plan=structs.replace(plan, arrays=arrays))
+    return channels_last(source, channels, where, roles.plan, in_place=roles.in_place)
+
+
+def describe_stored(reader: Reader, roles: Roles = NO_ROLES) -> Source:
+    """Return a source over the dense fields of a dataset in shards."""
+    manifest = reader.manifest
+    fields = manifest.fields
+    paths = [reader.path(index) for index in range(len(manifest.shards))]
+    blocks = SampleBlocks.of(paths, [shard.samples for shard in manifest.shards])
+    metadata = {}
+    for name, field in fields.items():
+        metadata[name] = known = _list_metadata(field, _choose_role(name, field, roles))
+        known["slice"] = FieldSlice(manifest.shards[0].dataset(name), field.dtype)
+        known["blocks"] = blocks
+        if grid := (manifest.grids or NO_GRIDS).fields.get(name):
+            known["grid"] = grid
+
+    def read_field(name: str, start: int, stop: int) -> np.ndarray:
+        return np.asarray(reader.reopen([name]).read([(start, stop)])[name])
+
+    @cache
+    def read_column(name: str) -> np.ndarray:
+        if fields[name].shape not in ((), (1,)):
+            raise KeyError(name)
+        return read_field(name, 0, manifest.samples).ravel()
+
+    ids = [name for name, field in fields.items() if field.role == "other" and not field.shape]
+    dates = [name for name in ids if calendar_of({"units": fields[name].units or ""})][:1]
+    # One block, since the borders between shards say nothing about the samples.
+    whole = SampleBlocks.of([reader.folder], [manifest.samples])
+    series = SeriesPlan(order=tuple(dates), why="its units are dates") if dates else None
+    return Source(
+        manifest.samples,
+        lambda start, stop: reader.read([(start, stop)]),
+        metadata,
+        missing=roles.missing or any(field.instead for field in fields.values()),
+        column=read_field,
+        values=lambda name: to_seconds(read_column(name), fields[name].units or "", ""),
+        plan=structs.replace(manifest.plan or OPEN, series=series),
+        places=SourcePlaces(
+            whole, column=read_column, ids=tuple(ids), calendar="standard" if dates else ""
+        ),
+    )
+
+
+def _choose_role(name: str, field: Field, roles: Roles) -> Role:
+    """Return the stored role, unless the user names this field or the fields of that role."""
+    if name in roles.labels:
+        return "label"
+    if name in roles.features:
+        return "feature"
+    named = roles.labels if field.role == "label" else roles.features
+    return "other" if named else field.role
+
+
+def _list_metadata(field: Field, role: Role) -> FieldMetadata:
+    known = FieldMetadata(
+        role=role,
+        units=field.units,
+        reference=field.reference or {},
+        columns=field.columns,
+        fill=field.fill,
+        axis_names=field.axis_names or (),
+    )
+    if role == field.role == "feature":
+        known["classes"] = field.classes  # of tokens
+    if role == field.role:
+        known["class_names"] = field.class_names
+    if field.encoded:
+        known["encoded"] = field.encoded
+    return known

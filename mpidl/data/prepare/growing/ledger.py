@@ -1,0 +1,308 @@
+"""The folder of a dataset that grows: its lock, records and manifest. Only rank 0 changes them.
+
+A publication moves the new shards into the folder, replaces the state, and then the manifest. After
+a kill before the second step, the commit record still applies, and gives the same shards again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from mpidl.data.prepare.fields import absent_classes, complete_fields, merge_tallies
+from mpidl.data.prepare.growing.records import (
+    CommitRecord,
+    RankValues,
+    SampleSchema,
+    Stretch,
+    Tallies,
+    WriterState,
+    load_writer_record,
+    save_writer_record,
+)
+from mpidl.data.prepare.writer import name_shard
+from mpidl.data.schema.manifest import (
+    NAME,
+    Layout,
+    Manifest,
+    new_manifest,
+    save_manifest,
+    with_described_version,
+)
+from mpidl.data.storage.described.origins_file import ORIGINS
+from mpidl.data.storage.folder import STATE, WORK, explaining_lock, list_foreign
+from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.verification import check_shard_size
+from mpidl.errors import DataError
+from mpidl.files import sharedfs, sync, writing
+from mpidl.files.folders import complete_replacement, move
+from mpidl.files.lock import LOCK_NAME, LockFile, acquire_lock
+from mpidl.files.outages import retry_io, retrying
+from mpidl.log import logger, route_messages
+from mpidl.storage import SIGNATURE, Protection, current_operation
+from mpidl.storage.contents import read_protection
+from mpidl.storage.signatures import sign_listed
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
+
+COMMIT = "commit.bin"  # in the folder of the journals
+_locked: set[Path] = set()  # by this process, which a lock file does not exclude
+
+
+class DatasetLedger:
+    """The state of a dataset, and the commit that is not yet part of it.
+
+    Attributes:
+        folder: Where the dataset is now, which may be a temporary folder.
+        is_saved: Whether `state` is in its file.
+        manifest: The last manifest that this job has written.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.state = WriterState()
+        self.commit: CommitRecord | None = None
+        self.is_saved = False
+        self.manifest: Manifest | None = None
+        self._lock: LockFile | None = None
+        self._drops_tail = False
+        self._digests: dict[str, str] = {}  # of encrypted shards, as they are stored
+
+    @retrying
+    def lock(self) -> None:
+        """Exclude other writers until `unlock`."""
+        if self.folder in _locked:
+            what = "another ShardWriter of this program has it open"
+            raise DataError(what, file=self.folder, remedy="end that writer's block first")
+        complete_replacement(self.folder)
+        with explaining_lock(), writing(self.folder):
+            self._lock = acquire_lock(self.folder, secrets.token_hex(8))
+        _locked.add(self.folder)
+
+    def unlock(self) -> None:
+        """Release the lock, if this process has it."""
+        if self._lock is not None:
+            self._lock.release()
+            _locked.discard(self.folder)
+        self._lock = None
+
+    def _verify_lock(self) -> None:
+        if self._lock is not None:
+            with explaining_lock():
+                self._lock.verify()
+
+    @retrying
+    def load(self) -> Protection | None:
+        """Read what earlier jobs have stored, and return its recipients; None if there is none."""
+        folder = self.folder
+        if sharedfs.exists(folder / STATE):
+            current_operation().authorize_data(folder)
+            current_operation().access.check_sealed(folder / STATE)
+            self.state = load_writer_record(folder / STATE, WriterState) or self.state
+            self.is_saved = True
+            for shard in self.state.shards:
+                check_shard_size(folder / shard.file, shard)
+            commit = load_writer_record(folder / WORK / COMMIT, CommitRecord)
+            if commit is not None and commit.generation == self.state.generation:
+                self.commit = commit
+            return read_protection(folder / STATE)
+        if sharedfs.exists(folder / NAME):
+            with Reader(folder) as reader:
+                self.state = _adopt(reader.manifest, folder)
+            return read_protection(folder / NAME)
+        for path in [*folder.glob(f"*/{NAME}"), *folder.glob("*.h5"), *list_foreign(folder)]:
+            what = f"must be a dataset or an empty folder, but holds {path.relative_to(folder)}"
+            raise DataError(what, file=folder, remedy="name a new folder, or one split of it")
+        return None
+
+    @property
+    def values(self) -> RankValues:
+        """The program's values of the last commit."""
+        return (self.commit or self.state).values
+
+    def drop_tail(self) -> None:
+        """Let the next commit replace the samples that have followed the last commit."""
+        if self.state.before_tail is not None and not self._drops_tail:
+            self._drops_tail = True
+            count = sum(shard.samples for shard in self.state.shards[self.state.before_tail[0] :])
+            logger.notice(
+                f"the last {count:,} sample(s) of {self.folder} have followed its last commit, so "
+                "the resumed program replaces them; a commit at the end of the block avoids this"
+            )
+
+    def record(
+        self,
+        stretches: Sequence[Stretch],
+        values: RankValues | None,
+        schema: SampleSchema | None,
+        key: SealingKey | None,
+        *,
+        is_tail: bool,
+    ) -> None:
+        """Commit synced samples. If `values` is None, the previous values stay."""
+        self._verify_lock()
+        if not self.is_saved or schema != self.state.schema:
+            self._save(replace(self.state, schema=schema), key)
+        values = self.values if values is None else values
+        commit = CommitRecord(
+            self.state.generation, tuple(stretches), values, is_tail, self._drops_tail
+        )
+        save_writer_record(self.folder / WORK / COMMIT, commit, key)
+        self.commit = commit
+
+    def _save(self, state: WriterState, key: SealingKey | None) -> None:
+        if not self.is_saved:
+            retry_io(lambda: sync(self.folder.parent))  # the folder itself may be new
+        save_writer_record(self.folder / STATE, state, key)
+        self.state = state
+        self.is_saved = True
+
+    def publish(self, shards: Sequence[Stretch], key: SealingKey | None) -> None:
+        """Make the commit a part of the state, given its samples as shards."""
+        assert self.commit is not None
+        self._verify_lock()
+        state = self.state
+        if self.commit.drops_tail and state.before_tail is not None:
+            count, tallies = state.before_tail
+            dropped = (*state.dropped, *(shard.file for shard in state.shards[count:]))
+            state = replace(state, shards=state.shards[:count], tallies=tallies, dropped=dropped)
+        state = replace(
+            state,
+            generation=state.generation + 1,
+            values=self.commit.values,
+            before_tail=(len(state.shards), state.tallies) if self.commit.is_tail else None,
+        )
+        numbers = range(state.next_shard, state.next_shard + len(shards))
+        self._save(self.add_shards(state, shards, numbers), key)
+        self.commit = None
+        self._drops_tail = False
+
+    def add_shards(
+        self, state: WriterState, stretches: Sequence[Stretch], numbers: Sequence[int]
+    ) -> WriterState:
+        """Move finished shards into the folder under these numbers, and return the new state."""
+        if not stretches:
+            return state
+        shards = list(state.shards)
+        with writing(self.folder):
+            for number, stretch in zip(numbers, stretches, strict=True):
+                assert stretch.shard is not None
+                shards.append(replace(stretch.shard, file=name_shard(number)))
+                move(self.folder / WORK / stretch.file, self.folder / name_shard(number))
+            retry_io(lambda: sync(self.folder))
+        by_number = dict(zip(numbers, stretches, strict=True))
+        parts = [state.tallies, *(by_number[number].tallies for number in sorted(by_number))]
+        tallies = join_tallies(parts)
+        return replace(state, shards=tuple(shards), tallies=tallies, next_shard=max(numbers) + 1)
+
+    def describe(self, layout: Layout = "shards") -> Manifest:
+        """Return the manifest of the state."""
+        state = self.state
+        if state.schema is None or not state.shards:
+            remedy = "call append on at least one rank"
+            raise DataError("there are no samples", file=self.folder, remedy=remedy)
+        schema = state.schema
+        samples = sum(shard.samples for shard in state.shards)
+        fields = complete_fields(schema.fields, [state.tallies], samples, missing=schema.missing)
+        for name, field in fields.items():
+            fields[name] = replace(field, absent=absent_classes(field, name, [state.tallies]))
+        manifest = new_manifest(layout, fields, state.shards, schema.plan)
+        if schema.grids is None:
+            return manifest
+        return with_described_version(replace(manifest, grids=schema.grids))
+
+    def update_manifest(self, key: SealingKey | None) -> None:
+        """Show the state to readers, unless it lacks samples for its classes or statistics."""
+        try:
+            with route_messages(None):
+                manifest = self.describe()
+        except DataError as error:
+            if self.state.shards:
+                logger.notice(f"readers of {self.folder} do not see this commit yet: {error.what}")
+            return
+        self.write_manifest(manifest, key)
+
+    @retrying
+    def write_manifest(self, manifest: Manifest, key: SealingKey | None) -> None:
+        """Replace the manifest and its signature, and delete the shards that it no longer lists."""
+        self._verify_lock()
+        folder = self.folder
+        operation = current_operation()
+        is_signed = operation.security.sign_checkpoints
+        with writing(folder):
+            # These come first, because readers reject the dataset until it is signed again.
+            digests = self._hash_shards(manifest, is_sealed=bool(key)) if is_signed else {}
+            save_manifest(folder, manifest, key)
+            if is_signed:
+                for name in (NAME, STATE) if self.is_saved else (NAME,):
+                    digests[name] = _hash_file(folder / name)
+                sign_listed(folder, digests, (WORK, LOCK_NAME))
+            elif (folder / SIGNATURE).exists():
+                operation.note(f"{folder} has changed, so it must be signed again: mpidl sign")
+            for name in (ORIGINS, *self.state.dropped):
+                (folder / name).unlink(missing_ok=True)
+        self.manifest = manifest
+
+    def _hash_shards(self, manifest: Manifest, *, is_sealed: bool) -> dict[str, str]:
+        if not is_sealed:
+            return {shard.file: str(shard.sha256) for shard in manifest.shards}
+        for shard in manifest.shards:
+            if shard.file not in self._digests:
+                self._digests[shard.file] = _hash_file(self.folder / shard.file)
+        return {shard.file: self._digests[shard.file] for shard in manifest.shards}
+
+    def remove_work(self) -> None:
+        """Delete the journals and unfinished files, none of which may hold a committed sample."""
+        self._verify_lock()
+        for name in (NAME, STATE, SIGNATURE):
+            with suppress(OSError):
+                (self.folder / f"{name}.partial").unlink()
+        # NFS keeps a file that a killed job's node has open, and the next writer tries again.
+        with suppress(OSError):
+            retry_io(lambda: shutil.rmtree(self.folder / WORK), is_brief=True)
+
+
+def join_tallies(parts: Sequence[Tallies]) -> Tallies:
+    """Merge the tallies of consecutive samples. A part without samples may be empty."""
+    parts = [part for part in parts if part]
+    names = parts[0] if parts else {}
+    return {name: merge_tallies([part[name] for part in parts]) for name in names}
+
+
+def _hash_file(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _adopt(manifest: Manifest, folder: Path) -> WriterState:
+    """Return the state, still without tallies, of a dataset that was written without commits."""
+    fields = manifest.fields.values()
+    obstacles = {
+        "uses other files in place": manifest.in_place,
+        "stores the time steps of windows": manifest.windows is not None,
+        "has ragged fields or tokens": any(
+            field.ragged or (field.classes and field.role == "feature") for field in fields
+        ),
+    }
+    for reason in filter(obstacles.__getitem__, obstacles):
+        remedy = "write a second dataset, and list both in data.train"
+        raise DataError(f"cannot grow, because it {reason}", file=folder, remedy=remedy)
+    if manifest.layout == "shared":
+        logger.notice(
+            f"once {folder} has grown, it has several files, and needs the driver 'posix'"
+        )
+    if manifest.origins:
+        logger.notice(f"once {folder} has grown, its predictions no longer name the source files")
+    missing = any(field.missing or field.present < 1 for field in fields)
+    schema = SampleSchema(manifest.fields, missing, manifest.grids or None, manifest.plan)
+    numbers = re.findall(r"\d+(?=\.h5)", " ".join(shard.file for shard in manifest.shards))
+    return WriterState(0, schema, manifest.shards, next_shard=max(map(int, numbers), default=0) + 1)

@@ -1,0 +1,154 @@
+"""The two records of a dataset that grows: its published state, and its latest commit."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from mpidl.comm import codec
+from mpidl.data.prepare.fields import Tally
+from mpidl.data.schema.field import Count, Field
+from mpidl.data.schema.grid import StoredGrids
+from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, Shard
+from mpidl.data.schema.plan import ReadingPlan
+from mpidl.errors import UNDECODABLE, CollectiveError, DataError
+from mpidl.files import check_file_size, read_limited, reading, sharedfs, writing
+from mpidl.files.decoding import decode_msgpack
+from mpidl.files.outages import retrying
+from mpidl.migrations.stamps import add_version, check_version
+from mpidl.storage import unseal_bytes, write_sealed
+from mpidl.storage.signatures import sign_record, verify_record
+
+if TYPE_CHECKING:
+    from mpidl.storage import SealingKey
+
+T = TypeVar("T")
+Tallies = dict[str, Tally]
+WorkFile = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
+# The encoded values of each rank; an empty entry stands for the values of rank 0
+RankValues = tuple[bytes, ...]
+
+
+class SampleSchema(msgspec.Struct, frozen=True):
+    """What all samples of a dataset have in common. Its fields need no statistics."""
+
+    fields: dict[str, Field]
+    missing: bool
+    grids: StoredGrids | None = None
+    plan: ReadingPlan | None = None
+
+    @property
+    def sample_bytes(self) -> int:
+        return sum(field.sample_bytes for field in self.fields.values())
+
+
+class JournalMark(msgspec.Struct, frozen=True, array_like=True):
+    """A position between two frames of a journal.
+
+    Attributes:
+        digest: A chained SHA-256 of the frames before it, if the dataset is signed.
+    """
+
+    offset: Count = 0
+    samples: Count = 0
+    digest: bytes = b""
+
+
+class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Consecutive samples of one rank that are not yet published: a range of a journal, or a shard.
+
+    Attributes:
+        turn: How often all ranks had taken their turn at storing decomposed samples. The dataset
+            is ordered by turn, and then by rank.
+        file: The name of the journal or of the shard.
+    """
+
+    turn: Count
+    rank: Count
+    file: WorkFile
+    begin: JournalMark = JournalMark()
+    end: JournalMark = JournalMark()
+    shard: Shard | None = None
+    tallies: Tallies = {}
+
+    @property
+    def samples(self) -> int:
+        return self.shard.samples if self.shard else self.end.samples - self.begin.samples
+
+
+class CommitRecord(msgspec.Struct, frozen=True):
+    """The samples that are durable but not published.
+
+    Attributes:
+        generation: The record applies only to the `WriterState` of this generation.
+        is_tail: Whether the samples follow the program's last commit, at the end of its block.
+        drops_tail: Whether the program has resumed from before the tail of the state.
+    """
+
+    generation: Count
+    stretches: tuple[Stretch, ...]
+    values: RankValues
+    is_tail: bool = False
+    drops_tail: bool = False
+
+
+class WriterState(msgspec.Struct, frozen=True):
+    """The published samples, from which the manifest is derived.
+
+    Attributes:
+        next_shard: The number of the next file. No number is used twice.
+        before_tail: The number of shards and their tallies, if further samples follow `values`.
+        dropped: The files of a tail that was replaced, to be deleted after the manifest changes.
+    """
+
+    generation: Count = 0
+    schema: SampleSchema | None = None
+    shards: tuple[Shard, ...] = ()
+    tallies: Tallies = {}
+    next_shard: Count = 0
+    values: RankValues = ()
+    before_tail: tuple[Count, Tallies] | None = None
+    dropped: tuple[Annotated[str, Meta(pattern=r"^shard-\d+\.h5\Z")], ...] = ()
+
+
+class _StoredRecord(msgspec.Struct, frozen=True):
+    content: bytes
+    sha256: bytes
+    signature: bytes
+
+
+@retrying
+def save_writer_record(
+    path: Path, record: WriterState | CommitRecord, key: SealingKey | None
+) -> None:
+    """Replace a record durably. It contains its signature, so that one rename replaces both."""
+    content = codec.pack(record)
+    check_file_size(path, len(content), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
+    stored = _StoredRecord(content, hashlib.sha256(content).digest(), sign_record(content))
+    with writing(path):
+        write_sealed(path, msgspec.msgpack.encode(add_version(stored)), key)
+
+
+@retrying
+def load_writer_record(path: Path, kind: type[T]) -> T | None:
+    """Return a verified record, or None if its file does not exist."""
+    with reading(path):
+        if not sharedfs.exists(path):
+            return None
+        raw = unseal_bytes(read_limited(path, MAX_MANIFEST_BYTES), path)
+    check_version(raw, "writer record", path, msgspec.msgpack.decode)
+    remedy = "restore it from a copy, or delete it to keep only the samples in the manifest"
+    damaged = DataError("is damaged", file=path, remedy=remedy)
+    try:
+        stored = decode_msgpack(raw, _StoredRecord)
+        if hashlib.sha256(stored.content).digest() != stored.sha256:
+            raise damaged
+        verify_record(stored.content, stored.signature, path)
+        record: T = codec.unpack(stored.content, kind)
+    except (*UNDECODABLE, CollectiveError) as error:
+        raise damaged from error
+    return record

@@ -1,0 +1,38 @@
+"""Recomputes the running statistics of a dataset that was written without commits."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from mpidl.data.prepare.fields import Tally, has_statistics
+from mpidl.data.prepare.growing.records import SampleSchema, Tallies
+from mpidl.data.prepare.writer import MAX_CHUNK_BYTES, list_boxes
+from mpidl.data.schema.manifest import Shard
+from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.ranges import split_ranges
+from mpidl.data.storage.hdf5 import open_file, trusted_dataset
+from mpidl.data.storage.shard_checks import verify_shard
+from mpidl.files import reading
+from mpidl.files.outages import retrying
+
+
+@retrying
+def tally_shard(folder: Path, shard: Shard, schema: SampleSchema) -> Tallies:
+    """Verify a shard and return its tallies, in bounded memory."""
+    path = folder / shard.file
+    verify_shard(path, shard, checksum=True)
+    tallies = {}
+    with reading(path), open_file(path) as file:
+        for name, field in schema.fields.items():
+            tallies[name] = tally = Tally.of(field)
+            tally.highest = (field.classes or 0) - 1  # other splits may have further classes
+            dataset = trusted_dataset(file, shard.dataset(name), path)
+            step = max(1, MAX_CHUNK_BYTES // field.sample_bytes)
+            for start, stop in split_ranges([(0, shard.samples)], step):
+                for box in list_boxes(field):
+                    values = dataset[start:stop, *box]
+                    if schema.missing and has_statistics(field):
+                        values = with_nan(values, field.fill)
+                    tally.add(values, field.role, (field.shape, box))
+            tally.finish_segment(0)
+    return tallies

@@ -1,0 +1,377 @@
+"""Commits and publishes the samples of all ranks. All public methods here are collective."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import accumulate
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from mpidl.comm import phases
+from mpidl.comm.context import Context
+from mpidl.comm.objects import gather_to_root, largest
+from mpidl.data.prepare.growing.ledger import DatasetLedger, join_tallies
+from mpidl.data.prepare.growing.meeting import FAILED
+from mpidl.data.prepare.growing.records import RankValues, SampleSchema, Stretch, Tallies
+from mpidl.data.prepare.growing.scan import tally_shard
+from mpidl.data.prepare.growing.spool import SampleSpool
+from mpidl.data.prepare.writer import WriteOptions
+from mpidl.data.schema.manifest import Manifest, Shard, load_manifest
+from mpidl.data.sources.source import rank_range
+from mpidl.data.storage.folder import WORK, finish_folder, start_folder
+from mpidl.errors import DataError, MpidlError
+from mpidl.files import sharedfs, writing
+from mpidl.files.folders import complete_replacement
+from mpidl.files.outages import retry_io, retrying
+from mpidl.storage import Protection, current_operation
+
+MERGE_BYTES = 32 << 20  # the journals of several ranks share a shard up to this size
+
+
+class GrowingDataset:
+    """A dataset while it is written.
+
+    Without `append`, it stays in a temporary folder until the first commit or the end.
+
+    Attributes:
+        schema: What the ranks have agreed on, or what earlier jobs have stored.
+        is_durable: Whether the folder holds a commit, or a dataset of an earlier job.
+        ledger: Only rank 0 uses it.
+    """
+
+    def __init__(self, folder: Path, context: Context, options: WriteOptions) -> None:
+        self.folder = folder
+        self.schema: SampleSchema | None = None
+        self.is_durable = False
+        self.ledger = DatasetLedger(folder)
+        is_signed = context.bcast_object(current_operation().security.sign_checkpoints, bool)
+        self.spool = SampleSpool(folder / WORK, context, options, is_signed=is_signed)
+        self._context = context
+        self._options = options
+        self._activity = f"writing {folder}"
+        self._is_consistent = False  # False if an error may have left a step half done
+        self._has_changed = False
+        self._can_resume = False
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether the dataset is in a temporary folder."""
+        return self.ledger.folder != self.folder
+
+    def _on_root(self, function: Callable[[], object]) -> None:
+        self._context.on_root(function, self._activity)
+
+    def _move_to(self, folder: Path) -> None:
+        self.ledger.folder = folder
+        self.spool.folder = folder / WORK
+        sharedfs.refresh(folder)
+
+    # --- opening ---
+    def create(self) -> None:
+        """Begin a new dataset."""
+        self._move_to(self._context.on_root(self._start, f"preparing {self.folder}", Path))
+        self._on_root(self._create_work)
+        self._is_consistent = True
+
+    @retrying
+    def _start(self) -> Path:
+        complete_replacement(self.folder)
+        if self.folder.exists() and not self._options.overwrite:
+            remedy = "pass append=True to continue it or overwrite=True to replace it"
+            raise DataError("exists already", file=self.folder, remedy=remedy)
+        return start_folder(self.folder, (), overwrite=self._options.overwrite)
+
+    @retrying
+    def _create_work(self) -> None:
+        with writing(self.spool.folder):
+            self.spool.folder.mkdir(exist_ok=True)
+            (self.spool.folder / FAILED).unlink(missing_ok=True)
+
+    def open(self) -> Protection | None:
+        """Lock and read a dataset to continue it. Return its recipients, or None if it is new."""
+        context = self._context
+        ledger = self.ledger
+        self._can_resume = True
+        self._on_root(ledger.lock)
+        stored: Protection | None = context.on_root(ledger.load, self._activity, Protection | None)
+        self.is_durable = stored is not None
+        self.schema = context.on_root(
+            lambda: ledger.state.schema, self._activity, SampleSchema | None
+        )
+        return stored
+
+    def recover(self) -> None:
+        """Publish the last commit of a killed job, and drop what has followed that commit."""
+        ledger = self.ledger
+        if self.schema is not None and not self._context.bcast_object(ledger.is_saved, bool):
+            self._tally_existing(self.schema)
+        self._publish()
+
+        def clean() -> None:
+            # Only a writer that has ended in order removes the folder of the journals.
+            if ledger.is_saved and retry_io(self.spool.folder.exists) and not self._has_changed:
+                ledger.update_manifest(self.spool.key)
+            ledger.remove_work()
+            self._create_work()
+
+        self._on_root(clean)
+        sharedfs.refresh(self.spool.folder)
+        self._is_consistent = True
+
+    def _tally_existing(self, schema: SampleSchema) -> None:
+        context = self._context
+        shards = context.bcast_object(self.ledger.state.shards, tuple[Shard, ...])
+        local: Tallies = {}
+        with context.fail_together(f"reading {self.folder}"):
+            for index in rank_range(len(shards), context):
+                local = join_tallies([local, tally_shard(self.folder, shards[index], schema)])
+        tallies = join_tallies(gather_to_root(context.comm, local, Tallies))
+        self.ledger.state = replace(self.ledger.state, tallies=tallies)
+
+    def resume(self) -> None:
+        """Note that the program continues from the last commit, as a restart of it would."""
+        if self._context.is_root:
+            self.ledger.drop_tail()
+            _announce("")
+
+    # --- committing ---
+    def commit(self, values: RankValues, *, is_full: bool) -> bool:
+        """Make all samples durable, and return whether they were also published.
+
+        Args:
+            is_full: Whether this rank's journal has reached the size of a shard.
+        """
+        self._is_consistent = False
+        self._record(values)
+        is_due = is_full or self.is_temporary or (self._context.is_root and self._has_doubled())
+        publishes = bool(largest(self._context.comm, is_due))
+        if publishes:
+            self._publish()
+            self.spool.clear()
+        if self.is_temporary:
+            self._rename()
+            self._on_root(self.ledger.lock)
+        self._is_consistent = True
+        return publishes
+
+    def _record(self, values: RankValues | None, *, is_tail: bool = False) -> None:
+        spool = self.spool
+        with self._context.fail_together(self._activity):
+            spool.sync()
+        stretches = self._gather(with_committed=not is_tail)
+
+        def record() -> None:
+            is_progress = bool(stretches) or values != self.ledger.values
+            self.ledger.record(stretches, values, self.schema, spool.key, is_tail=is_tail)
+            if is_progress and self._can_resume:
+                _announce(secrets.token_hex(8))
+
+        self._on_root(record)
+        spool.mark_committed()
+        self.is_durable = True
+
+    def _gather(self, *, with_committed: bool = True) -> list[Stretch]:
+        """Return the stretches of all ranks in the dataset's order, on rank 0."""
+        with self._context.fail_together(self._activity):
+            local = self.spool.list_stretches(with_committed=with_committed)
+        by_rank = gather_to_root(self._context.comm, local, list[Stretch])
+        return sorted((s for stretches in by_rank for s in stretches), key=lambda s: s.turn)
+
+    def _has_doubled(self) -> bool:
+        """Return whether the commit has enough samples for the small files that it would add."""
+        commit = self.ledger.commit
+        assert commit is not None
+        if commit.drops_tail or any(stretch.shard for stretch in commit.stretches):
+            return True
+        small = sum(2 * self._size(group) < MERGE_BYTES for group in self._group(commit.stretches))
+        published = sum(shard.samples for shard in self.ledger.state.shards)
+        return sum(s.samples for s in commit.stretches) >= max(1, published * max(1, small))
+
+    def _size(self, stretches: Sequence[Stretch]) -> int:
+        assert self.schema is not None
+        return self.schema.sample_bytes * sum(stretch.samples for stretch in stretches)
+
+    def _group(self, stretches: Sequence[Stretch]) -> list[list[Stretch]]:
+        """Return the stretches of each shard. The result must not depend on the number of ranks."""
+        groups: list[list[Stretch]] = []
+        room = 0
+        for stretch in stretches:
+            size = self._size([stretch])
+            # A rank may lack the key to decrypt another rank's journal.
+            stays_alone = bool(stretch.shard or self.spool.key)
+            if stays_alone or size > room:
+                groups.append([])
+                room = 0 if stays_alone else MERGE_BYTES
+            groups[-1].append(stretch)
+            room -= size
+        return groups
+
+    def _write_shards(self, groups: Sequence[list[Stretch]]) -> list[Stretch]:
+        """Turn the groups of rank 0 into shards, which only rank 0 returns."""
+        context = self._context
+        tasks = {number: group for number, group in enumerate(groups) if not group[0].shard}
+        written = {}
+        tasks = context.bcast_object(tasks, dict[int, list[Stretch]])
+        with context.fail_together(self._activity):
+            for number, group in tasks.items():
+                if group[0].rank % context.size == context.rank:
+                    assert self.schema is not None
+                    written[number] = self.spool.write_shard(group, self.schema)
+        for part in gather_to_root(context.comm, written, dict[int, Stretch]):
+            written |= part
+        return [written.get(number, group[0]) for number, group in enumerate(groups)]
+
+    def _publish(self) -> None:
+        """Turn the last commit into shards, and replace the manifest."""
+        commit = self.ledger.commit
+        if self._context.bcast_object(commit is not None, bool):
+            shards = self._write_shards(self._group(commit.stretches if commit else ()))
+            self._on_root(partial(self.ledger.publish, shards, self.spool.key))
+            self._on_root(partial(self.ledger.update_manifest, self.spool.key))
+            self._has_changed = True
+
+    def _rename(self) -> None:
+        overwrite = self._options.overwrite
+        self._on_root(partial(finish_folder, self.ledger.folder, self.folder, overwrite=overwrite))
+        self._move_to(self.folder)
+
+    # --- ending ---
+    def finish(self, *, follows_commit: bool, has_parts: bool) -> Manifest | None:
+        """Publish all samples, and return the manifest; None if there are only values.
+
+        Args:
+            follows_commit: Whether the program has committed, or has resumed from a commit.
+            has_parts: Whether no rank may hold a whole sample.
+        """
+        self._is_consistent = False
+        ledger = self.ledger
+        if self.is_temporary:
+            return self._finish_at_once(has_parts=has_parts)
+        self._publish()
+        if largest(self._context.comm, self.spool.uncommitted):
+            self._record(None, is_tail=follows_commit)
+            self._publish()
+        self._clean_up()
+
+        def read() -> Manifest | None:
+            if not ledger.state.shards:
+                return None
+            ledger.describe()  # raises the error for which `update_manifest` has waited
+            return ledger.manifest or load_manifest(self.folder)
+
+        manifest: Manifest | None = self._context.on_root(read, self._activity, Manifest | None)
+        return manifest
+
+    def _finish_at_once(self, *, has_parts: bool) -> Manifest:
+        """Publish a dataset without commits, for which no journal needs to be synced."""
+        context = self._context
+        ledger = self.ledger
+        is_shared = self._options.shared
+        try:
+            if is_shared:
+                shards = self._write_shared(has_parts=has_parts)
+            else:
+                shards = self._write_shards([[stretch] for stretch in self._gather()])
+        except MpidlError as error:
+            if error.agreed:
+                with suppress(MpidlError):
+                    self._record(None)
+            raise
+        self.spool.clear()
+
+        def describe() -> Manifest:
+            numbers = (
+                range(len(shards)) if is_shared or has_parts else _interleave(shards, context.size)
+            )
+            ledger.state = ledger.add_shards(
+                replace(ledger.state, schema=self.schema), shards, numbers
+            )
+            manifest = ledger.describe("shared" if is_shared else "shards")
+            ledger.write_manifest(manifest, self.spool.key)
+            ledger.remove_work()
+            return manifest
+
+        context.barrier()
+        manifest: Manifest = context.on_root(describe, f"publishing {self.folder}", Manifest)
+        self._rename()
+        self._on_root(partial(current_operation().record, "data.written", self.folder))
+        return manifest
+
+    def _write_shared(self, *, has_parts: bool) -> list[Stretch]:
+        context = self._context
+        assert self.schema is not None
+        with context.fail_together(self._activity):
+            stretches = self.spool.list_stretches()
+            if has_parts:
+                self.spool.sync()
+        if has_parts:  # ranks can share a file only by whole samples
+            everything = self._gather()
+            return self._write_shards([everything] if everything else [])
+        bounds = (0, *accumulate(context.allgather_object(self.spool.uncommitted, int)))
+        writer = self.spool.create_writer(stretches, self.schema, bounds)
+        writer.write_shared()
+        writer.gather()
+        (shard,) = writer.shards
+        return [Stretch(0, 0, shard.file, shard=shard, tallies=join_tallies(writer.everywhere))]
+
+    def _clean_up(self) -> None:
+        self.spool.clear()
+        self._context.barrier()
+        self._on_root(self.ledger.remove_work)
+        if self._has_changed:
+            self._on_root(partial(current_operation().record, "data.written", self.folder))
+
+    def abandon(self, *, is_together: bool) -> str:
+        """Drop the uncommitted samples after an error. Collective only if `is_together`.
+
+        Returns:
+            On rank 0, where the samples are if the error has interrupted their publication.
+        """
+        self.spool.close()
+        acts = self._context.is_root or not is_together
+        if not self._is_consistent and (self.is_durable or self.schema):
+            return self._keep() if self._context.is_root else ""
+        if self.is_temporary and acts:
+            shutil.rmtree(self.ledger.folder, ignore_errors=True)
+        elif is_together and self._is_consistent and not self.is_temporary:
+            try:
+                self._publish()
+                self._clean_up()
+            except MpidlError:
+                return self._keep()
+        return ""
+
+    def _keep(self) -> str:
+        folder = self.ledger.folder
+        if not self.is_temporary:
+            return f"the committed samples are kept in {folder}, and append=True continues them"
+        with suppress(OSError):  # later writers delete old temporary folders
+            folder = folder.rename(folder.with_suffix(".kept"))
+        if self.is_durable:
+            advice = "a ShardWriter with append=True publishes them there"
+        elif self.ledger.manifest:
+            advice = "it is a complete dataset"
+        else:
+            advice = "'mpidl shard' reads its files shard-*.h5"
+        return f"the finished samples are kept in {folder}: {advice}"
+
+
+def _interleave(shards: Sequence[Stretch], ranks: int) -> list[int]:
+    """Return the file numbers: r, r + ranks, and so on, for the shards of rank r."""
+    earlier: Counter[int] = Counter()
+    numbers = []
+    for shard in shards:
+        numbers.append(earlier[shard.rank] * ranks + shard.rank)
+        earlier[shard.rank] += 1
+    return numbers
+
+
+def _announce(mark: str) -> None:
+    for listener in phases.commit_listeners:
+        listener(mark)

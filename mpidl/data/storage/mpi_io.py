@@ -1,0 +1,98 @@
+"""Reports collective calls of MPI-IO that do not return, and writes a shared file through it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from mpidl.comm import mpi
+from mpidl.comm.context import Context
+from mpidl.environment import WATCHDOG
+
+# h5py holds the GIL in these calls, so only another process can keep their deadline.
+_TIMER = """
+import os, select, signal, sys
+signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+seconds, process, text = sys.argv[1:]
+if not select.select([0], [], [], float(seconds))[0]:
+    print(text, file=sys.stderr, flush=True)
+    if process:
+        os.kill(int(process), signal.SIGKILL)
+"""
+
+
+@contextmanager
+def mpi_io_deadline(context: Context, activity: str, *, ends_job: bool = True) -> Iterator[None]:
+    """Report a `with` block that exceeds the watchdog's timeout.
+
+    After a file error on one rank, the other ranks may never leave a collective open or close.
+
+    Args:
+        ends_job: Also end the job. Use it only if the ranks have just been synchronized.
+    """
+    limit = min(mpi.set_limit(None), mpi.LONGEST)
+    if context.size == 1 or not limit or not sys.executable:
+        yield
+        return
+    text = (
+        f"mpidl: {'error' if ends_job else 'warning'} on rank {context.rank}: {activity} through "
+        f"MPI-IO has not ended within {limit:g} s ({WATCHDOG.name})\n  what to do: check the file "
+        'system and the other ranks; shards and the driver "posix" need no MPI-IO'
+    )
+    process = str(os.getpid()) if ends_job else ""
+    command = [sys.executable, "-ISc", _TIMER, str(limit), process, text]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as timer:
+        try:
+            yield
+        finally:
+            timer.kill()
+
+
+@contextmanager
+def _as_io_error(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except mpi.load().Exception as error:  # MPI-IO hides the error number
+        raise OSError(errno.EIO, str(error), str(path)) from error
+
+
+class MpiFileWriter:
+    """Writes byte ranges as `sharedfs.PageWriter` does. Opening and closing are collective."""
+
+    def __init__(self, path: Path, context: Context) -> None:
+        self._path = path
+        self._context = context
+        MPI = mpi.load()
+        with self._collectively("opening"):
+            self._file = MPI.File.Open(context.comm, str(path), MPI.MODE_RDWR)
+
+    @contextmanager
+    def _collectively(self, verb: str) -> Iterator[None]:
+        activity = f"{verb} {self._path}"
+        with (
+            self._context.fail_together(activity),
+            _as_io_error(self._path),
+            mpi_io_deadline(self._context, activity),
+        ):
+            yield
+
+    def write(self, data: memoryview, offset: int) -> None:
+        """Write a one-dimensional buffer of bytes at `offset`."""
+        status = mpi.load().Status()
+        while data:
+            with _as_io_error(self._path):
+                self._file.Write_at(offset, data[: 1 << 30], status)  # MPI counts in 32 bits
+            if (count := status.Get_count()) <= 0:
+                raise OSError(errno.EIO, "MPI-IO has written nothing", str(self._path))
+            data = data[count:]
+            offset += count
+
+    def close(self) -> None:
+        """Close the file."""
+        with self._collectively("closing"):
+            self._file.Close()
