@@ -116,9 +116,13 @@ def describe_stored(reader: Reader, roles: Roles = NO_ROLES) -> Source:
 
     ids = [name for name, field in fields.items() if field.role == "other" and not field.shape]
     dates = [name for name in ids if calendar_of({"units": fields[name].units or ""})][:1]
+    series = None
+    clock = dates or [name for name in ids if name == "time"]
+    if dates or (clock and roles.plan.series):
+        series = SeriesPlan(order=tuple(clock), why=f"{clock[0]} is the time of each sample")
+        ids.remove(clock[0])
     # One block, since the borders between shards say nothing about the samples.
     whole = SampleBlocks.of([reader.folder], [manifest.samples])
-    series = SeriesPlan(order=tuple(dates), why="its units are dates") if dates else None
     return Source(
         manifest.samples,
         lambda start, stop: reader.read([(start, stop)]),

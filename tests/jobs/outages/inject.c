@@ -6,6 +6,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <fnmatch.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <string.h>
@@ -54,6 +55,7 @@ static int fails(const char *call, int fd, const char *name) {
     if (!plan->code) trace(call, path + length);
     if (!plan->code || !is_hit(call, path + length)) return 0;
     __sync_fetch_and_add(&plan->failures, 1);
+    if (plan->code < 0) raise(-plan->code);
     errno = plan->code;
     return 1;
 }

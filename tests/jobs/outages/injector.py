@@ -16,7 +16,8 @@ class Plan(ctypes.Structure):
 
     It is the `countdown`-th `call` on a file below `root` that matches `pattern`, counted over all
     processes. If `is_lasting`, all later calls below `root` fail too; for a full disk only those
-    that need space. With `code` 0, the calls are listed in `trace` instead.
+    that need space. With `code` 0, the calls are listed in `trace` instead. A negative `code`
+    is a signal that the process receives before the call.
     """
 
     _fields_ = [
@@ -32,15 +33,20 @@ class Plan(ctypes.Structure):
 PLAN = Plan.from_buffer(mmap.mmap(-1, ctypes.sizeof(Plan)))  # forked processes share it
 
 
+def build_injector(folder):
+    """Compile inject.c into a folder, and return the value for LD_PRELOAD."""
+    source = Path(__file__).with_name("inject.c")
+    library = f"{folder}/inject.so"
+    subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    return library
+
+
 def call_with_injector(module, call):
     """Evaluate a call in a new process and folder that can use `arm`; return its exit status."""
-    source = Path(__file__).with_name("inject.c")
     code = f"from tests.jobs.outages import {module}; raise SystemExit({module}.{call})"
     with tempfile.TemporaryDirectory() as folder:
-        library = f"{folder}/inject.so"
-        subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-        environment = os.environ | {"LD_PRELOAD": library, "OMP_NUM_THREADS": "1"}
-        environment["PYTHONPATH"] = str(source.parents[3])
+        environment = os.environ | {"LD_PRELOAD": build_injector(folder), "OMP_NUM_THREADS": "1"}
+        environment["PYTHONPATH"] = str(Path(__file__).parents[3])
         return subprocess.call([sys.executable, "-c", code], env=environment, cwd=folder)
 
 

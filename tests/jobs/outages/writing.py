@@ -1,0 +1,73 @@
+"""The ranks of test_writing.py. Each argument is SEED:FAULT, where the fault may be empty."""
+
+import os
+import re
+import signal
+import sys
+from collections import Counter
+from pathlib import Path
+
+import numpy as np
+
+import mpidl
+from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
+from mpidl.storage import Operation
+from tests.jobs.outages.injector import PLAN, arm, set_plan
+from tests.support.data.simulations import Simulation
+
+
+def is_encrypted(seed):
+    return seed % 3 == 2
+
+
+def simulate(seed, root, context, **plan):
+    set_plan(root, **plan)
+    arm()
+    with Operation(seal_for=["alice"] * is_encrypted(seed)):
+        Simulation(seed).run(root / "set", context)
+
+
+def list_calls():
+    """Return the traced calls, with patterns in place of the random parts of their files."""
+    lines = PLAN.trace.decode().splitlines()
+    return [tuple(re.sub(r"[0-9a-f]{5,}", "*", line).split(" ", 1)) for line in lines]
+
+
+def draw_fault(seed, fault, context):
+    """Choose a file call of an undisturbed job. Rare kinds of calls are as likely as others."""
+    rng = np.random.default_rng([seed, *fault.encode()])
+    simulate(seed, Path(f"trial-{seed}-{fault}").absolute(), context)
+    counts = Counter(
+        call for call in list_calls() if "lock" not in call[1] and "failed" not in call[1]
+    )
+    everywhere = enumerate(context.comm.allgather(counts))
+    kinds = [(rank, *call, n) for rank, calls in everywhere for call, n in sorted(calls.items())]
+    rank, call, pattern, count = kinds[rng.integers(len(kinds))]
+    if rank != context.rank:
+        return {}
+    plan = {"call": call, "pattern": pattern, "countdown": int(rng.integers(count)) + 1}
+    if fault == "rekill":  # a job that recovers makes fewer calls
+        plan["countdown"] = 1
+    plan["code"] = -signal.SIGKILL if "kill" in fault else int(rng.choice(sorted(OUTAGE_CODES)))
+    print(f"seed {seed}, rank {rank} of {context.size}: {fault} at {plan}", flush=True)
+    return plan | {"is_lasting": fault == "outage"}
+
+
+def main():
+    context = mpidl.init()
+    for argument in sys.argv[1:]:
+        text, fault = argument.split(":")
+        seed = int(text)
+        plan = draw_fault(seed, fault, context) if fault else {}
+        os.environ["MPIDL_RETRY_SECONDS"] = "0.1" if fault == "outage" else "60"
+        try:
+            simulate(seed, Path(text).absolute(), context, **plan)
+        except MpidlError as error:
+            if not (fault == "outage" and error.agreed and outage_code(error)):
+                raise
+        if PLAN.failures:
+            print("injected", flush=True)
+
+
+if __name__ == "__main__":
+    main()
