@@ -25,6 +25,7 @@ STATE = "writer.bin"  # what a `ShardWriter` needs to continue the dataset
 WORK = ".writing"  # a folder with its journals
 ABANDONED = 24 * 3600.0  # seconds without a change after which a temporary folder is deleted
 _SHARD = re.compile(r"shard-\d{5,}\.h5|index-\d{5,}\.bin")
+open_folders: set[Path] = set()  # of this process's writers, which a lock file does not exclude
 
 
 def start_folder(folder: Path, inputs: Sequence[Path], *, overwrite: bool) -> Path:
@@ -94,8 +95,16 @@ def _check_replaceable(folder: Path, *, overwrite: bool) -> None:
             option="--overwrite",
             remedy="choose another --out, or move away what is to be kept",
         )
+    require_not_open(folder)
     with explaining_lock():
         check_unlocked(folder)
+
+
+def require_not_open(folder: Path) -> None:
+    """Raise DataError if a writer of this process has locked a resolved folder."""
+    if folder in open_folders:
+        what = "another ShardWriter of this program has it open"
+        raise DataError(what, file=folder, remedy="end that writer's block first")
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.data.storage.folder import STATE
 from mpidl.errors import CheckpointError, ConfigError, FrozenWeightsError
 from mpidl.files.outages import (
     retrying,
@@ -30,6 +31,7 @@ from mpidl.modeling.history.splits import LIKE, find_validation_digest, warn_of_
 from mpidl.modeling.inputs import warn_of_other_grids
 from mpidl.optim import RunState
 from mpidl.task import Evaluation
+from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.state.changes import changed_settings, check_initial_values, check_same_weights
 from mpidl.train.state.position import Position
@@ -298,6 +300,11 @@ class Restorer:
         )
         self._check_training(meta, datasets, where)
 
+    def _has_commits(self) -> bool:
+        """Return whether a `ShardWriter` has committed to a training dataset. Collective."""
+        files = [Path(folder, STATE) for folder in self.config.data.folders]
+        return self.context.on_root(lambda: any(map(Path.exists, files)), "resuming", bool)
+
     def _check_dataset(self, meta: ckpt.Meta, where: str) -> None:
         """Reject a dataset of another length, and warn if its code has changed.
 
@@ -306,7 +313,8 @@ class Restorer:
         reader, origin = self.training, meta.origins[-1] if meta.origins else None
         if origin is None or origin.samples is msgspec.UNSET:
             return
-        if origin.samples != len(reader):
+        is_custom = self.task.spec.task == CUSTOM or "train" in self.config.data.custom_splits
+        if origin.samples != len(reader) and (is_custom or self._has_commits()):
             what = (
                 f"data.train has {len(reader):,} samples, but had {origin.samples:,} when this "
                 "checkpoint was written"
@@ -319,7 +327,9 @@ class Restorer:
             raise _mismatch(what, "data.train", where, remedy)
         before, now = meta.config.get("data", {}), self.config.data.to_tree()
         keys = "train", "collate"
-        if any(_describe_code(before, key) != _describe_code(now, key) for key in keys):
+        if is_custom and any(
+            _describe_code(before, key) != _describe_code(now, key) for key in keys
+        ):
             logger.routed_warning(
                 "the code or the arguments of data.train or data.collate have changed "
                 "since the checkpoint; the run continues with the new ones"

@@ -65,7 +65,6 @@ from mpidl.optim import RunState, Stateful
 from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import choose_protection
 from mpidl.sync import SynchronousStrategy
-from mpidl.task.spec import CUSTOM
 from mpidl.train.assemble import Parts
 from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
@@ -681,6 +680,4 @@ class Saver:
         data = self._parts.data
         origin = JobOrigin.of(data.readers, self.model.ops, self.context)
         origin = replace_fields(origin, environment=origin.environment | self._new_code)
-        if self.spec.task == CUSTOM or "train" in data.config.custom_splits:
-            return replace_fields(origin, samples=len(data.train))
-        return origin
+        return replace_fields(origin, samples=len(data.train))

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.jobs.helpers import finish, start
-from tests.jobs.outages.injector import build_injector
+from tests.jobs.outages.injector import build_injector, call_with_injector
 from tests.jobs.outages.writing import is_encrypted
 from tests.paths import ROOT
 from tests.support.data.simulations import Simulation
@@ -81,6 +81,11 @@ def test_seeded_faults(first, keys):
 def test_faults_on_two_hosts_with_nfs(first, keys):
     with Hosts(keys.parent) as hosts:
         disturb(range(first, first + 5), keys, hosts.run, fewest=2)
+
+
+@pytest.mark.timeout(1800)
+def test_no_single_error_ends_a_writer():
+    assert call_with_injector("writing", "fail_each_call()") == 0
 
 
 COMMITS = """

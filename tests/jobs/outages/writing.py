@@ -1,19 +1,24 @@
 """The ranks of test_writing.py. Each argument is SEED:FAULT, where the fault may be empty."""
 
+import errno
 import os
 import re
 import signal
 import sys
+import tempfile
+import traceback
 from collections import Counter
 from pathlib import Path
 
 import numpy as np
 
 import mpidl
+from mpidl.data import ShardWriter
 from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
+from mpidl.files import outages
 from mpidl.storage import Operation
 from tests.jobs.outages.injector import PLAN, arm, set_plan
-from tests.support.data.simulations import Simulation
+from tests.support.data.simulations import Simulation, read_dataset
 
 
 def is_encrypted(seed):
@@ -51,6 +56,41 @@ def draw_fault(seed, fault, context):
     plan["code"] = -signal.SIGKILL if "kill" in fault else int(rng.choice(sorted(OUTAGE_CODES)))
     print(f"seed {seed}, rank {rank} of {context.size}: {fault} at {plan}", flush=True)
     return plan | {"is_lasting": fault == "outage"}
+
+
+def fail_each_call():
+    """Fail each file call of small writers once, and return how many of them have not finished."""
+    os.environ["MPIDL_RETRY_SECONDS"] = "60"
+    outages.FIRST_PAUSE = 0.001
+    failures = 0
+    arm()
+    for options in ({"overwrite": True}, {"overwrite": True, "shared": True}, {"append": True}):
+        replace_samples(options)
+        calls = Counter(list_calls())
+        for (call, pattern), count in calls.items():
+            for countdown in range(1, count + 1):
+                try:
+                    replace_samples(
+                        options, code=errno.EIO, call=call, pattern=pattern, countdown=countdown
+                    )
+                except Exception:
+                    failures += 1
+                    print(options, call, pattern, countdown, traceback.format_exc(-3))
+        print(options, calls.total(), "calls")
+    return min(failures, 255)
+
+
+def replace_samples(options, **plan):
+    root = Path(tempfile.mkdtemp(dir=Path.cwd()))
+    with ShardWriter(root / "set") as writer:
+        writer.append(x=[0.0])
+    set_plan(root, **plan)
+    with ShardWriter(root / "set", **options) as writer:
+        writer.append(x=[1.0, 2.0])
+        if "append" in options:
+            writer.commit()
+    PLAN.root = b"/nowhere"
+    assert read_dataset(root / "set")[0]["x"].tolist() == [0] * ("append" in options) + [1, 2]
 
 
 def main():

@@ -38,7 +38,14 @@ from mpidl.data.schema.manifest import (
     with_described_version,
 )
 from mpidl.data.storage.described.origins_file import ORIGINS
-from mpidl.data.storage.folder import STATE, WORK, explaining_lock, list_foreign
+from mpidl.data.storage.folder import (
+    STATE,
+    WORK,
+    explaining_lock,
+    list_foreign,
+    open_folders,
+    require_not_open,
+)
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.verification import check_shard_size
 from mpidl.errors import DataError
@@ -55,7 +62,6 @@ if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
 COMMIT = "commit.bin"  # in the folder of the journals
-_locked: set[Path] = set()  # by this process, which a lock file does not exclude
 
 
 class DatasetLedger:
@@ -80,19 +86,17 @@ class DatasetLedger:
     @retrying
     def lock(self) -> None:
         """Exclude other writers until `unlock`."""
-        if self.folder in _locked:
-            what = "another ShardWriter of this program has it open"
-            raise DataError(what, file=self.folder, remedy="end that writer's block first")
+        require_not_open(self.folder)
         complete_replacement(self.folder)
         with explaining_lock(), writing(self.folder):
             self._lock = acquire_lock(self.folder, secrets.token_hex(8))
-        _locked.add(self.folder)
+        open_folders.add(self.folder)
 
     def unlock(self) -> None:
         """Release the lock, if this process has it."""
         if self._lock is not None:
             self._lock.release()
-            _locked.discard(self.folder)
+            open_folders.discard(self.folder)
         self._lock = None
 
     def _verify_lock(self) -> None:

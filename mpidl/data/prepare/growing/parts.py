@@ -85,8 +85,9 @@ def _locate(name: str, part: FieldPart, values: np.ndarray) -> _Share:
 
 
 def _read_field(name: str, given: object) -> Iterator[tuple[_Share, np.ndarray]]:
-    parts = given if isinstance(given, list | tuple) else [given]
-    if all(isinstance(part, FieldPart) for part in parts):
+    listed = given if isinstance(given, list | tuple) else [given]
+    parts = [part for part in listed if isinstance(part, FieldPart)]
+    if len(parts) == len(listed):
         for part in parts:
             if (values := to_host_array(part.values)).size:
                 yield _locate(name, part, values), values
@@ -208,8 +209,8 @@ class DecomposedSample:
             holder, number = tiling.holders[row]
             if context.rank not in (holder, owner):
                 continue
-            target = joined[*_between(low - corner, high - corner), ...]
-            message = np.empty(target.shape, dtype)
+            place = _between(low - corner, high - corner)
+            message = np.empty(joined[place].shape, dtype)
             raw = message.reshape(-1).view(np.uint8)
             if context.rank == holder:
                 start = tiling.starts[row]
@@ -217,7 +218,7 @@ class DecomposedSample:
             else:
                 context.comm.Recv(raw, holder, TAG)
             if context.rank == owner:
-                target[...] = message
+                joined[place] = message
             else:
                 context.comm.Send(raw, owner, TAG)
         return joined

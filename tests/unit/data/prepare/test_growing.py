@@ -161,6 +161,8 @@ def test_finished_samples_outlast_a_failed_publication(step, monkeypatch):
 
 
 def test_pages_that_a_failed_fsync_has_dropped_are_not_committed(monkeypatch):
+    monkeypatch.setenv("MPIDL_RETRY_SECONDS", "60")
+
     def drop_pages(descriptor):
         patch.undo()
         os.pwrite(descriptor, bytes(8), 24)
