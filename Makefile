@@ -16,7 +16,9 @@ export MPI_ENV
 RANKS ?= 2
 LIMIT ?= 900
 SLICE ?= 1/1
-MPIRUN := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun -n $(RANKS)
+LAUNCHER := env $(MPI_ENV) timeout --signal=TERM --kill-after=20 $(LIMIT) mpirun
+MPIRUN := $(LAUNCHER) -n $(RANKS)
+EXPLICIT_RANKS := $(if $(filter file,$(origin RANKS)),,$(RANKS))
 SAMPLE := data/fashion-mnist
 ALL_VERSIONS := oldest 2.8@3.12 2.14@3.13
 
@@ -68,7 +70,7 @@ data/digits/train/manifest.json: mpidl/data/schema/manifest.py | setup-run
 # Status 3 of fashion_mnist.py means that no source is available.
 MAKE_NEXT = $(MAKE) --no-print-directory -o setup-run
 train: KERNEL_LEVELS = native
-train: setup-run ## train the sample CNN on RANKS=2 ranks (CONFIG=... for another run)
+train: setup-run ## train the sample CNN on all GPUs, or on 2 CPU ranks (RANKS, CONFIG, USE_GPUS=0)
 	+@if [ -n '$(CONFIG)' ]; then $(MAKE_NEXT) train-config; \
 	elif $(MAKE_NEXT) -q shards || $(PY) scripts/fashion_mnist.py >/dev/null; then \
 	  $(MAKE_NEXT) train-config CONFIG=examples/fashion-mnist/cnn.toml; \
@@ -81,7 +83,7 @@ train: setup-run ## train the sample CNN on RANKS=2 ranks (CONFIG=... for anothe
 if_config_reads = $(if $(CONFIG),$(shell grep -qs '$(1)' $(CONFIG) && echo $(2)))
 train-config: $(call if_config_reads,fashion-mnist,shards) \
               $(call if_config_reads,data/digits/train,data/digits/train/manifest.json)
-	$(MPIRUN) mpidl train $(CONFIG) --overwrite
+	@scripts/train.sh '$(CONFIG)' '$(EXPLICIT_RANKS)' $(LAUNCHER)
 
 # tests/README.md describes the parts of the plan, and tests/costs.tsv has the tests of each.
 test: setup-tests ## the core of the tests, within six minutes (SEED=N: random order)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import re
+import shlex
 import sys
 import threading
 from collections.abc import Iterator
@@ -15,6 +16,8 @@ from typing import Any
 
 from mpidl.errors import PlatformError
 
+# A bare `pip` may belong to another environment, as when `make train` runs mpidl from .venv.
+PIP_INSTALL = f"{shlex.quote(sys.executable or 'python')} -m pip install"
 # Package -> the optional dependency of pyproject.toml that installs it
 EXTRAS = {
     "PIL": "images",
@@ -82,8 +85,12 @@ def pip_install(*extras: str) -> str:
 
     The command lists the packages instead of `mpidl[...]`, because mpidl is not on a package index.
     """
+    return f"{PIP_INSTALL} {_quote_requirements(*extras)}"
+
+
+def _quote_requirements(*extras: str) -> str:
     wanted = dict.fromkeys(package for extra in extras for package in _requirements(extra))
-    return " ".join(["pip install", *(f"'{package}'" for package in wanted)])
+    return " ".join(f"'{package}'" for package in wanted)
 
 
 def find_torch_cuda() -> int | None:
@@ -119,6 +126,21 @@ def advise_gpu_install(major: int | None = None) -> str:
     return advise_new_environment(major)
 
 
+def list_gpu_requirements() -> list[str]:
+    """Return the requirements of the GPU extra that fits this node and the installed PyTorch.
+
+    Raises:
+        PlatformError: PyTorch needs another major CUDA version than this node supports.
+    """
+    major, torch_major = _choose_cuda(), find_torch_cuda()
+    if torch_major not in (None, major):
+        raise PlatformError(
+            f"the installed PyTorch needs CUDA {torch_major}, but this node supports CUDA {major}",
+            remedy=advise_new_environment(major),
+        )
+    return _requirements(("torch-" if torch_major else "") + _gpu_extra(major))
+
+
 def advise_new_environment(major: int | None = None) -> str:
     """Return instructions for creating a new environment with one major CUDA version.
 
@@ -126,7 +148,7 @@ def advise_new_environment(major: int | None = None) -> str:
     the NCCL wheels of both versions overwrite each other.
     """
     extra = ("torch-" if find_torch_cuda() else "") + _gpu_extra(major or _choose_cuda())
-    return f"create a new environment with {pip_install(extra)}"
+    return f"create a new environment with pip install {_quote_requirements(extra)}"
 
 
 def _gpu_extra(major: int) -> str:

@@ -436,6 +436,12 @@ cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 apptainer) install_apptainer; exit 0 ;;
 torch) required_packages "$TORCH"; exit 0 ;;
+gpu)
+    packages=$("$VENV/bin/python" scripts/check_gpus.py requirements) || exit $EXPLAINED
+    mapfile -t more <<<"$packages"
+    [ -z "$packages" ] || required_packages "${more[@]}"
+    exit 0
+    ;;
 digits) required_packages scikit-learn; exit 0 ;;
 embeddings) optional_packages sentence-transformers==6.3.0; exit 0 ;;
 peers)

@@ -1,6 +1,8 @@
 #!/bin/bash
 # Simulates once, then trains across time limits. With mpidl's environment active, in this folder:
 #     sbatch train.sbatch
+# With GPUs, request one rank for each. Avoid --gpus-per-task, which hides them from each other:
+#     sbatch --gpus-per-node=4 --ntasks-per-node=4 train.sbatch
 #SBATCH --job-name=heat
 #SBATCH --ntasks-per-node=2
 #SBATCH --time=10

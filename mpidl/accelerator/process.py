@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 
 from mpidl.environment import RANK_VARIABLES
 
@@ -18,12 +21,26 @@ class ProcessPlace:
         local_rank: Its index among the communicator's ranks on its node.
         node_index: Its index among all the job's processes on its node.
         ops_gpu: The GPU that is current only because `create_ops` has switched to it.
+        gpu: The GPU that the ranks have assigned to it together. After a rank failure, survivors
+            keep their GPUs: their arrays are there, and the failed rank's GPU may be faulty.
+        selects_gpus: Whether the program selects the GPUs of this node with CuPy. If one rank has
+            selected a GPU, a rank that is on GPU 0 has selected that.
+        has_gpu: Whether its backend is a GPU; None before it has a backend.
+        is_settled: False until it has requested a backend other than "numpy", which may be a
+            helper in a program for GPUs.
+        backend_listeners: Functions that are called after it has got a backend.
     """
 
     rank: int | None = None
     local_rank: int = 0
     node_index: int = 0
     ops_gpu: int | None = None
+    gpu: int | None = None
+    selects_gpus: bool = False
+    has_gpu: bool | None = None
+    is_settled: bool = False
+    backend_listeners: list[Callable[[], None]] = field(default_factory=list)
+    _main_gpu: int = 0
 
     def find_rank(self) -> int:
         """Return `rank`. In an mpi4py program that has not called `init`, ask the launcher."""
@@ -32,13 +49,64 @@ class ProcessPlace:
         values = (os.environ.get(name, "") for name in RANK_VARIABLES)
         return int(next(filter(str.isdecimal, values), 0))
 
+    def current_gpu(self) -> int:
+        """Return CuPy's current GPU. A thread without one inherits the main thread's GPU."""
+        gpu = _find_thread_gpu()
+        if threading.current_thread() is threading.main_thread():
+            self._main_gpu = gpu or 0
+        return self._main_gpu if gpu is None else gpu
+
+    def has_selected_gpu(self) -> bool:
+        """Return whether the current GPU is known to be the program's own choice."""
+        return self.current_gpu() not in (0, self.gpu, self.ops_gpu) or self.selects_gpus
+
+    def choose_gpu(self, node_index: int) -> int:
+        """Return the GPU that the program has selected, else the assigned GPU or `node_index`."""
+        if self.has_selected_gpu():
+            return self.current_gpu()
+        return node_index if self.gpu is None else self.gpu
+
+    def record_backend(self, requested: str, backend: str) -> None:
+        """Record the backend that this process has got, for its process groups."""
+        if requested == "numpy" and self.is_settled:
+            return
+        self.is_settled = requested != "numpy"
+        self.has_gpu = backend in ("cupy", "torch")
+        self.current_gpu()  # for threads that start later
+        for listener in list(self.backend_listeners):
+            listener()
+
 
 this_process = ProcessPlace()
 
 
-def current_cupy_gpu() -> int:
-    """Return this thread's current GPU, which is 0 unless the program or mpidl has selected one."""
+def using_gpu(gpu: int) -> AbstractContextManager[object]:
+    """Return a context in which a GPU is current in CuPy.
+
+    A new thread keeps that GPU afterwards: switching back would open another rank's GPU 0.
+    """
+    current = _find_thread_gpu()
+    if current == gpu:
+        return nullcontext()
+    device = sys.modules["cupy"].cuda.Device(gpu)
+    if current is None:
+        device.use()
+    context: AbstractContextManager[object] = device
+    return context
+
+
+def has_cuda_context() -> bool:
+    """Return whether this thread has opened a GPU, in a process that has imported CuPy."""
     try:
-        return int(sys.modules["cupy"].cuda.runtime.getDevice())
-    except Exception:  # CuPy is not imported, or has no driver
-        return 0
+        # Unlike the runtime's functions, this raises instead of initializing CUDA, so the program
+        # can still set CUDA_VISIBLE_DEVICES.
+        return bool(sys.modules["cupy"].cuda.driver.ctxGetCurrent())
+    except Exception:
+        return False
+
+
+def _find_thread_gpu() -> int | None:
+    """Return CuPy's current GPU, or None if this thread has neither selected nor used one."""
+    if not has_cuda_context():  # since CUDA 12, selecting a GPU opens it
+        return None
+    return int(sys.modules["cupy"].cuda.runtime.getDevice())

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ from typing import Any
 from mpidl import environment
 from mpidl.accelerator import gpus
 from mpidl.accelerator.array import TensorArray
-from mpidl.accelerator.process import current_cupy_gpu, this_process
+from mpidl.accelerator.process import this_process
 from mpidl.backend.ops import Ops
 from mpidl.environment import JOB_ID_VARIABLES
 from mpidl.errors import BackendError
@@ -85,6 +86,7 @@ _RUNTIME = {
     804: ("the driver is too old for this CUDA", "unload the module cuda-compat, or update it"),
 }
 _OLD_DRIVER = 35
+_DIAGNOSE = "run 'mpidl doctor --gpu'; look at nvidia-smi and dmesg of the node"
 
 
 class CupyMissingError(BackendError):
@@ -105,7 +107,7 @@ def explain(error: Exception) -> tuple[str, str]:
     known = _RUNTIME.get(status) if isinstance(status, int) else None
     lines = str(error).strip().splitlines() or [type(error).__name__]
     if known is None:
-        return lines[0], "run 'mpidl doctor --gpu'; look at nvidia-smi and dmesg of the node"
+        return lines[0], _DIAGNOSE
     return f"{known[0]} ({lines[0].partition(':')[0]})", known[1]
 
 
@@ -257,6 +259,7 @@ class ChosenBackend:
         wastes_gpus: Whether the job has GPUs that stay idle because of the problem.
         is_expected: Whether the machine has neither CuPy nor a GPU, so that using the CPU needs no
             message.
+        is_lost: Whether this rank's own GPU has failed, while the node's other GPUs may work.
     """
 
     backend: str
@@ -265,6 +268,7 @@ class ChosenBackend:
     unused: dict[str, str] = field(default_factory=dict)
     wastes_gpus: bool = False
     is_expected: bool = False
+    is_lost: bool = False
 
 
 def backend_name(name: str) -> str:
@@ -308,19 +312,29 @@ def choose(name: str, local_rank: int = 0, *, pytorch: bool = False) -> ChosenBa
     if pytorch:
         return _try_pytorch(local_rank)
     error = find_problem()
-    wastes_gpus = error is None or has_gpus()
     if error is None:
         try:
             return _try_gpu(local_rank)
+        except BackendError as caught:
+            return _lose_gpu(local_rank, caught.what, caught.remedy or _DIAGNOSE)
         except Exception as caught:
-            what, remedy = explain(caught)
-            error = (
-                caught if isinstance(caught, BackendError) else BackendError(what, remedy=remedy)
-            )
+            return _lose_gpu(local_rank, *explain(caught))
+    wastes_gpus = has_gpus()
     is_expected = isinstance(error, CupyMissingError) and not wastes_gpus
     return ChosenBackend(
         "numpy", error.what, error.remedy, wastes_gpus=wastes_gpus, is_expected=is_expected
     )
+
+
+def _lose_gpu(local_rank: int, cause: str, remedy: str) -> ChosenBackend:
+    problem = f"GPU {local_rank % max(1, count_gpus())} cannot be used: {cause}"
+    return ChosenBackend("numpy", problem, remedy, wastes_gpus=True, is_lost=True)
+
+
+def name_rank(choice: ChosenBackend) -> ChosenBackend:
+    """Return a choice whose problem names this rank and its node."""
+    place = f"rank {this_process.find_rank()} on {os.uname().nodename}"
+    return replace(choice, problem=f"{place}: {choice.problem}")
 
 
 def _try_pytorch(local_rank: int) -> ChosenBackend:
@@ -337,39 +351,47 @@ def _try_pytorch(local_rank: int) -> ChosenBackend:
             "PyTorch build supports it ('mpidl doctor --gpu')"
         )
         problem = f"PyTorch cannot use the GPU: {_first_line(error)}"
-        return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
+        return ChosenBackend("numpy", problem, remedy, wastes_gpus=True, is_lost=True)
     return ChosenBackend("torch")
 
 
 def _try_gpu(local_rank: int) -> ChosenBackend:
     """Select a backend from the GPU's self-test results, running the self-test if needed."""
-    from cupy.cuda import Device, runtime
+    from cupy.cuda import runtime
 
     from mpidl.backend.cuda.checks.fast_paths import disable_fast_paths
 
+    device = local_rank % int(runtime.getDeviceCount())
     if environment.GPU_TRIALS.value == "off":
+        _open_gpu(device)
         return ChosenBackend("cupy")
     from mpidl.backend.cuda.checks.prove import ExclusiveGpuError, prove
 
-    device = local_rank % int(runtime.getDeviceCount())
     try:
         verdict = prove(device)
     except ExclusiveGpuError:
         verdict = None
-    Device(device).use()  # otherwise CuPy would switch back to GPU 0, and open that too
-    Device(device).synchronize()  # raises if another process has the GPU, or its memory is full
+    _open_gpu(device)
     if verdict is None:
         return _skip_self_test(device)
     mixed = find_mixed_versions() if verdict.problem or verdict.unused else None
     if verdict.problem:
         remedy = "run 'mpidl doctor --gpu', or set MPIDL_GPU_TRIALS=off to use the GPU anyway"
-        problem = f"GPU {device} cannot be used: {verdict.problem}"
+        problem = verdict.problem
         if mixed:
             problem, remedy = f"{problem}; {mixed.what}", mixed.remedy
-        return ChosenBackend("numpy", problem, remedy, wastes_gpus=True)
+        return _lose_gpu(device, problem, remedy)
     disable_fast_paths(device, verdict.unused)
     hint = f"; {mixed.what}, see 'mpidl doctor'" if mixed else ""
     return ChosenBackend("cupy", unused={path: why + hint for path, why in verdict.unused.items()})
+
+
+def _open_gpu(device: int) -> None:
+    """Make a GPU current; raise if another process has it, or its memory is full."""
+    from cupy.cuda import Device
+
+    Device(device).use()  # otherwise CuPy would switch back to GPU 0, and open that too
+    Device(device).synchronize()
 
 
 def _skip_self_test(device: int) -> ChosenBackend:
@@ -481,18 +503,42 @@ def create_ops(
         >>> ops.to_host(x).tolist()
         [0.0, 2.0]
     """
-    # Code that names "numpy" here wants host arrays, also in a job that computes on GPUs.
-    speaks = local_rank == 0 and name != "numpy"
-    before = current_cupy_gpu() if name in ("auto", "cupy") else 0
+    before = this_process.current_gpu() if name in ("auto", "cupy") else 0
     if local_rank is Unset.GPU:
         local_rank = 0 if before == this_process.ops_gpu else before
     choice = choose(name, local_rank, pytorch=name.startswith("torch"))
+    if choice.is_lost:
+        choice = name_rank(choice)
+    # Code that names "numpy" here wants host arrays, also in a job that computes on GPUs.
+    speaks = name != "numpy" and (local_rank == 0 or _affects_this_rank(choice))
     backend = settle(name, choice, speaks=speaks)
+    ops = build_ops(backend, local_rank, threads, tf32=tf32)
     if backend == "cupy":
         _warn_if_groups_share(local_rank)
-        if local_rank % count_gpus() != before:
-            this_process.ops_gpu = local_rank % count_gpus()
-    return build_ops(backend, local_rank, threads, tf32=tf32)
+        if not tf32:
+            suggest_tf32(ops)
+    if name in ("auto", "cupy") and (current := this_process.current_gpu()) != before:
+        this_process.ops_gpu = current
+    this_process.record_backend(name, backend)
+    return ops
+
+
+def _affects_this_rank(choice: ChosenBackend) -> bool:
+    """Return whether the node's first rank may have a GPU although this rank has none."""
+    has_own_list = "CUDA_VISIBLE_DEVICES" in os.environ and sys.modules.get("cupy") is not None
+    return choice.is_lost or (bool(choice.problem) and has_own_list)
+
+
+_notice_once = cache(logger.notice)
+
+
+def suggest_tf32(ops: Ops) -> None:
+    """Log once per job that a custom loop can use TF32, if this GPU supports it."""
+    if ops.name == "cupy" and ops.fast_precision == "bfloat16" and not this_process.find_rank():
+        _notice_once(
+            "float32 leaves the tensor cores of this GPU mostly idle; create_ops(tf32=True) uses "
+            "them, and rounds the operands of matmuls to 10 mantissa bits (TF32)"
+        )
 
 
 def _warn_if_groups_share(gpu: int) -> None:

@@ -45,7 +45,7 @@ from mpidl.comm import journal, mpi, transport
 from mpidl.comm.activity import ANY_PEER, CollectiveCall
 from mpidl.comm.journal import latest, signature
 from mpidl.comm.protected import unencrypted_comm
-from mpidl.comm.transport import array_module, host_view, is_device
+from mpidl.comm.transport import array_module, host_view, is_cupy, is_device, on_its_gpu
 from mpidl.compat import with_former_arguments
 from mpidl.errors import CollectiveError
 
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
 
 @with_former_arguments
+@on_its_gpu
 def send(buffer: Any, dest: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -> None:
     """Send an array to another rank. Returns when the buffer can be reused.
 
@@ -71,6 +72,7 @@ def send(buffer: Any, dest: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -
             group.comm.Send(as_wire(host[start:stop]), dest, wire_tag)
 
 
+@on_its_gpu
 def recv(buffer: Any, source: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -> None:
     """Receive an array from another rank.
 
@@ -327,15 +329,17 @@ def all_reduce(
     _all_reduce(buffer, group, op, algorithm, exact, name)
 
 
+@on_its_gpu
 def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool, name: str) -> None:
-    if group.mixed and is_device(buffer):  # match the algorithm choice of the CPU ranks
-        with host_view(buffer) as host:
-            all_reduce(host, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
-        return
     checks.array(buffer, "all_reduce", name)
     checks.operation(op, buffer.dtype, name)
     if algorithm not in ("auto", AUTO_RING):
         checks.known(algorithm, ALL_REDUCE, name)
+    is_on_device = type(buffer) is not ndarray and is_device(buffer)
+    if is_on_device and group._must_stage(buffer):  # match the algorithm choice of the CPU ranks
+        with host_view(buffer) as host:
+            all_reduce(host, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
+        return
     if group.size == 1 or not buffer.size:
         return
     call = CollectiveCall("all_reduce", buffer, op, name)
@@ -356,16 +360,19 @@ def _all_reduce(buffer: Any, group: Group, op: str, algorithm: str, exact: bool,
             group.rings[key] = prepare_ring(call, group)
 
 
+@on_its_gpu
 def reduce(buffer: Any, *, comm: Ranks, root: int = 0, op: str = "sum", name: str = "") -> None:
     """Reduce `buffer` (n,) over all ranks onto the root. On other ranks it becomes undefined."""
     _run_rooted(algorithms.reduce, CollectiveCall("reduce", buffer, op, name), comm, root)
 
 
+@on_its_gpu
 def broadcast(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
     """Copy the root's `buffer` (n,) to every rank, in place."""
     _run_rooted(algorithms.broadcast, CollectiveCall("broadcast", buffer, "sum", name), comm, root)
 
 
+@on_its_gpu
 def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
     """Gather in place: copy block r of `buffer` (n,) from each rank r to the root.
 
@@ -375,12 +382,14 @@ def gather(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> None:
     _run_rooted(algorithms.gather, CollectiveCall("gather", buffer, "sum", name), comm, root)
 
 
+@on_its_gpu
 def scatter(buffer: Any, *, comm: Ranks, root: int = 0, name: str = "") -> Any:
     """Scatter the root's `buffer` (n,), one block per rank; return a view of this rank's block."""
     _run_rooted(algorithms.scatter, CollectiveCall("scatter", buffer, "sum", name), comm, root)
     return _local_block(buffer.reshape(-1), get_group(comm))
 
 
+@on_its_gpu
 def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "") -> Any:
     """Reduce `buffer` over all ranks, leaving block r of the result on rank r.
 
@@ -410,9 +419,11 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
 def shares_blocks(buffer: Any, group: Group) -> bool:
     """Return whether a reduce-scatter or all-gather of `buffer` can use shared memory."""
     able = group.fast is not None and group.fast.exchanges_blocks and not group.mixed
-    return able and isinstance(buffer, ndarray) and buffer.dtype.kind != "c"
+    on_host = isinstance(buffer, ndarray) or (is_cupy(buffer) and group._must_stage(buffer))
+    return able and on_host and buffer.dtype.kind != "c"
 
 
+@on_its_gpu
 def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str = "") -> None:
     """All-gather in place: `buffer` (n,) has one block per rank, and rank r contributes block r.
 
@@ -435,6 +446,7 @@ def all_gather(buffer: Any, *, comm: Ranks, algorithm: str = "auto", name: str =
     _run_in_place(schedule, call, group, by_name=algorithm != "auto")
 
 
+@on_its_gpu
 def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
     """Copy block d of rank s's `send` to block s of rank d's `receive`, for all s and d.
 
@@ -460,7 +472,10 @@ def all_to_all(send: Any, receive: Any, *, comm: Ranks, name: str = "") -> None:
     low, high = block_range(group.rank, group.size, send.size)
     both[send.size + low : send.size + high] = send[low:high]
     _run_in_place(algorithms.exchange_pairs, CollectiveCall("all_to_all", both, "sum", name), group)
-    receive[...] = both[send.size :]
+    received = both[send.size :]
+    if is_device(received) and not is_device(receive):
+        received = received.get()
+    receive[...] = array_module(receive).asarray(received)
 
 
 def barrier(*, comm: Ranks) -> None:

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 from mpidl.accelerator.gpus import current_gpu, hardware_id
-from mpidl.accelerator.process import current_cupy_gpu, this_process
+from mpidl.accelerator.process import this_process
 from mpidl.backend import Ops
 from mpidl.backend.select import (
     ChosenBackend,
@@ -16,15 +16,12 @@ from mpidl.backend.select import (
     choose,
     count_gpus,
     join,
+    name_rank,
     settle,
 )
 from mpidl.comm.context import Context
 from mpidl.log import logger
 
-# This process's GPU. After a rank failure, survivors keep their GPUs: their arrays are there, and
-# the failed rank's GPU may be faulty.
-_gpu: int | None = None
-_is_selected = False  # whether the program selects the GPUs of this node with CuPy
 _notice_once, _warn_once = cache(logger.notice), cache(logger.warning)
 
 
@@ -45,7 +42,10 @@ def create_ops_together(
     """
     pytorch = name.startswith("torch") if pytorch is None else pytorch
     gpu = take_gpu(name, context, pytorch=pytorch)
-    return build_ops(agree(name, context, gpu, pytorch=pytorch), gpu, context.threads, tf32=tf32)
+    backend = agree(name, context, gpu, pytorch=pytorch)
+    ops = build_ops(backend, gpu, context.threads, tf32=tf32)
+    this_process.record_backend(name, backend)
+    return ops
 
 
 def announce_gpus(ops: Ops, context: Context) -> None:
@@ -70,23 +70,21 @@ def announce_gpus(ops: Ops, context: Context) -> None:
 
 def take_gpu(name: str, context: Context, *, pytorch: bool = False) -> int:
     """Assign GPUs to all ranks and return the index of this rank's GPU. Collective."""
-    global _gpu, _is_selected
     gpu_count = 0 if backend_name(name) in ("numpy", "torch-cpu") else count_gpus(pytorch=pytorch)
     # GPU 0 is current in any program that has used a GPU without selecting one.
     if pytorch and (selected := current_gpu()) is not None and selected.index:
-        _gpu = selected.index
+        this_process.gpu = selected.index
     uses_cupy = gpu_count > 0 and not pytorch
-    current = current_cupy_gpu() if uses_cupy else 0
-    selects = uses_cupy and (_is_selected or current not in (0, _gpu, this_process.ops_gpu))
-    if _gpu is None:
-        _gpu = context._node_index
-    request = context.node, (current if selects else _gpu) % max(1, gpu_count), gpu_count
+    selects = uses_cupy and this_process.has_selected_gpu()
+    preferred = context._node_index if this_process.gpu is None else this_process.gpu
+    if uses_cupy:
+        preferred = context.gpu
+    request = context.node, preferred % max(1, gpu_count), gpu_count
     requests = context.allgather_object((request, selects), tuple[tuple[int, int, int], bool])
     on_node = [(gpu, chose) for (node, gpu, _), chose in requests if node == context.node]
-    # If one rank of a node has selected a GPU, a rank that is on GPU 0 has selected that.
     if uses_cupy and any(chose for _, chose in on_node):
-        _is_selected = True
-        _gpu = current
+        this_process.selects_gpus = True
+        assigned = context.gpu
         used = [gpu if chose else 0 for gpu, chose in on_node]
         if len(set(used)) < min(len(used), gpu_count) and context.local_rank == 0:
             _warn_once(
@@ -95,8 +93,10 @@ def take_gpu(name: str, context: Context, *, pytorch: bool = False) -> int:
                 "each rank, or only within `with cupy.cuda.Device(...)`"
             )
     else:
-        _gpu = divide_gpus([wish for wish, _ in requests])[context.rank]
-    return _gpu
+        assigned = divide_gpus([wish for wish, _ in requests])[context.rank]
+    if gpu_count:
+        this_process.gpu = assigned
+    return assigned
 
 
 def divide_gpus(wanted: Sequence[tuple[int, int, int]]) -> list[int]:
@@ -134,6 +134,8 @@ def agree(name: str, context: Context, gpu: int, *, pytorch: bool = False) -> st
     joined = join(context.allgather_object(local, ChosenBackend))
     with context.fail_together("choosing a backend"):
         settle(name, joined, speaks=context.is_root)
+    if local.is_lost and local.problem not in joined.problem:  # else rank 0 has reported it
+        settle(name, name_rank(local), speaks=True)
     if local.backend == "cupy":
         _take(joined, gpu)
     return local.backend

@@ -4,7 +4,7 @@ CuPy arrays use CuPy's NCCL. `TensorArray`s use PyTorch's process group for thei
 "NCCL" also stands here: NCCL, RCCL, XCCL, or Gloo on the device "cpu".
 
 A group uses NCCL if no two ranks share a GPU. Otherwise it uses GPU-aware MPI if that is known to
-work, and as a last resort copies through host memory.
+work and the ranks of each node see each other's GPUs. As a last resort it copies through the host.
 
 NCCL accumulates fp16 and bf16 in half precision, drops NaN in min and max, and sums in an order
 that depends on the number of ranks. When that matters, NCCL is used only to send data: each rank
@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -26,8 +26,11 @@ from mpidl.collectives.schedule import Range, block_range
 from mpidl.comm import objects
 from mpidl.comm.device import gpu_aware, nccl
 from mpidl.comm.transport import array_module
-from mpidl.environment import NCCL
+from mpidl.environment import GPU_AWARE, NCCL
 from mpidl.log import logger
+
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
 
 SCRATCH = 64 << 20  # bytes of the parts that a rank receives at once
 
@@ -316,14 +319,55 @@ def _describe_sharing(group: Any, ranks: tuple[int, int]) -> str:
 
 
 def reads_devices(group: Any) -> bool:
-    """Return whether MPI is GPU-aware on all ranks of the group. Collective."""
+    """Return whether MPI can send device memory between all ranks; log it if not. Collective."""
     if group.protected:
         return False
-    known = gpu_aware.wanted()
-    if known is None:
-        import cupy
+    local = _find_mpi_obstacle(group.node_comm), _examine()
+    ranks = objects.allgather(group.comm, local, tuple[tuple[str, str], nccl.Examined])
+    reason, remedy = max(obstacle for obstacle, _ in ranks)
+    if reason and group.rank == 0:
+        if obstacle := _obstacle([examined for _, examined in ranks], group.nodes):
+            remedy += f"; or enable NCCL ({obstacle})"
+        else:
+            remedy += '; the algorithm "auto" tries NCCL first'
+        report_host_route(reason, remedy)
+    return not reason
 
-        first = group.node_comm.Get_rank() == 0  # one trial on each node
-        device = cupy.cuda.Device().id
-        known = gpu_aware.claimed() and (not first or gpu_aware.tried(device))
-    return bool(objects.smallest(group.comm, int(known)))
+
+def _find_mpi_obstacle(node_comm: MPITypes.Intracomm) -> tuple[str, str]:
+    """Return why MPI must not get device memory and the remedy, or empty strings. Collective."""
+    from cupy.cuda import Device, runtime
+
+    used = objects.allgather(node_comm, str(Device().pci_bus_id), str)
+    wanted = gpu_aware.wanted()
+    if wanted:
+        return "", ""
+    if wanted is not None:
+        return f"{GPU_AWARE.name}=0", "unset that variable"
+    if not gpu_aware.claimed():
+        return "this MPI is not CUDA-aware", "load a CUDA-aware MPI"
+    # CUDA IPC needs both GPUs, and MPI libraries abort without it. The self-test cannot find that:
+    # its processes belong to one task.
+    visible = {str(Device(gpu).pci_bus_id) for gpu in range(runtime.getDeviceCount())}
+    if not visible.issuperset(used):
+        return (
+            "the ranks of a node cannot see each other's GPUs",
+            "request --gpus-per-node instead of --gpus-per-task, and give all ranks the same "
+            f"CUDA_VISIBLE_DEVICES, or set {GPU_AWARE.name}=1 if your MPI supports isolated GPUs",
+        )
+    if node_comm.Get_rank() == 0 and not gpu_aware.tried(Device().id):
+        return "CUDA-aware MPI has failed its self-test", "load another CUDA-aware MPI"
+    return "", ""
+
+
+_has_reported_route = False
+
+
+def report_host_route(reason: str, remedy: str) -> None:
+    """Log that CuPy arrays go through host memory, once in a process."""
+    global _has_reported_route
+    if not _has_reported_route:
+        _has_reported_route = True
+        logger.notice(
+            f"GPU arrays go through host memory, which is slow: {reason}\n  what to do: {remedy}"
+        )

@@ -24,7 +24,7 @@ from mpidl.collectives.algorithms import ALL_REDUCE, fixed_order, hierarchical, 
 from mpidl.collectives.execute import execute, message_tag
 from mpidl.collectives.group import Group
 from mpidl.collectives.reduction import FLOAT16, MEAN, NUMBERS, call_hash, is_half
-from mpidl.collectives.ring import ring, sealed_ring, sendrecv_ring
+from mpidl.collectives.ring import for_devices, ring, sealed_ring, sendrecv_ring
 from mpidl.collectives.schedule import Algorithm
 from mpidl.comm import losses
 from mpidl.comm.activity import CollectiveCall
@@ -211,7 +211,7 @@ def goes_by_nccl(buffer: Any, group: Group, algorithm: str = "auto") -> bool:
 def _can_stay_on_device(buffer: Any, group: Group) -> bool:
     if type(buffer) is TensorArray and buffer.dtype.kind == "u" and buffer.itemsize > 1:
         return False  # PyTorch has no arithmetic for these
-    return is_device(buffer) and not group.mixed
+    return is_device(buffer) and not group._must_stage(buffer)
 
 
 def run_by_nccl(
@@ -319,7 +319,10 @@ def _run_staged(
 def _run_plan(algorithm: Algorithm, host: Any, group: Group, op: str) -> None:
     if latest.journal is not None:
         latest.entry[ALGORITHM] = algorithm_words(algorithm)
-    plan = group.plan(algorithm, host.size)
+    if type(host) is not np.ndarray and is_device(host):
+        plan = group.plan(for_devices(algorithm, host.itemsize), host.size)
+    else:
+        plan = group.plan(algorithm, host.size)
     tag = tag_of_call(host, group)
     execute(plan, host, group, op=op, tag=tag, blocking=algorithm is sendrecv_ring)
 

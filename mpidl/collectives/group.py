@@ -6,12 +6,14 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import cache
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
 from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.gpus import sees_gpus
+from mpidl.accelerator.process import this_process
+from mpidl.collectives.placement import BackendSurvey, may_use_cupy
 from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import losses, mpi, objects, watchdog
@@ -19,7 +21,7 @@ from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue,
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
-from mpidl.comm.transport import array_module, has_device
+from mpidl.comm.transport import array_module, has_device, is_cupy
 from mpidl.environment import GPU_AWARE, GUARD
 from mpidl.errors import CollectiveError
 from mpidl.log import logger
@@ -88,9 +90,29 @@ class Scratch:
         """
         key = (like.dtype.num, type(like), turn)
         array = self._arrays.get(key)
-        if array is None or array.size < count:
+        if array is None or array.size < count or _is_elsewhere(array, like):
             array = self._arrays[key] = array_module(like).empty(count, like.dtype)
         return array[:count]
+
+
+def _is_elsewhere(array: Any, like: Any) -> bool:
+    return not isinstance(like, np.ndarray) and bool(array.device != like.device)
+
+
+class _RankDevices(NamedTuple):
+    """What a rank reports about its GPUs when a group is created. None means unknown."""
+
+    in_cupy: bool
+    in_torch: bool | None
+    in_backend: bool | None
+    is_settled: bool
+    may_use_cupy: bool
+
+    @classmethod
+    def here(cls) -> _RankDevices:
+        in_torch = sees_gpus() if sys.modules.get("torch") else None
+        backend = this_process.has_gpu, this_process.is_settled
+        return cls(has_device(), in_torch, *backend, may_use_cupy())
 
 
 # MPI's own registry of attributes is process-wide: groups of mpi4py communicators are freed by it.
@@ -123,7 +145,7 @@ class Group(Activity):
         route: Transport of the first device collective, or None before it.
         is_concurrent: Whether another group with the same name and ranks may send at the same time.
             If not, they share one process group of PyTorch.
-        mixed: Whether only some of the ranks use a GPU.
+        mixed: Whether only some of the ranks used a GPU when the group was created.
         guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
         checks_overflow: Whether a float16 reduction that overflows raises an error.
         plan: Cache of this rank's rounds by algorithm and length.
@@ -168,10 +190,9 @@ class Group(Activity):
         self.node_comm = self.comm.Split_type(MPI.COMM_TYPE_SHARED, self.rank)
         self.comms.append(self.node_comm)
         first = objects.bcast(self.node_comm, self.rank, int)
-        local = first, has_device(), sees_gpus() if sys.modules.get("torch") else None
-        ranks = objects.allgather(self.comm, local, tuple[int, bool, bool | None])
-        first_ranks, *libraries = zip(*ranks, strict=True)
-        self.mixed = any(True in has_gpu and False in has_gpu for has_gpu in libraries)
+        ranks = objects.allgather(self.comm, (first, _RankDevices.here()), tuple[int, _RankDevices])
+        first_ranks, devices = zip(*ranks, strict=True)
+        self._compare_devices(devices)
         order = {first: index for index, first in enumerate(dict.fromkeys(first_ranks))}
         self.nodes = tuple(order[first] for first in first_ranks)
         self.node_count = len(order)
@@ -182,6 +203,43 @@ class Group(Activity):
         self.shares = bool(objects.largest(self.comm, self.shared is not None))
         kernels = self.shared is not None and self.shared.compiled
         self.fast = self.shared if self.node_count == 1 and kernels else None
+
+    def _compare_devices(self, ranks: Iterable[_RankDevices]) -> None:
+        *libraries, settled, able = zip(*ranks, strict=True)
+        self._unequal: tuple[int, int] | None = None  # a rank on a CPU, and a rank on a GPU
+        for has_gpu in libraries:
+            if True in has_gpu and False in has_gpu:
+                self._unequal = has_gpu.index(False), has_gpu.index(True)
+        self.mixed = self._unequal is not None
+        self._may_become_mixed = self.size > 1 and any(able) and not (self.mixed or all(settled))
+        self._backends: BackendSurvey | None = None
+        if self._may_become_mixed and not self.protected:
+            self._backends = BackendSurvey(self.comm)
+            self.comms.append(self._backends)
+
+    def _must_stage(self, buffer: object) -> bool:
+        """Return whether a device array must take the path of host arrays, to match CPU ranks.
+
+        The first call for a CuPy array may wait for the other ranks.
+        """
+        if not is_cupy(buffer):
+            return self.mixed
+        if self._may_become_mixed:
+            if self._backends is None:  # encrypted messages go through the host in any case
+                return True
+            with self.during("connecting GPUs"):
+                self._unequal = self._backends.wait()
+            self.count -= 1  # CPU ranks skip this step, and the watchdog compares the counts
+            self._may_become_mixed = False
+        if self._unequal is None:
+            return self.mixed
+        on_cpu, on_gpu = self._unequal
+        if self.rank == on_gpu:
+            from mpidl.collectives.device import report_host_route
+
+            reason = f"rank {self.world[on_cpu]} computes on a CPU"
+            report_host_route(reason, "give each rank a working GPU")
+        return True
 
     def _may_share(self) -> bool:
         room = objects.smallest(self.comm, int(has_room(BYTES * self.node_comm.Get_size())))
@@ -275,6 +333,8 @@ class Group(Activity):
         for route in self._routes.values():
             if route.by_nccl is not None:
                 route.by_nccl.communicator.release()
+        if self._backends is not None:
+            self._backends.free()
         self.node_comm.Free()
         self.comm.Free()
 

@@ -7,9 +7,10 @@ blocks are split into segments, which fit the cache. The algorithm "ring" moves 
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache, partial
 
 from mpidl.collectives.schedule import (
+    Algorithm,
     Exchange,
     Schedule,
     anywhere,
@@ -21,6 +22,8 @@ from mpidl.collectives.schedule import (
 SEGMENT = 1 << 19  # elements
 # Encrypted messages within a node are faster with larger segments
 SEALED_SEGMENT = 1 << 20
+# On a GPU each message costs a wait, so only the size of the two receive buffers limits it.
+DEVICE_SEGMENT_BYTES = 32 << 20
 
 
 def _circulate(
@@ -58,3 +61,12 @@ def sealed_ring(rank: int, size: int, length: int) -> Schedule:
 
 RING = anywhere(ring)
 sendrecv_ring = partial(ring)  # the same rounds, which `dispatch` runs with blocking calls only
+
+
+@lru_cache  # plans are cached by the algorithm's identity
+def for_devices(algorithm: Algorithm, itemsize: int) -> Algorithm:
+    """Return a ring with larger segments and the same sums. Return other algorithms unchanged."""
+    for schedule in (ring, sendrecv_ring, reduce_scatter, ring_all_gather):
+        if schedule is algorithm:
+            return partial(schedule, segment=DEVICE_SEGMENT_BYTES // itemsize)
+    return algorithm

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 import numpy as np
 
 from mpidl.accelerator.gpus import explain_invalid_index
-from mpidl.accelerator.process import current_cupy_gpu, this_process
+from mpidl.accelerator.process import this_process
 from mpidl.comm import binding, launcher, losses, mpi, objects, watchdog
 from mpidl.comm.activity import Activity, numbers_in_world, watched
 from mpidl.comm.binding import Cores
@@ -147,9 +147,10 @@ class Context:
     def gpu(self) -> int:
         """The GPU index for `create_ops`: the one selected with CuPy, or else one per process.
 
-        Unlike `local_rank`, it also counts the node's processes outside `comm`.
+        Unlike `local_rank`, it also counts the node's processes outside `comm`. GPU 0, CuPy's
+        default, counts as selected if a rank of the node had selected another GPU before `init`.
         """
-        return current_cupy_gpu() or self._node_index
+        return this_process.choose_gpu(self._node_index)
 
     @property
     def _node_index(self) -> int:
@@ -499,6 +500,7 @@ def _make_context(comm: MPITypes.Comm | None, timeout: float | None = None) -> C
     node_comm = job_comm.Split_type(MPI.COMM_TYPE_SHARED, job_comm.Get_rank())
     allowed = objects.allgather(node_comm, binding.allowed_cores(), tuple[int, ...])
     cores, threads = binding.bind(node_comm.Get_rank(), allowed)
+    this_process.selects_gpus = bool(objects.largest(node_comm, this_process.has_selected_gpu()))
     local = node_comm.Get_rank() == 0, cores, CHANNEL.value
     ranks = objects.allgather(job_comm, local, tuple[bool, Cores, str])
     _check_channels([channel for _, _, channel in ranks])

@@ -15,16 +15,21 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import wraps
 from itertools import cycle
-from typing import Any
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.accelerator.array import TensorArray, tensor_module
 from mpidl.accelerator.gpus import current_gpu
+from mpidl.accelerator.process import has_cuda_context, using_gpu
 from mpidl.accelerator.streams import TensorEvent, TensorStream
 from mpidl.comm import mpi
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
 
 
 class CommunicationThread:
@@ -97,6 +102,29 @@ MAX_COUNT = 1 << 30
 def is_device(buffer: Any) -> bool:
     """Return whether `buffer` is a CuPy array or a `TensorArray`, even one on the device "cpu"."""
     return type(buffer) is TensorArray or hasattr(buffer, "__cuda_array_interface__")
+
+
+def is_cupy(buffer: object) -> bool:
+    """Return whether `buffer` is a CuPy array."""
+    return isinstance(buffer, getattr(sys.modules.get("cupy"), "ndarray", ()))
+
+
+def on_its_gpu(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Decorate a function, so that the GPU of its first CuPy argument is current while it runs."""
+
+    @wraps(function)
+    def call(*args: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
+        if "cupy" in sys.modules:
+            values = [*args, *options.values()]
+            if values and isinstance(values[0], list | tuple):  # of a grouped collective
+                values = list(values[0])
+            array: Any = next(filter(is_cupy, values), None)
+            if array is not None:
+                with using_gpu(array.device.id):
+                    return function(*args, **options)
+        return function(*args, **options)
+
+    return call
 
 
 def array_module(buffer: Any) -> Any:
@@ -292,7 +320,7 @@ class ThreadDevice:
     @classmethod
     def here(cls) -> ThreadDevice | None:
         """Return the calling thread's devices and streams, or None if it uses no GPU."""
-        in_cupy, gpu = has_device(), current_gpu()
+        in_cupy, gpu = has_cuda_context(), current_gpu()
         return cls(in_cupy, gpu) if in_cupy or gpu is not None else None
 
     @contextmanager

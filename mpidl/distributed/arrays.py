@@ -18,7 +18,7 @@ import numpy as np
 
 from mpidl.accelerator.array import TensorArray
 from mpidl.collectives import checks
-from mpidl.comm.transport import array_module, is_device
+from mpidl.comm.transport import array_module, is_cupy, is_device
 from mpidl.distributed import devices
 from mpidl.errors import CollectiveError
 from mpidl.patches.devices import copy_each
@@ -150,7 +150,11 @@ def all_reduce_grouped(
         kinds.setdefault((buffer.dtype, device), []).append(buffer)
     for members in kinds.values():
         arrays = [buffer.array for buffer in members]
-        fused = array_module(arrays[0]).concatenate(arrays)
+        if (like := next(filter(is_cupy, arrays), None)) is None:
+            fused = array_module(arrays[0]).concatenate(arrays)
+        else:  # the list may also have host arrays
+            cupy = array_module(like)
+            fused = cupy.concatenate([cupy.asarray(array) for array in arrays])
         reduce(fused, members)
         split_into(fused, arrays)
     for buffer in buffers:
@@ -164,9 +168,11 @@ def split_into(fused: Any, arrays: Sequence[Any]) -> None:
         copy_each([array.tensor for array in arrays], parts)
         return
     end = 0
+    on_gpu = is_cupy(fused)
     for array in arrays:
         start, end = end, end + array.size
-        array[...] = fused[start:end]
+        part = fused[start:end]
+        array[...] = part.get() if on_gpu and not is_cupy(array) else part
 
 
 def _as_array(given: Any, what: str, name: str) -> Any:

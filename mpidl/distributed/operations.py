@@ -8,11 +8,10 @@ from typing import Any
 import numpy as np
 
 from mpidl import collectives
-from mpidl.accelerator.array import TensorArray
 from mpidl.collectives import Group, checks
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
-from mpidl.comm.transport import array_module
+from mpidl.comm.transport import array_module, is_cupy, is_device, on_its_gpu
 from mpidl.compat import with_former_arguments
 from mpidl.distributed.arrays import FlatBuffer, all_reduce_grouped, checked_buffer
 from mpidl.distributed.channel import Reduction, checksum
@@ -22,6 +21,7 @@ from mpidl.distributed.joining import announce, reduce_among_active
 from mpidl.errors import CollectiveError
 
 
+@on_its_gpu
 def all_reduce(
     array: Any,
     op: str = "sum",
@@ -80,6 +80,7 @@ def _joinable(group: ProcessGroup, async_op: bool) -> bool:
     return group.joinable
 
 
+@on_its_gpu
 def grouped_all_reduce(
     arrays: Sequence[Any],
     op: str = "sum",
@@ -121,6 +122,7 @@ def grouped_all_reduce(
     return launch(operate, resolved, async_op, next(iter(arrays), None))
 
 
+@on_its_gpu
 def reduce(
     array: Any,
     root: int = 0,
@@ -147,6 +149,7 @@ def reduce(
     return launch(operate, resolved, async_op, array)
 
 
+@on_its_gpu
 def broadcast(
     array: Any, root: int = 0, *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
@@ -171,6 +174,7 @@ def broadcast(
     return launch(operate, resolve_group(group), async_op, array)
 
 
+@on_its_gpu
 def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Gather the arrays of all ranks, equal in shape and dtype, on every rank.
 
@@ -192,6 +196,7 @@ def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool 
     return launch(operate, resolve_group(group), async_op, array)
 
 
+@on_its_gpu
 def grouped_all_gather(
     arrays: Sequence[Any], *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
@@ -219,6 +224,7 @@ def _gather_buffer(buffer: FlatBuffer, members: Group) -> Any:
     return whole
 
 
+@on_its_gpu
 def reduce_scatter(
     array: Any, op: str = "sum", *, group: ProcessGroup | None = None, async_op: bool = False
 ) -> Any:
@@ -243,6 +249,7 @@ def reduce_scatter(
     return launch(operate, resolved, async_op, array)
 
 
+@on_its_gpu
 def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Distribute P equal blocks of the root's `array` along the first axis.
 
@@ -252,7 +259,7 @@ def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> 
         group: Process group; defaults to all ranks.
 
     Returns:
-        Block r on rank r, (n / P, ...), a new array.
+        Block r on rank r, (n / P, ...), a new array. It is a CuPy array if `array` is one.
 
     Raises:
         CollectiveError: On every rank: the root's array cannot be divided or sent, or roots differ.
@@ -264,11 +271,12 @@ def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> 
             checks.agreement(members)
         shape, dtype = _announce_shape(array, members, root)
     flat = checked_buffer(array, "scatter", writable=False).array if members.rank == root else None
-    flat = flat.get() if type(flat) is TensorArray else flat  # the other ranks use host memory
-    work = (np if flat is None else array_module(flat)).empty(int(np.prod(shape)), dtype)
+    work = np.empty(int(np.prod(shape)), dtype)  # on the host, since ranks may pass no array
     if flat is not None:
-        work[...] = flat
+        work[...] = flat.get() if is_device(flat) else flat
     part = collectives.scatter(work, comm=members, root=root)
+    if is_cupy(array):
+        part = array_module(array).asarray(part)
     return part.reshape(shape[0] // members.size, *shape[1:])
 
 
@@ -291,6 +299,7 @@ def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, .
     return shape, np.dtype(dtype)
 
 
+@on_its_gpu
 def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Return the arrays of all ranks stacked to (P, *shape) on the root, and None elsewhere."""
     members, buffer = resolve_group(group).group(), checked_buffer(array, "gather", writable=False)
@@ -301,6 +310,7 @@ def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> A
     )
 
 
+@on_its_gpu
 def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Split `array` into P blocks along the first axis, and send block d to rank d.
 
@@ -324,12 +334,14 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
 
 
 @with_former_arguments
+@on_its_gpu
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
     """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
     flat = checked_buffer(array, "send", writable=False).array
     collectives.send(flat, dest, comm=resolve_group(group).group(), tag=tag)
 
 
+@on_its_gpu
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
     """Receive into `array` from rank `source`, and return `array`.
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, overload
 
 from mpidl.backend import Ops
+from mpidl.backend.select import suggest_tf32
 from mpidl.collectives.backend import create_ops_together
 from mpidl.comm import context as ranks
 from mpidl.comm import launcher, watchdog
@@ -222,13 +223,14 @@ def members() -> Context:
     return _context or ranks.init()
 
 
-def create_ops(name: str = "auto") -> Ops:
+def create_ops(name: str = "auto", *, tf32: bool = False) -> Ops:
     """Create this rank's compute backend, using its own GPU or its share of the cores. Collective.
 
     If the program has selected GPUs with CuPy, each rank keeps its GPU.
 
     Args:
         name: "numpy", "cupy", or "auto" to use a GPU if there is one.
+        tf32: Run float32 matmuls in TF32 on tensor cores. Ignored on a CPU.
 
     Raises:
         BackendError: On all ranks, if "cupy" is requested but unavailable on any rank.
@@ -238,7 +240,10 @@ def create_ops(name: str = "auto") -> Ops:
         >>> fleet.create_ops("numpy").name
         'numpy'
     """
-    return create_ops_together(name, members())
+    ops = create_ops_together(name, members(), tf32=tf32)
+    if not tf32:
+        suggest_tf32(ops)
+    return ops
 
 
 def worker_index() -> int:

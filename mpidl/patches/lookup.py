@@ -6,6 +6,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from mpidl.errors import PlatformError
+from mpidl.extras import PIP_INSTALL
 
 
 def torch_at_least(version: str) -> bool:
@@ -20,7 +21,7 @@ def require_torch(version: str, feature: str) -> None:
         raise PlatformError(
             f"{feature} needs PyTorch {version} or newer, "
             f"but {import_module('torch').__version__} is installed",
-            remedy=f"pip install 'torch>={version}'",
+            remedy=f"{PIP_INSTALL} 'torch>={version}'",
         )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -17,6 +17,7 @@ from numpy.typing import DTypeLike, NDArray
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import all_reduce_bytes
+from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.compat import provide_former_names, with_former_names
@@ -246,6 +247,8 @@ class Strategy(ABC):
         self.run = run or RunInfo(ranks=context.size, host_memory=on_host)
         self.check(self.options, self.run)
         self.group = free_with_run(Group(context.comm, name=type(self).__name__))
+        if len(set(objects.allgather(self.group.comm, on_host, bool))) > 1:
+            self.run = replace(self.run, mixed=True, host_memory=False)
         self.group.mixed |= self.run.mixed
         self.group.is_concurrent = self.run.concurrent
         self.group.is_in_step = self._is_in_step

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from mpidl.accelerator.process import ProcessPlace, this_process
 from mpidl.comm.device import nccl
 from tests.gpu.mock_cupy import device, fake_cupy
 from tests.gpu.mock_cupy.settings import configured
@@ -25,6 +26,10 @@ def fresh_gpus(settings=""):
     with configured(settings), pytest.MonkeyPatch.context() as patch:
         patch.setattr(nccl, "_communicators", {})
         patch.setattr(fast_paths, "_enabled", {})
+        patch.setattr("mpidl.collectives.device._has_reported_route", False)
+        for name in ("ops_gpu", "gpu", "selects_gpus", "has_gpu", "is_settled"):
+            patch.setattr(this_process, name, getattr(ProcessPlace, name))
+        patch.setattr(this_process, "backend_listeners", [])
         try:
             yield cupy
         finally:

@@ -18,6 +18,7 @@ import numpy as np
 
 from mpidl.comm import mpi, objects
 from mpidl.environment import nccl_abort
+from mpidl.extras import PIP_INSTALL
 from mpidl.log import logger
 
 BYTE = 0  # ncclInt8
@@ -56,7 +57,7 @@ def examine() -> Examined:
 
     if not nccl.available:
         major = cupy.cuda.runtime.runtimeGetVersion() // 1000
-        return Examined(f"libnccl not found: pip install nvidia-nccl-cu{major}")
+        return Examined(f"libnccl not found: {PIP_INSTALL} nvidia-nccl-cu{major}")
     return Examined("", str(cupy.cuda.Device().pci_bus_id), version_of(nccl.get_version()))
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mpidl.errors import DataError
+from mpidl.extras import PIP_INSTALL
 
 RECIPES_PAGE = "docs/reference/recipes.md"
 _EXAMINED = 100  # entries of a folder that are examined
@@ -71,7 +72,7 @@ def reject_recipe_format(path: Path) -> None:
             raise DataError(
                 f"is in the {recipe.name} format, which is read through a custom dataset",
                 file=file,
-                remedy=f"pip install {recipe.package}, copy the recipe of about ten lines from "
+                remedy=f"{PIP_INSTALL} {recipe.package}, copy the recipe of about ten lines from "
                 f"{RECIPES_PAGE}#{recipe.name.lower()} into data.py, and name it as the input: "
                 "mpidl shard data.py:NAME --arg path=PATH"
                 + (_SEQUENCES if recipe.name == "FASTA" else ""),

@@ -34,7 +34,7 @@ from mpidl.errors import (
     strerror,
     unreadable,
 )
-from mpidl.extras import pip_install
+from mpidl.extras import PIP_INSTALL, pip_install
 from mpidl.files import COPY, read_error, reading
 from mpidl.files.sharedfs import PAGE
 from mpidl.storage import MAGIC, is_sealed, open_encrypted, refuse_plain
@@ -58,7 +58,7 @@ if not LOCKING:
 _COPY_IN = "copy the data into the file"
 REBUILD = (
     "rebuild it: HDF5_MPI=ON CC=mpicc HDF5_DIR=<prefix of a parallel HDF5> "
-    "pip install --no-build-isolation --no-binary=h5py --no-deps --force-reinstall h5py"
+    f"{PIP_INSTALL} --no-build-isolation --no-binary=h5py --no-deps --force-reinstall h5py"
 )
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
-from mpidl.extras import load_extra
+from mpidl.extras import PIP_INSTALL, load_extra
 from mpidl.inference.export.graph import ACTIVITY
 from mpidl.inference.export.tasks import RAW, input_name
 from mpidl.log import logger
@@ -76,7 +76,7 @@ def _mismatch_error(what: str, model: Model, runtime: str) -> ConfigError:
 
         cause, remedy = explain_mismatch(model.layers[0], model.input_shape)
     if runtime != "onnxruntime" and not cause:
-        remedy = f"pip install onnxruntime, which implements more of ONNX; or {remedy}"
+        remedy = f"{PIP_INSTALL} onnxruntime, which implements more of ONNX; or {remedy}"
     return ConfigError(f"{what}: {cause}" if cause else what, where=ACTIVITY, remedy=remedy)
 
 

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from tests.gpu.mock_cupy import device, functions, memory
 from tests.gpu.mock_cupy.counters import counters
 from tests.gpu.mock_cupy.pinned import is_pinned
+from tests.gpu.mock_cupy.settings import settings
 from tests.gpu.mock_cupy.streams import Device
 
 IMPLICIT = (
@@ -93,6 +94,20 @@ class DeviceArray(NDArrayOperatorsMixin):
             "stream": device.queue_of().pointer or 1,
             "version": 3,
         }
+
+    def __dlpack_device__(self) -> tuple[int, int]:
+        return self.raw.__dlpack_device__()
+
+    @property
+    def __dlpack__(self) -> Any:
+        """Fail as CUDA IPC does between isolated tasks. mpi4py looks for this method first."""
+        if not settings.isolated:
+            raise AttributeError("__dlpack__")
+
+        def fail(**options: Any) -> None:
+            raise RuntimeError("cuIpcOpenMemHandle failed: MPI cannot read another task's device")
+
+        return fail
 
     def __array__(self, *args: object, **kwargs: object) -> Any:
         raise TypeError(IMPLICIT)
@@ -253,6 +268,9 @@ def _address(host: NDArray[Any]) -> NDArray[Any]:
 
 def from_host(host: Any, dtype: Any = None, copy: bool = False, **kwargs: Any) -> DeviceArray:
     """`cupy.asarray` and `cupy.array`."""
+    if isinstance(host, DeviceArray) and host.data.device_id != device.current_device():
+        with host.device:  # CuPy copies it to the current device
+            host = host.get()
     if isinstance(host, DeviceArray):
         return host.astype(host.dtype if dtype is None else dtype, copy=copy)
     if isinstance(host, (list, tuple)) and any(isinstance(part, DeviceArray) for part in host):

@@ -19,7 +19,12 @@ from typing import Any
 import numpy as np
 
 from tests.gpu.mock_cupy.counters import counters, waited
-from tests.gpu.mock_cupy.errors import INVALID_DEVICE, INVALID_HANDLE, CUDARuntimeError
+from tests.gpu.mock_cupy.errors import (
+    INVALID_DEVICE,
+    INVALID_HANDLE,
+    OUT_OF_MEMORY,
+    CUDARuntimeError,
+)
 from tests.gpu.mock_cupy.settings import settings
 
 __all__ = ["Queue", "counters", "current_device", "submit", "wait"]
@@ -59,6 +64,7 @@ class Gpu:
 
 class _Thread(threading.local):
     device = 0  # of a new thread
+    has_context = False
 
     def __init__(self) -> None:
         self.streams: dict[int, Any] = {}  # the current stream on each device
@@ -76,6 +82,10 @@ thread = _Thread()
 def gpu(number: int | None = None) -> Gpu:
     """A device, of which this process has a context from now on."""
     number = thread.device if number is None else number
+    if number == settings.full:
+        raise CUDARuntimeError(OUT_OF_MEMORY)
+    if number == thread.device:
+        thread.has_context = True
     found = _gpus.get(number)  # threads may look at devices that an earlier test had
     if found is None and not 0 <= number < max(settings.devices, _earlier[0]):
         raise CUDARuntimeError(INVALID_DEVICE)
@@ -94,6 +104,7 @@ def use_device(number: int) -> None:
     """Make a device current in this thread."""
     gpu(number)
     thread.device = number
+    thread.has_context = True
 
 
 def contexts() -> set[int]:

@@ -129,7 +129,9 @@ def _cuda() -> types.ModuleType:
         "alloc": memory.allocate,
         "memory": memory,
         "runtime": _runtime(),
-        "driver": types.SimpleNamespace(CUDADriverError=CUDADriverError),
+        "driver": types.SimpleNamespace(
+            CUDADriverError=CUDADriverError, ctxGetCurrent=lambda: int(device.thread.has_context)
+        ),
         "nvrtc": types.SimpleNamespace(getVersion=lambda: (12, 8)),
         "cufft": types.SimpleNamespace(getVersion=lambda: 11303),
         "cublas": cublas.module,

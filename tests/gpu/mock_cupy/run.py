@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 
 import mpidl  # noqa: F401  (loads MPI first)
+from mpidl.accelerator.process import this_process
 from mpidl.backend.cuda.checks import fast_paths
-from mpidl.collectives import backend
 from tests.gpu.mock_cupy import device, fake_cupy
 from tests.gpu.mock_cupy.settings import settings
 
@@ -33,7 +33,7 @@ def main(args: list[str]) -> int:
         settings.read(args.pop(0))
     status = command(args)
     known = context.current()
-    own = backend._gpu or 0
+    own = this_process.gpu or 0
     _own.add(own)
     if known and (others := device.contexts() - _own):
         print(FOREIGN.format(rank=known.rank, own=own, others=others), file=sys.stderr)

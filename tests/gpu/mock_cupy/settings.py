@@ -8,6 +8,8 @@
 - late=0: work runs at once, as when every call waited for the device
 - memory: bytes of each device
 - nccl=0: libnccl is not there
+- full: the number of a device whose memory another process has filled, so that it cannot be opened
+- isolated=1: each process sees only its own devices, and MPI cannot send their memory to another
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ class Settings:
     late: int = 1
     memory: int = 64 << 30
     nccl: int = 1
+    full: int = -1
+    isolated: int = 0
     random: random.Random = field(default_factory=random.Random)
     early: float = 0.0  # how often work runs before something waits for it
 
@@ -38,7 +42,7 @@ class Settings:
         Raises:
             ValueError: It names another one.
         """
-        kinds = {known.name: type(getattr(self, known.name)) for known in fields(self)[:6]}
+        kinds = {known.name: type(getattr(self, known.name)) for known in fields(self)[:8]}
         for part in filter(None, text.split(",")):
             name, _, value = part.partition("=")
             if name not in kinds:

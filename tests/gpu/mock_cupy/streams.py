@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from typing import Any
 
@@ -229,7 +230,8 @@ class Device:
     @property
     def pci_bus_id(self) -> str:
         """Another one for each device."""
-        return f"0000:{self.id:02X}:00.0"
+        domain = os.getpid() if settings.isolated else 0
+        return f"{domain:04X}:{self.id:02X}:00.0"
 
     @property
     def compute_capability(self) -> str:

@@ -1,6 +1,7 @@
 """Answer CuPy's calls of the CUDA runtime and driver.
 
-MPIDL_SOFTGPU is the compute capability and the number of devices, for example "80,4".
+MPIDL_SOFTGPU is the compute capability and the number of devices, for example "80,4". A third number
+names a device that is full, and cannot be opened.
 """
 
 import ctypes
@@ -15,7 +16,7 @@ from tests.gpu.ptx import memory, ptx
 from tests.gpu.ptx.launch import launch
 from tests.gpu.ptx.memory import heap
 
-ARCHITECTURE, DEVICES = map(int, os.environ.get("MPIDL_SOFTGPU", "80,1").split(","))
+ARCHITECTURE, DEVICES, *FULL = map(int, os.environ.get("MPIDL_SOFTGPU", "80,1").split(","))
 MEMORY = 8 << 30
 MAJOR, MINOR = divmod(ARCHITECTURE, 10)
 SMS = {70: 80, 80: 108}.get(ARCHITECTURE, 132)  # of a V100, an A100 and an H100
@@ -87,12 +88,17 @@ def _register(value=None):
 
 
 def _set_device(device):
+    if device in FULL:
+        _fail(OUT_OF_MEMORY)
     _thread.device = device if 0 <= device < DEVICES else _fail(INVALID_DEVICE)
 
 
 def _malloc(size):
+    _set_device(current_device())
     with _lock:
-        return heap.allocate(size) if heap.used + size <= MEMORY else _fail(OUT_OF_MEMORY)
+        if heap.used + size > MEMORY:
+            _fail(OUT_OF_MEMORY)
+        return heap.allocate(size, current_device())
 
 
 def _free(address):
@@ -101,6 +107,11 @@ def _free(address):
 
 
 def _allocate_pinned(size, flags):
+    if size <= memory.PAGE:  # kernels can access these; larger blocks would exhaust the addresses
+        with _lock:
+            address = heap.allocate(size, memory.ANY_DEVICE)
+        _pinned[address] = size, None
+        return address
     block = np.empty(size + 256, np.uint8)
     address = -(-block.ctypes.data // 256) * 256
     _pinned[address] = size, block
@@ -109,7 +120,7 @@ def _allocate_pinned(size, flags):
 
 def _memory_type(address):
     if 0 <= address - memory.BASE < memory.SIZE:
-        return DEVICE
+        return PINNED if heap.owner(address) == memory.ANY_DEVICE else DEVICE
     blocks = list(_pinned.items())
     return PINNED if any(0 <= address - at < size for at, (size, _) in blocks) else UNREGISTERED
 
@@ -117,13 +128,20 @@ def _memory_type(address):
 def _pointer_attributes(address):
     from cupy_backends.cuda.api.runtime import PointerAttributes
 
-    return PointerAttributes(current_device(), address, address, _memory_type(address))
+    device = current_device()
+    if 0 <= address - memory.BASE < memory.SIZE and _memory_type(address) == DEVICE:
+        device = heap.owner(address)
+    return PointerAttributes(device, address, address, _memory_type(address))
 
 
 def _copy(target, source, size, kind, stream=0):
     if UNREGISTERED in map(_memory_type, (target, source)):  # the graph would outlive that memory
         _invalidate(captures.get(stream))
     submit(lambda: ctypes.memmove(target, source, size), stream)
+
+
+def _copy_between_devices(target, target_device, source, source_device, size, stream=0):
+    _copy(target, source, size, None, stream)
 
 
 def _fill(target, value, size, stream=0):
@@ -185,7 +203,13 @@ def _launch_kernel(handle, *arguments):
     addresses = (ctypes.c_void_p * len(kernel.parameters)).from_address(pointers)
     sizes = [parameter.size for parameter in kernel.parameters]
     parameters = list(map(ctypes.string_at, addresses, sizes))
-    submit(lambda: launch(kernel, grid, block, shared, parameters), stream)
+    device = current_device()
+
+    def run():
+        heap.device = device
+        launch(kernel, grid, block, shared, parameters)
+
+    submit(run, stream)
 
 
 # By the name of the function in cupy_backends.cuda.api
@@ -194,7 +218,8 @@ CALLS = types.SimpleNamespace(
     getDevice=current_device,
     ctxGetDevice=current_device,
     setDevice=_set_device,
-    ctxGetCurrent=lambda: 1,
+    ctxGetCurrent=lambda: int(hasattr(_thread, "device")),
+    deviceCanAccessPeer=lambda device, peer: 0,
     driverGetVersion=lambda: 13000,
     deviceGetPCIBusId=lambda device: f"0000:{device + 1:02x}:00.0",
     deviceGetAttribute=lambda attribute, device: _ATTRIBUTES.get(attribute, 0),
@@ -208,6 +233,7 @@ CALLS = types.SimpleNamespace(
     pointerGetMemoryType=_memory_type,
     pointerGetAttributes=_pointer_attributes,
     **dict.fromkeys(("memcpy", "memcpyAsync"), _copy),
+    **dict.fromkeys(("memcpyPeer", "memcpyPeerAsync"), _copy_between_devices),
     **dict.fromkeys(("memset", "memsetAsync"), _fill),
     streamGetFlags=lambda stream: 1,
     streamIsCapturing=_is_capturing,

@@ -63,9 +63,6 @@ def test_groups_fit_their_own_models_and_leak_nothing(strategy, context, tmp_pat
 
 @pytest.mark.parametrize("selected", [(2, 1, 0), (3, 3, 3), (0, 0, 1)])
 def test_the_gpu_of_a_cupy_program_is_kept(selected, context, monkeypatch):
-    monkeypatch.setattr(backend, "_gpu", None)
-    monkeypatch.setattr(backend, "_is_selected", False)
-    monkeypatch.setattr(backend.this_process, "ops_gpu", None)
     warnings = []
     monkeypatch.setattr(backend, "_warn_once", warnings.append)
     with fresh_gpus("devices=4") as cupy:
@@ -76,10 +73,7 @@ def test_the_gpu_of_a_cupy_program_is_kept(selected, context, monkeypatch):
     assert bool(warnings) == (context.is_root and len(set(selected)) < 3)
 
 
-def test_a_backend_on_a_spare_gpu_selects_nothing(context, monkeypatch):
-    monkeypatch.setattr(backend, "_gpu", None)
-    monkeypatch.setattr(backend, "_is_selected", False)
-    monkeypatch.setattr(backend.this_process, "ops_gpu", None)
+def test_a_backend_on_a_spare_gpu_selects_nothing(context):
     with fresh_gpus("devices=4"):
         mpidl.create_ops("cupy", 3)
         assert mpidl.create_ops("cupy").device == 0
