@@ -162,3 +162,13 @@ __device__ inline void philox(unsigned *c, i64 seed) {
         c[3] = (unsigned)a;
     }
 }
+
+// Report an invalid label or id in the pinned host memory at `address` (backend/cuda/faults.py),
+// and return the NaN that replaces its result.
+__device__ inline ACC report_index(i64 address, i64 index, i64 limit) {
+    i64 *report = (i64 *)address;
+    report[0] = 1;
+    report[1] = index;
+    report[2] = limit;
+    return ACC(__uint_as_float(0x7fc00000u));
+}

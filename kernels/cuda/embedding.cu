@@ -1,22 +1,36 @@
 // Embedding lookup and its gradient.
 #include "common.cuh"
 
+// An id outside [0, limit) gives a row of NaN.
 extern "C" __global__ void embedding_forward(const REAL *table, const i64 *ids, REAL *y, i64 count,
-                                             i64 width) {
+                                             i64 width, i64 limit, i64 report) {
     const idx wide = (idx)width;
     if (wide % PACK == 0 && packable(table, y)) {
         const idx packs = wide / PACK;
-        FOR_EACH(i, count * packs)
-            ((Pack *)y)[i] = ((const Pack *)table)[(idx)ids[i / packs] * packs + i % packs];
+        FOR_EACH(i, count * packs) {
+            const i64 id = ids[i / packs];
+            if (id >= 0 && id < limit) {
+                ((Pack *)y)[i] = ((const Pack *)table)[(idx)id * packs + i % packs];
+            } else {
+                const ACC invalid = report_index(report, id, limit);
+                for (int e = 0; e < PACK; e++) y[i * PACK + e] = invalid;
+            }
+        }
         return;
     }
-    FOR_EACH(i, count * width) y[i] = table[(idx)ids[i / wide] * wide + i % wide];
+    FOR_EACH(i, count * width) {
+        const i64 id = ids[i / wide];
+        if (id >= 0 && id < limit)
+            y[i] = table[(idx)id * wide + i % wide];
+        else
+            y[i] = report_index(report, id, limit);
+    }
 }
 
 // dtable[ids] += dy, in the order of ids. A block owns 256 columns of the rows in one bucket. It
-// scans all ids for these rows, and sums consecutive matches before writing.
+// scans all ids for these rows, and sums consecutive matches before writing. It skips invalid ids.
 extern "C" __global__ void embedding_sums(const REAL *dy, const i64 *ids, ACC *dtable, i64 count,
-                                          i64 width, i64 buckets) {
+                                          i64 width, i64 buckets, i64 limit, i64 report) {
     enum { LOADS = 4 };
     __shared__ int places[BLOCK], rows[BLOCK], found[BLOCK / WARP];
     const int lane = threadIdx.x, warp = threadIdx.y, bucket = blockIdx.x % (int)buckets;
@@ -30,8 +44,12 @@ extern "C" __global__ void embedding_sums(const REAL *dy, const i64 *ids, ACC *d
         row = next;
     };
     for (int first = 0; first < count; first += BLOCK) {
-        const int place = first + warp * WARP + lane, id = place < count ? (int)ids[place] : 0;
-        const bool mine = place < count && id % (int)buckets == bucket;
+        const int place = first + warp * WARP + lane;
+        const i64 given = place < count ? ids[place] : -1;
+        const bool valid = given >= 0 && given < limit;
+        if (!valid && place < count && blockIdx.x == 0) report_index(report, given, limit);
+        const int id = (int)given;
+        const bool mine = valid && id % (int)buckets == bucket;
         const unsigned votes = __ballot_sync(FULL, mine);
         if (lane == 0) found[warp] = __popc(votes);
         __syncthreads();

@@ -1,16 +1,18 @@
-// Softmax and cross-entropy, fused.
+// Softmax and cross-entropy, fused. A negative label is ignored. A label of `limit` or more is
+// reported, and gives a loss of NaN and no gradient.
 #include "rows.cuh"
 
 // Rows are `stride` elements apart. dlogits may be logits.
 __device__ inline void cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
                                      REAL *dlogits, u8 *hit, i64 rows, i64 classes, idx stride,
-                                     ACC scale, ACC smoothing) {
+                                     ACC scale, ACC smoothing, i64 limit, i64 report) {
     const ACC spread = smoothing / ACC(classes);
     FOR_ROWS(row, rows) {
         const REAL *z = logits + row * stride;
         REAL *d = dlogits + row * stride;
         const Row<1> own(classes, same_alignment(z, d, d), z);
-        const idx label = labels[row];
+        const i64 given = labels[row];
+        const idx label = given >= 0 && given < limit ? (idx)given : -1;
         const ACC chosen = label < 0 ? ACC(0) : ACC(z[label]);
         const Top top = largest(own);
         ACC sum = ACC(0), all = ACC(0);
@@ -29,6 +31,7 @@ __device__ inline void cross_entropy(const REAL *logits, const i64 *labels, ACC 
         if (threadIdx.x == 0) {
             const ACC found = log(sum) - (ACC(1) - smoothing) * (chosen - top.value) - spreads;
             loss[row] = label < 0 ? ACC(0) : found;
+            if (given >= limit) loss[row] = report_index(report, given, limit);
             hit[row] = top.place == label;
         }
     }
@@ -36,25 +39,29 @@ __device__ inline void cross_entropy(const REAL *logits, const i64 *labels, ACC 
 
 extern "C" __global__ void softmax_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
                                                  REAL *dlogits, u8 *hit, i64 rows, i64 classes,
-                                                 ACC scale, ACC smoothing) {
-    cross_entropy(logits, labels, loss, dlogits, hit, rows, classes, classes, scale, smoothing);
+                                                 ACC scale, ACC smoothing, i64 limit, i64 report) {
+    cross_entropy(logits, labels, loss, dlogits, hit, rows, classes, classes, scale, smoothing,
+                  limit, report);
 }
 
 // For logits whose rows are padded, so that the matmuls before and after use tensor cores.
 extern "C" __global__ void padded_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
                                                 REAL *dlogits, u8 *hit, i64 rows, i64 classes,
-                                                ACC scale, ACC smoothing, i64 stride) {
-    cross_entropy(logits, labels, loss, dlogits, hit, rows, classes, stride, scale, smoothing);
+                                                ACC scale, ACC smoothing, i64 stride, i64 limit,
+                                                i64 report) {
+    cross_entropy(logits, labels, loss, dlogits, hit, rows, classes, stride, scale, smoothing,
+                  limit, report);
 }
 
 // One thread per row, for a few classes at many pixels. dlogits may be logits.
 extern "C" __global__ void narrow_cross_entropy(const REAL *logits, const i64 *labels, ACC *loss,
                                                 REAL *dlogits, u8 *hit, i64 rows, i64 classes,
-                                                ACC scale, ACC smoothing) {
+                                                ACC scale, ACC smoothing, i64 limit, i64 report) {
     const ACC spread = smoothing / ACC(classes);
     FOR_EACH(row, rows) {
         const REAL *z = logits + row * (idx)classes;
-        const idx label = labels[row];
+        const i64 given = labels[row];
+        const idx label = given >= 0 && given < limit ? (idx)given : -1;
         const ACC chosen = label < 0 ? ACC(0) : ACC(z[label]);
         ACC top = z[0], sum = ACC(0), shifted_sum = ACC(0);
         idx argmax = 0;
@@ -72,6 +79,7 @@ extern "C" __global__ void narrow_cross_entropy(const REAL *logits, const i64 *l
         const ACC smoothed = spread > ACC(0) ? spread * shifted_sum : ACC(0);
         loss[row] =
             label < 0 ? ACC(0) : log(sum) - (ACC(1) - smoothing) * (chosen - top) - smoothed;
+        if (given >= limit) loss[row] = report_index(report, given, limit);
         hit[row] = argmax == label && top == top;
     }
 }

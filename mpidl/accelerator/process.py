@@ -80,6 +80,11 @@ class ProcessPlace:
 this_process = ProcessPlace()
 
 
+def is_cupy(value: object) -> bool:
+    """Return whether `value` is a CuPy array, without importing CuPy."""
+    return isinstance(value, getattr(sys.modules.get("cupy"), "ndarray", ()))
+
+
 def using_gpu(gpu: int) -> AbstractContextManager[object]:
     """Return a context in which a GPU is current in CuPy.
 

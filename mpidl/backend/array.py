@@ -7,6 +7,8 @@ from typing import Any, Protocol, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.accelerator.process import is_cupy
+
 HostArray = NDArray[Any]
 
 
@@ -63,3 +65,11 @@ class Array(Protocol):
     def max(self, axis: Any = ..., out: Any = ...) -> Any: ...
     def sum(self, axis: Any = ..., dtype: Any = ..., out: Any = ...) -> Any: ...
     def mean(self, axis: Any = ..., dtype: Any = ..., out: Any = ...) -> Any: ...
+
+
+def as_number(value: Any) -> Any:
+    """Convert a NumPy scalar or an array of one element to a Python number; keep other values."""
+    if isinstance(value, int | float):
+        return value
+    is_array = isinstance(value, np.generic | np.ndarray) or is_cupy(value)
+    return value.item() if is_array and value.size == 1 else value

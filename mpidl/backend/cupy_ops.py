@@ -16,8 +16,9 @@ import cupyx
 import ml_dtypes
 import numpy as np
 from numpy.lib import NumpyVersion
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
+from mpidl.accelerator.process import has_cuda_context, using_gpu
 from mpidl.backend.array import Array
 from mpidl.backend.cuda import sequence
 from mpidl.backend.cuda.checks.fast_paths import enabled_fast_paths
@@ -83,7 +84,7 @@ class CupyOps(
     """
 
     name = "cupy"
-    xp: Any = cp
+    _xp = cp
     column_bytes = 256 << 20
     captures = True
     pools = True
@@ -111,6 +112,30 @@ class CupyOps(
         self._numbers = Numbers()
         self._column_memory = self.workspace()
 
+    @property
+    def xp(self) -> Any:
+        """CuPy. A thread that has no GPU yet gets this backend's, instead of GPU 0."""
+        if cp.cuda.runtime.getDevice() != self.device and not has_cuda_context():
+            self._use_device()
+        return self._xp
+
+    @xp.setter
+    def xp(self, module: Any) -> None:
+        self._xp = module
+
+    def _use_device(self) -> None:
+        if cp.cuda.runtime.getDevice() != self.device:
+            cp.cuda.Device(self.device).use()
+
+    def _check_indices(self) -> None:
+        self._launcher.faults.check()
+
+    def _accept(self, values: Array | ArrayLike, dtype: DTypeLike | None = None) -> Array:
+        self._use_device()
+        if isinstance(values, cp.ndarray) and values.data.device_id != self.device:
+            values = cp.asarray(values)  # kernels cannot read the memory of another GPU
+        return super()._accept(values, dtype)
+
     def with_tf32(self) -> CupyOps:
         """Return a copy of this backend that uses TF32 for float32 matmuls."""
         other = copy(self)
@@ -124,6 +149,7 @@ class CupyOps(
         return other
 
     def launch(self, name: str, *args: Any) -> None:
+        self._use_device()
         launch_passes = _MULTI_PASS.get(name)
         if launch_passes is None:
             self._launcher(name, *args)
@@ -136,16 +162,22 @@ class CupyOps(
             raise
 
     def to_device(self, host: NDArray[Any]) -> Array:
+        self._use_device()
+        if isinstance(host, np.ndarray):  # CuPy would keep Fortran order, and has no long double
+            dtype = np.float64 if host.dtype == np.longdouble else host.dtype.type
+            host = np.asarray(host, dtype, order="C")
         array: Array = cp.asarray(host)
         return array
 
     def stage(self, host: NDArray[Any], slot: str) -> Array:
+        self._use_device()
         return self._staging.send(host, slot)
 
     def write(self, numbers: NDArray[Any], array: Array) -> None:
         self._numbers.write(numbers, array)
 
     def capture(self, work: Callable[[], None]) -> Callable[[], None]:
+        self._use_device()
         if self.fast_paths["graphs"]:
             return self._graphs.capture(work)
         return super().capture(work)
@@ -168,10 +200,14 @@ class CupyOps(
         cp.get_default_memory_pool().free_all_blocks()
 
     def to_host(self, array: Array) -> NDArray[Any]:
-        result: NDArray[Any] = cp.asnumpy(array)
+        source: Any = array
+        with using_gpu(source.device.id if isinstance(source, cp.ndarray) else self.device):
+            result: NDArray[Any] = cp.asnumpy(source)
+        self._check_indices()
         return result
 
     def read_later(self, array: Array) -> Callable[[], NDArray[Any]]:
+        self._use_device()
         host: NDArray[Any] = cupyx.empty_pinned(array.shape, array.dtype)
         source: Any = array
         source.get(out=host, blocking=False)
@@ -184,7 +220,9 @@ class CupyOps(
         return read
 
     def synchronize(self) -> None:
-        cp.cuda.Device(self.device).synchronize()
+        with using_gpu(self.device):
+            cp.cuda.Device(self.device).synchronize()
+        self._check_indices()
 
     def describe(self) -> str:
         properties = cp.cuda.runtime.getDeviceProperties(self.device)

@@ -267,6 +267,7 @@ SEQUENCES: dict[str, Kernel] = {
         "embedding",
         "table:real ids:int64(count) out:real(count*width) count:size width:size",
         each("count", "width"),
+        indexes="table",
     ),
     "embedding_backward": Kernel(
         "embedding",
@@ -280,6 +281,7 @@ SEQUENCES: dict[str, Kernel] = {
         "dy:real(count*width) ids:int64(count) dtable:acc count:size width:size buckets:size",
         groups("buckets", "width", items=256),
         (CUDA,),
+        indexes="dtable",
     ),
     "attention_forward": Kernel(
         "attention",

@@ -20,12 +20,14 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from mpidl import environment
+from mpidl.accelerator.process import is_cupy
 from mpidl.backend import kernels
 from mpidl.backend.array import Array, HostArray
 from mpidl.backend.contract.compress import BFLOAT16
 from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.fast_paths import FastPaths
 from mpidl.backend.host_memory import HostPool, PackedWeights, allocate_aligned
+from mpidl.backend.indices import check_ids, check_labels
 from mpidl.backend.signature import Argument, Binder, C
 from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
@@ -290,10 +292,16 @@ class NumpyOps(FastPaths):
         return PackedWeights(self._library, np.asanyarray(values), np.asanyarray(state))
 
     def to_device(self, host: HostArray) -> HostArray:
-        return np.ascontiguousarray(host)
+        return np.ascontiguousarray(host if type(host) is np.ndarray else self.to_host(host))
+
+    def _copy_contiguous(self, array: Array, dtype: DTypeLike) -> Array:
+        out = np.empty(array.shape, dtype)
+        self.include(np.copyto, out, array, "unsafe")  # a replay must repeat the copy
+        return out
 
     def to_host(self, array: Array) -> HostArray:
-        return np.asarray(array)
+        source: Any = array
+        return np.asarray(source.get() if is_cupy(source) else source)
 
     def synchronize(self) -> None:
         """Do nothing: CPU kernels are synchronous."""
@@ -357,8 +365,12 @@ class NumpyOps(FastPaths):
         return not (columns and min(g.in_channels, g.out_channels) >= FEW_CHANNELS * g.groups)
 
     def embedding_forward(self, table: Array, ids: Array, out: Array) -> None:
-        self.include(_check_ids, ids, len(table))
+        self.include(check_ids, ids, len(table))
         super().embedding_forward(table, ids, out)
+
+    def embedding_backward(self, dy: Array, ids: Array, dtable: Array) -> None:
+        self.include(check_ids, ids, len(dtable))
+        super().embedding_backward(dy, ids, dtable)
 
     def softmax_cross_entropy(
         self,
@@ -370,7 +382,7 @@ class NumpyOps(FastPaths):
         scale: float,
         smoothing: float = 0.0,
     ) -> None:
-        self.include(_check_labels, labels, logits.shape[1])
+        self.include(check_labels, labels, logits.shape[1])
         super().softmax_cross_entropy(logits, labels, loss, dlogits, hit, scale, smoothing)
 
 
@@ -388,25 +400,6 @@ def _raise_out_of_memory(kernel: str) -> NoReturn:
         f"out of memory in kernel {kernel}",
         remedy=MessageText("lower ", SettingName("train.global_batch")),
     )
-
-
-def _check_ids(ids: Array, rows: int) -> None:
-    if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < rows:
-        raise BackendError(
-            f"ids must be in the range of the table's {rows} rows; "
-            f"got ids from {int(ids.min())} to {int(ids.max())}",
-            where="embedding",
-            remedy="set the number of rows of the embedding to the vocabulary size",
-        )
-
-
-def _check_labels(labels: Array, classes: int) -> None:
-    if labels.size and (largest := int(labels.max())) >= classes:
-        raise BackendError(
-            f"label {largest} does not exist: there are {classes} classes",
-            where="softmax_cross_entropy",
-            remedy="number the classes from 0, and give the model one output per class",
-        )
 
 
 def _multiply_plainly(

@@ -15,11 +15,12 @@ from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import ArrayLike, DTypeLike, NDArray
 
+from mpidl.accelerator.process import is_cupy
 from mpidl.backend.array import Array
 from mpidl.backend.contract.augment import AugmentOps
 from mpidl.backend.contract.basic import LossOps
@@ -167,6 +168,31 @@ class Ops(
     @abstractmethod
     def to_device(self, host: NDArray[Any]) -> Array:
         """Convert a host array to an array of this backend, without a copy if possible."""
+
+    def _as_array(self, values: Array | ArrayLike) -> Array:
+        """Return a caller's values as a host or device array, without moving them."""
+        if isinstance(values, self.xp.ndarray) or is_cupy(values):
+            return cast(Array, values)
+        return np.asarray(values)
+
+    def _accept(self, values: Array | ArrayLike, dtype: DTypeLike | None = None) -> Array:
+        """Return a caller's values as kernels need them: on this device, and C-contiguous.
+
+        Every public entry point passes its arrays through here, so all backends accept the same
+        forms. An array that fits is returned itself.
+        """
+        array: Any = values
+        if not isinstance(array, self.xp.ndarray):
+            array = self.to_device(array if is_cupy(array) else np.asarray(array))
+        if not array.flags.c_contiguous or (dtype is not None and array.dtype != dtype):
+            return self._copy_contiguous(array, array.dtype if dtype is None else dtype)
+        return cast(Array, array)
+
+    def _copy_contiguous(self, array: Array, dtype: DTypeLike) -> Array:
+        return cast(Array, self.xp.ascontiguousarray(array, dtype))
+
+    def _check_indices(self) -> None:
+        """Raise BackendError if a GPU kernel has found an invalid label or id. Does not wait."""
 
     def stage(self, host: NDArray[Any], slot: str) -> Array:
         """Copy an input of a step to the device. On a GPU the copy overlaps with earlier kernels.

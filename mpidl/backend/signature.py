@@ -152,6 +152,9 @@ class Kernel:
             names as this entry.
         constants: Pairs (macro name, argument name). The CUDA kernel is compiled with each macro
             defined as the value of that size argument.
+        indexes: The size argument, or the array whose rows, the kernel's labels or ids refer to.
+            The CUDA kernel then takes two more sizes: the limit of the indices, and the address at
+            which it reports an invalid index.
     """
 
     family: str
@@ -160,6 +163,7 @@ class Kernel:
     backends: tuple[str, ...] = EVERYWHERE
     passes: tuple[str, ...] = ()
     constants: tuple[tuple[str, str], ...] = ()
+    indexes: str = ""
 
     @cached_property
     def arguments(self) -> tuple[Argument, ...]:

@@ -378,6 +378,7 @@ KERNELS: dict[str, Kernel] = {
         "logits:real(rows*classes) labels:int64(rows) loss:acc(rows) dlogits:real(rows*classes) "
         "hit:uint8(rows) rows:size classes:size scale:number smoothing:number",
         rows("rows", "classes"),
+        indexes="classes",
     ),
     "padded_cross_entropy": Kernel(
         "loss",
@@ -385,6 +386,7 @@ KERNELS: dict[str, Kernel] = {
         "classes:size scale:number smoothing:number stride:size",
         rows("rows", "classes"),
         (PLAIN, CUDA),
+        indexes="classes",
     ),
     "narrow_cross_entropy": Kernel(
         "loss",
@@ -392,6 +394,7 @@ KERNELS: dict[str, Kernel] = {
         "hit:uint8(rows) rows:size classes:size scale:number smoothing:number",
         each("rows"),
         (PLAIN, CUDA),
+        indexes="classes",
     ),
     "softmax_cross_entropy_shares": Kernel(
         "loss",

@@ -18,6 +18,7 @@ from numpy import ndarray
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl.accelerator.array import TensorArray
+from mpidl.accelerator.process import is_cupy
 from mpidl.collectives import algorithms, checks, ring
 from mpidl.collectives.algorithms import (
     ALL_GATHER,
@@ -45,7 +46,7 @@ from mpidl.comm import journal, mpi, transport
 from mpidl.comm.activity import ANY_PEER, CollectiveCall
 from mpidl.comm.journal import latest, signature
 from mpidl.comm.protected import unencrypted_comm
-from mpidl.comm.transport import array_module, host_view, is_cupy, is_device, on_its_gpu
+from mpidl.comm.transport import array_module, host_view, is_device, on_its_gpu
 from mpidl.compat import with_former_arguments
 from mpidl.errors import CollectiveError
 

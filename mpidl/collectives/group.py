@@ -12,7 +12,7 @@ import numpy as np
 
 from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.gpus import sees_gpus
-from mpidl.accelerator.process import this_process
+from mpidl.accelerator.process import is_cupy, this_process
 from mpidl.collectives.placement import BackendSurvey, may_use_cupy
 from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
@@ -21,7 +21,7 @@ from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue,
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
-from mpidl.comm.transport import array_module, has_device, is_cupy
+from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GPU_AWARE, GUARD
 from mpidl.errors import CollectiveError
 from mpidl.log import logger

@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from mpidl.accelerator.array import TensorArray, tensor_module
 from mpidl.accelerator.gpus import current_gpu
-from mpidl.accelerator.process import has_cuda_context, using_gpu
+from mpidl.accelerator.process import has_cuda_context, is_cupy, using_gpu
 from mpidl.accelerator.streams import TensorEvent, TensorStream
 from mpidl.comm import mpi
 
@@ -102,11 +102,6 @@ MAX_COUNT = 1 << 30
 def is_device(buffer: Any) -> bool:
     """Return whether `buffer` is a CuPy array or a `TensorArray`, even one on the device "cpu"."""
     return type(buffer) is TensorArray or hasattr(buffer, "__cuda_array_interface__")
-
-
-def is_cupy(buffer: object) -> bool:
-    """Return whether `buffer` is a CuPy array."""
-    return isinstance(buffer, getattr(sys.modules.get("cupy"), "ndarray", ()))
 
 
 def on_its_gpu(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:

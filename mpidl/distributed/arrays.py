@@ -17,8 +17,9 @@ import ml_dtypes
 import numpy as np
 
 from mpidl.accelerator.array import TensorArray
+from mpidl.accelerator.process import is_cupy
 from mpidl.collectives import checks
-from mpidl.comm.transport import array_module, is_cupy, is_device
+from mpidl.comm.transport import array_module, is_device
 from mpidl.distributed import devices
 from mpidl.errors import CollectiveError
 from mpidl.patches.devices import copy_each

@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 
 from mpidl import collectives
+from mpidl.accelerator.process import is_cupy
 from mpidl.collectives import Group, checks
 from mpidl.comm import objects
 from mpidl.comm.objects import ErrorRecord
-from mpidl.comm.transport import array_module, is_cupy, is_device, on_its_gpu
+from mpidl.comm.transport import array_module, is_device, on_its_gpu
 from mpidl.compat import with_former_arguments
 from mpidl.distributed.arrays import FlatBuffer, all_reduce_grouped, checked_buffer
 from mpidl.distributed.channel import Reduction, checksum

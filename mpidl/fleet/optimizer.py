@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 import numpy as np
 
 from mpidl.backend import Array
+from mpidl.backend.array import as_number
 from mpidl.collectives import all_reduce, broadcast
 from mpidl.comm import mpi, objects
 from mpidl.comm.resources import RunResources
@@ -227,9 +228,11 @@ class DistributedOptimizer:
         seed: int = 0,
         clip_norm: float = 0.0,
     ) -> None:
+        model.ops._use_device()
         self._settings = ranks.chosen()
         self.context = ranks.members()
         localize_batch_norm(model, self._settings, self.context.size)
+        on_host = self.context.allgather_object(model.ops.name == "numpy", bool)
         run = RunInfo(
             ranks=self.context.size,
             epoch_steps=epoch_steps,
@@ -239,7 +242,8 @@ class DistributedOptimizer:
             per_tensor=optimizer.per_tensor,
             sparse_updates=optimizer.is_sparse(optimizer.options),
             needs_collective=model.needs_collective,
-            host_memory=model.ops.name == "numpy",
+            host_memory=all(on_host),
+            mixed=len(set(on_host)) > 1,
         )
         with self.context.fail_together("setting up the strategy"):
             self._settings.chosen.check(self._settings.options, run)
@@ -305,6 +309,7 @@ class DistributedOptimizer:
 
     def _require_open(self) -> None:
         mpi.require_running()
+        self.model.ops._use_device()
         if self.strategy.group.is_freed:
             raise ConfigError(
                 "the optimizer is closed", where="mpidl.fleet", remedy="create a new optimizer"
@@ -369,6 +374,7 @@ class DistributedOptimizer:
         self._require_open()
         if "_checkpoints" in vars(self):  # created by `resume`
             self._checkpoints.lock.before_step()
+        lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
         self._passes.finish(count)
         if not self._step and self.context.is_root:
             self._warn_if_count_missing()

@@ -34,10 +34,10 @@ def padded_logits(
 
 @contextmanager
 def _sharing(layer: Dense, loss: CrossEntropy, overwrite: bool) -> Iterator[None]:
-    layer._pads_output = True
+    layer._pads_output = loss._has_padded_logits = True
     loss._overwrites_logits = overwrite
     try:
         yield
     finally:
-        layer._pads_output = False
+        layer._pads_output = loss._has_padded_logits = False
         loss._overwrites_logits = False

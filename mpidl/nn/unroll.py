@@ -59,6 +59,8 @@ class Unrolled:
             The outputs (n, *output_shape), valid until the next call, and the backward pass, which
             computes only parameter gradients.
         """
+        ops = self.model.ops
+        x = ops._accept(x)
         passes: list[ModelBackward] = []
         shape = (len(x), *self.output_shape)
         outputs = self._space.get("outputs", shape, outer_dtype(self.model))
@@ -78,7 +80,7 @@ class Unrolled:
                     x[..., -self.forcings :] = given[..., start : start + self.forcings]
 
         def backward_all(dy: Array, ready: GradientsReady | None = None) -> None:
-            self._propagate(passes, dy, ready)
+            self._propagate(passes, ops._accept(dy), ready)
 
         return outputs, backward_all
 
@@ -170,6 +172,9 @@ class FrameLoss(Loss):
 
     def target_dtype(self, dtype: DTypeLike) -> np.dtype[Any]:
         return self.frame.target_dtype(dtype)
+
+    def _accept_outputs(self, outputs: Array) -> Array:
+        return self.loss._accept_outputs(outputs)
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
         frames = outputs.shape[1]

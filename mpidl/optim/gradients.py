@@ -7,6 +7,7 @@ import math
 import numpy as np
 
 from mpidl.backend import Array, Ops
+from mpidl.backend.array import as_number
 from mpidl.backend.contract.optim import Slots
 from mpidl.compat import with_former_names
 from mpidl.nn import FlatParameters
@@ -27,6 +28,7 @@ def squared_norm(parameters: Parameters, flat: Array) -> float:
             shards.
         flat: (n,) values or gradients, or a slice of them.
     """
+    flat = parameters.ops._accept(flat)
     ops, ranges = parameters.ops, _ranges(parameters, flat.size)
     squares = ops.xp.zeros(ranges.count, np.float64)
     ops.slot_squares(flat, ranges, squares)
@@ -58,17 +60,19 @@ def clip_by_global_norm(
     Returns:
         The norm before clipping.
     """
+    ops._use_device()
+    limit = as_number(limit)
     parts = parameters.tables.gradient_parts(parameters.gradients)
     if parameters.tables:  # never sharded
         squares = sum(float(ops.xp.square(part, dtype=np.float64).sum()) for part in parts)
     else:
         squares = squared_norm(parameters, parameters.gradients)
     if extra is not None:
-        squares += float(ops.xp.square(extra).sum(dtype=np.float64))
+        squares += float(np.square(extra).sum(dtype=np.float64))
     norm = math.sqrt(squares)
     if norm > limit:
         for part in parts if extra is None else [*parts, extra]:
-            ops.xp.multiply(part, limit / norm, out=part)
+            part *= limit / norm
     return norm
 
 
@@ -110,6 +114,7 @@ class LossScaler:
     def unscale(self, *gradients: Array) -> None:
         """Divide gradients by the scale, in place."""
         if self.scale != 1:
+            self.parameters.ops._use_device()
             for array in gradients:
                 array *= 1 / self.scale
 
@@ -123,8 +128,9 @@ class LossScaler:
         if not (self.dynamic or self.always_checks):
             return True
         shard = shard or self.parameters
+        shard.ops._use_device()
         finite = bool(shard.ops.xp.isfinite(shard.gradients).all())
-        finite = finite and (extra is None or bool(shard.ops.xp.isfinite(extra).all()))
+        finite = finite and (extra is None or bool(np.isfinite(extra).all()))
         broken = np.array([mean_over_parts(shard, float(not finite))])
         sum_over_ranks(shard, broken)
         if broken[0]:

@@ -6,15 +6,18 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, SupportsFloat
 
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from mpidl.backend import Array, Ops, StepRate
+from mpidl.backend.array import as_number
 from mpidl.backend.contract.optim import FusedGroup, scale_rate
+from mpidl.backend.kernels import codes
 from mpidl.compat import with_former_names
+from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.nn.layer import require_opt_in
 from mpidl.nn.rows import TableRows
@@ -225,6 +228,7 @@ class Optimizer(ABC):
 
     def bind(self, parameters: Parameters) -> None:
         """Attach to `parameters`, such as this rank's shard, and reset the state."""
+        self._use_device()
         self.parameters = parameters
         vars(self)["count"] = 0  # the model keeps its own count
         self.missed: Counter[str] = Counter()
@@ -269,6 +273,9 @@ class Optimizer(ABC):
 
     def step(self, lr: StepRate) -> None:
         """Update the parameters from the gradients with learning rate `lr`."""
+        self._use_device()
+        if type(lr) is not float:
+            lr = self._convert_rate(lr)
         self.count += 1
         if self.uses_fused_step:
             self._update_fused(lr)
@@ -276,6 +283,30 @@ class Optimizer(ABC):
             self._update_groups(lr)
         else:
             self._update(lr)
+
+    def _use_device(self) -> None:
+        ops = getattr(self, "ops", None)  # a custom rule may need no backend
+        if isinstance(ops, Ops):
+            ops._use_device()
+
+    def _convert_rate(self, lr: StepRate) -> StepRate:
+        """Return any scalar as a Python number. Only a custom rule may take other values."""
+        lr = as_number(lr)
+        is_custom = not type(self)._update.__module__.startswith("mpidl.optim.")
+        if is_custom or isinstance(lr, float):
+            return lr
+        shape = getattr(lr, "shape", ())
+        if self.ops.name != "numpy" and shape == (codes("CONTROL")["size"],):
+            return lr
+        if self.reads_sums and shape == self.parameters.values.shape:  # one rate per element
+            return self.ops._accept(lr)
+        if shape not in ((), (1,)) or not isinstance(lr, SupportsFloat):
+            raise ConfigError(
+                f"the learning rate must be a number, got {type(lr).__name__}",
+                where=f"{type(self).__name__}.step",
+                remedy="pass the rate of this step, such as 0.01",
+            )
+        return float(lr)
 
     def _fused_rule(self) -> str:
         """Return the name of this rule for `Ops.fused_step`, or "" if it has none."""
@@ -319,6 +350,7 @@ class Optimizer(ABC):
 
         This is how `torch.optim` treats a parameter whose gradient is None.
         """
+        self._use_device()
         self.missed.update(skipped)
         self._skipped = skipped
         buffers = () if self.uses_spans else (self.parameters.values, *self.state.values())

@@ -55,7 +55,7 @@ def test_the_command_names_packages_wherever_mpidl_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a clone, beside a project of somebody else, as installed, and copied without metadata."""
-    both = "pip install 'pillow>=10' 'fsspec[http]>=2024.6'"
+    both = f"{sys.executable} -m pip install 'pillow>=10' 'fsspec[http]>=2024.6'"
     assert pip_install("images", "remote", "images") == both
     monkeypatch.setattr("mpidl.extras.__file__", str(tmp_path / "mpidl" / "extras.py"))
     (tmp_path / "pyproject.toml").write_text(
@@ -65,7 +65,7 @@ def test_the_command_names_packages_wherever_mpidl_is(
     monkeypatch.setattr("importlib.metadata.requires", lambda name: listed)
     assert pip_install("images", "remote") == both
     monkeypatch.setattr("importlib.metadata.requires", lambda name: None)
-    assert pip_install("zarr") == "pip install 'zarr'"
+    assert pip_install("zarr") == f"{sys.executable} -m pip install 'zarr'"
 
 
 def test_each_optional_package_is_an_extra_and_no_dependency() -> None:

@@ -37,6 +37,9 @@ class Launcher(ABC):
     # padded for the matmuls and overwritten by their gradient
     fuses_glue = False
 
+    def _use_device(self) -> None:
+        """Make this backend's GPU current in the calling thread."""
+
     @abstractmethod
     def launch(self, name: str, *args: Any) -> None:
         """Run a kernel.
@@ -409,7 +412,8 @@ class LossOps(Launcher):
             smoothing: Label smoothing.
 
         Raises:
-            BackendError: A label is not less than c (checked on the CPU only).
+            BackendError: A label is not less than c. A GPU raises it in a later `to_host` or
+                `synchronize`.
         """
         arrays = (logits, labels, loss, dlogits, hit)
         self.launch("softmax_cross_entropy", *arrays, *logits.shape, scale, smoothing)

@@ -14,6 +14,7 @@ import numpy as np
 
 from mpidl.backend import kernels
 from mpidl.backend.contract.basic import accumulator
+from mpidl.backend.cuda.faults import IndexFaults
 from mpidl.backend.signature import Argument, Binder, Cover, Kernel
 from mpidl.backend.table import KERNELS, TICKETS
 from mpidl.errors import BackendError
@@ -60,6 +61,7 @@ class KernelLauncher:
 
     def __init__(self, *, long_indices: bool = False) -> None:
         self._long_indices = long_indices
+        self.faults = IndexFaults()
         self._callers: dict[str, _Caller] = {}
         self._functions: dict[Any, Any] = {}
         self._modules: dict[Any, Any] = {}
@@ -76,7 +78,9 @@ class KernelLauncher:
         """Launch kernel `name` with `args` in the order of its signature in `KERNELS`."""
         caller = self._callers.get(name)
         if caller is None:
-            caller = self._callers[name] = _Caller(name, self.function, self._long_indices)
+            caller = self._callers[name] = _Caller(
+                name, self.function, self._long_indices, self.faults
+            )
         for part, positions in caller.passes:
             self(part, *[args[position] for position in positions])
         if not caller.passes:
@@ -118,6 +122,7 @@ class _Prepared(NamedTuple):
         block: Block dimensions.
         fixed: Position and converted value of each scalar or struct that is part of the cache key.
         number: NumPy scalar type of the arguments of kind "number".
+        bounds: The further arguments of a kernel with `Kernel.indexes`.
     """
 
     function: Any
@@ -125,6 +130,7 @@ class _Prepared(NamedTuple):
     block: tuple[int, ...]
     fixed: tuple[tuple[int, Any], ...]
     number: Any
+    bounds: tuple[np.int64, ...]
 
 
 class _Caller:
@@ -134,7 +140,10 @@ class _Caller:
         function: Returns the compiled kernel; see `KernelLauncher.function`.
     """
 
-    def __init__(self, name: str, function: Callable[..., Any], long_indices: bool) -> None:
+    def __init__(
+        self, name: str, function: Callable[..., Any], long_indices: bool, faults: IndexFaults
+    ) -> None:
+        self._faults = faults
         kernel, self._long_indices = KERNELS[name], long_indices
         self.passes = [
             (part, [kernel.position[argument.name] for argument in KERNELS[part].arguments])
@@ -157,10 +166,10 @@ class _Caller:
             prepared = self._prepared[self._key(args)]
         except (KeyError, AttributeError, TypeError, IndexError):  # uncached or invalid
             prepared = self._prepare(args)
-        function, grid, block, fixed, number = prepared
+        function, grid, block, fixed, number, bounds = prepared
         if not all(grid):
             return
-        passed = list(args)
+        passed = [*args, *bounds]
         for position, value in fixed:
             passed[position] = value
         for position, is_double in self._numbers:
@@ -191,11 +200,21 @@ class _Caller:
         defines = "-DIDX=i64" if is_long else "-DIDX=int", *self._defines(args)
         function = self._function(self._name, dtype, *defines) if all(grid) else None
         fixed = tuple(_fix(self._kernel.arguments, args))
-        prepared = _Prepared(function, grid, block, fixed, accumulator(dtype).type)
+        prepared = _Prepared(
+            function, grid, block, fixed, accumulator(dtype).type, self._bounds(args)
+        )
         if len(self._prepared) >= KEPT:
             self._prepared.clear()
         self._prepared[self._key(args)] = prepared
         return prepared
+
+    def _bounds(self, args: tuple[Any, ...]) -> tuple[np.int64, ...]:
+        kernel = self._kernel
+        if not kernel.indexes:
+            return ()
+        position = kernel.position[kernel.indexes]
+        limit = len(args[position]) if position in self._arrays else args[position]
+        return np.int64(limit), np.int64(self._faults.address(kernel.family))
 
     def _check_place(self, args: tuple[Any, ...]) -> None:
         """Reject host arrays: CuPy would silently pass a one-element array by value."""

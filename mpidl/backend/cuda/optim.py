@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.backend.array import Array
+from mpidl.backend.array import Array, as_number
 from mpidl.backend.contract.optim import OptimOps, Slots, StepRate
 from mpidl.backend.kernels import codes
 
@@ -181,6 +181,7 @@ class DeviceOptimOps(OptimOps):
 
     def _control(self, lr: StepRate, fix1: float = 1.0, fix2: float = 1.0) -> Array:
         """Return a device array of step scalars: `lr` itself, or a new one if `lr` is a number."""
+        lr = as_number(lr)
         if not isinstance(lr, float | int):
             return lr
         control = np.zeros(_CONTROL["size"])

@@ -12,8 +12,10 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array, Ops, accumulator
+from mpidl.backend.array import as_number
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
+from mpidl.nn.arguments import is_real, place
 from mpidl.nn.layer import Runtime, require_opt_in
 from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
@@ -45,6 +47,14 @@ class LossResult:
     correct_mask: Array | None = None
     known_mask: Array | None = None
     weight: Any = field(default=None, kw_only=True)
+    _ops: ClassVar[Ops | None] = None  # a loss on a GPU sets it for each result
+
+    def _sum(self, array: Array, dtype: DTypeLike) -> float:
+        """Read a sum, and raise the error for invalid labels or ids that a GPU has found."""
+        if self._ops is None:
+            return float(array.sum(dtype=dtype))
+        self._ops._use_device()
+        return float(self._ops.to_host(array.sum(dtype=dtype)))
 
     @property
     def present(self) -> float:
@@ -53,12 +63,12 @@ class LossResult:
             return float(self.weight) / self.elements_per_sample
         if self.known_mask is None:
             return float(self.count)
-        return int(self.known_mask.sum(dtype=np.int64)) / self.elements_per_sample
+        return self._sum(self.known_mask, np.int64) / self.elements_per_sample
 
     @property
     def total(self) -> float:
         """Sum of the losses over the samples."""
-        total = float(self.losses.sum(dtype=np.float64))
+        total = self._sum(self.losses, np.float64)
         return total * float(self._factor) / self.elements_per_sample
 
     @property
@@ -73,7 +83,7 @@ class LossResult:
         """
         if self.correct_mask is None:
             return 0.0
-        return int(self.correct_mask.sum(dtype=np.int64)) / self.elements_per_sample
+        return self._sum(self.correct_mask, np.int64) / self.elements_per_sample
 
     def write_present(self, ops: Ops, out: Array) -> None:
         """Write the `present` sample count to the device array `out` (1,), without a host sync."""
@@ -141,6 +151,7 @@ class Loss(ABC):
     def __init__(self, ops: Ops, **options: Any) -> None:
         where = f"{type(self).__name__}(...)"
         self.options = self.Options.read(options, Place(origin=lambda name: where))
+        ops._use_device()
         self.ops = ops
         self.workspace = ops.workspace()
         self.gradient_scale = 1.0
@@ -155,9 +166,10 @@ class Loss(ABC):
 
         Raises:
             ShapeError: The targets do not fit the outputs.
+            BackendError: A class label or an id is out of range. For device arrays, the error comes
+                when a result is read, or in a later call.
         """
-        if not isinstance(targets, self.ops.xp.ndarray):  # a host array, as in Model.forward
-            targets = self.ops.to_device(np.asarray(targets))
+        outputs, targets = self._accept_outputs(outputs), self._view_targets(targets)
         if len(outputs) != len(targets):
             raise ShapeError(
                 f"the batch has {len(targets)} targets for {len(outputs)} outputs",
@@ -165,9 +177,45 @@ class Loss(ABC):
                 remedy="give one target per sample",
             )
         self.check(outputs.shape[1:], targets.shape[1:])
-        xp: Any = self.ops.xp
-        targets = xp.ascontiguousarray(targets, self.target_dtype(outputs.dtype))
-        return self.compute(outputs, targets, self.gradient_scale / max(global_count, 1))
+        if self.ops.name != "numpy" and isinstance(targets, np.ndarray):
+            self._check_host_targets(outputs, targets)
+        targets = self.ops._accept(targets, self.target_dtype(outputs.dtype))
+        return self._run(outputs, targets, global_count)
+
+    def _accept_outputs(self, outputs: Array) -> Array:
+        self.ops._use_device()
+        if not type(self).compute.__module__.startswith("mpidl.nn.losses."):
+            return place(outputs, self.ops)  # a custom loss may define its own form
+        outputs = self.ops._as_array(outputs)
+        if not is_real(outputs):
+            raise ShapeError(
+                f"the outputs must be real numbers, got {outputs.dtype}",
+                where="loss",
+                remedy="pass the output of the model",
+            )
+        is_wide = outputs.dtype.kind in "iub" or outputs.itemsize > 8
+        return self.ops._accept(outputs, np.float64 if is_wide else outputs.dtype.type)
+
+    def _check_host_targets(self, outputs: Array, targets: Array) -> None:
+        """Check the targets' values before they are copied to a GPU, which costs no wait."""
+
+    def _view_targets(self, targets: Array) -> Array:
+        """Return the targets as an array that a GPU can hold, still on the host or the device."""
+        targets = self.ops._as_array(targets)
+        if isinstance(targets, np.ndarray):
+            targets = np.asarray(targets)  # without a mask, or the rules of a matrix
+        if targets.dtype.kind in "OSU":
+            return targets.astype(self.target_dtype(np.float64))
+        return targets if targets.ndim else targets.reshape(1)
+
+    def _run(self, outputs: Array, targets: Array, global_count: int) -> LossResult:
+        scale = self.gradient_scale / max(as_number(global_count), 1)
+        if self.ops.name != "cupy":
+            return self.compute(outputs, targets, scale)
+        self.ops._check_indices()  # of earlier steps, for a loop that never reads a loss
+        result = self.compute(outputs, targets, scale)
+        vars(result)["_ops"] = self.ops
+        return result
 
     @abstractmethod
     def check(self, output_shape: Shape, target_shape: Shape) -> None:

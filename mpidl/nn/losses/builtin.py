@@ -10,6 +10,7 @@ from msgspec import Meta
 from numpy.typing import DTypeLike
 
 from mpidl.backend import Array, Ops, accumulator
+from mpidl.backend.indices import check_labels
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.losses.base import (
     Loss,
@@ -64,7 +65,7 @@ class CrossEntropy(Loss):
     options: Options
     targets = "classes"
     lacks_labels = False
-    _overwrites_logits = False  # see `padded_logits`
+    _has_padded_logits = _overwrites_logits = False  # see `padded_logits`
 
     def __init__(self, ops: Ops, **options: Any) -> None:
         super().__init__(ops, **options)
@@ -84,8 +85,10 @@ class CrossEntropy(Loss):
         return plain and type(self).compute is CrossEntropy.compute
 
     def __call__(self, outputs: Array, targets: Array, global_count: int) -> LossResult:
+        targets = self._view_targets(targets)
         if targets.dtype.kind != "f":
             return super().__call__(outputs, targets, global_count)
+        outputs = self._accept_outputs(outputs)
         self.check(outputs.shape[1:], targets.shape[1:-1])
         if outputs.shape != targets.shape:
             raise ShapeError(
@@ -94,7 +97,14 @@ class CrossEntropy(Loss):
                 where="loss",
                 remedy="pass one probability per class",
             )
-        return self.compute(outputs, targets, self.gradient_scale / max(global_count, 1))
+        return self._run(outputs, self.ops._accept(targets), global_count)
+
+    def _accept_outputs(self, outputs: Array) -> Array:
+        return outputs if self._has_padded_logits else super()._accept_outputs(outputs)
+
+    def _check_host_targets(self, outputs: Array, targets: Array) -> None:
+        if type(self).compute is CrossEntropy.compute:  # a subclass may give labels other meanings
+            check_labels(targets, outputs.shape[-1])
 
     def check(self, output_shape: Shape, target_shape: Shape) -> None:
         if not output_shape or squeeze(output_shape[:-1]) != squeeze(target_shape):
@@ -128,12 +138,13 @@ class CrossEntropy(Loss):
         if targets.dtype.kind == "f":
             probabilities = targets.reshape(logits.shape)
             if self.weights is not None:
-                probabilities = (probabilities * self.weights[:-1]).astype(losses.dtype)
+                probabilities = probabilities * self.weights[:-1]
+            probabilities = probabilities.astype(losses.dtype, copy=False)
             self.ops.softmax_cross_entropy_shares(logits, probabilities, *arrays, *numbers)
             return LossResult(gradient.reshape(outputs.shape), samples, losses, positions, correct)
         self.ops.softmax_cross_entropy(logits, targets.reshape(-1), *arrays, *numbers)
         if self.weights is not None:
-            factors = self.weights[self.ops.xp.maximum(targets.reshape(-1), -1)]
+            factors = self.weights[self.ops.xp.clip(targets.reshape(-1), -1, logits.shape[1])]
             losses *= factors.astype(losses.dtype)
             gradient *= factors.astype(gradient.dtype)[:, None]
         known = self.find_known(targets)

@@ -50,7 +50,7 @@ class DeviceArray(NDArrayOperatorsMixin):
     ) -> None:
         extents = (int(shape),) if np.isscalar(shape) else tuple(int(extent) for extent in shape)
         kind = np.dtype(dtype)
-        if kind.hasobject or kind.kind in "USMm":
+        if kind.hasobject or kind.kind in "USMm" or kind.char in "gG":
             raise ValueError(f"Unsupported dtype {kind}")
         size = int(np.prod(extents, dtype=object)) * kind.itemsize
         self.data = memory.allocate(size) if memptr is None else memptr
@@ -272,11 +272,15 @@ def from_host(host: Any, dtype: Any = None, copy: bool = False, **kwargs: Any) -
         with host.device:  # CuPy copies it to the current device
             host = host.get()
     if isinstance(host, DeviceArray):
+        if kwargs.get("order") == "C" and not host.flags.c_contiguous:
+            host = host.copy()
         return host.astype(host.dtype if dtype is None else dtype, copy=copy)
     if isinstance(host, (list, tuple)) and any(isinstance(part, DeviceArray) for part in host):
         return functions.call(np.stack, list(host))  # type: ignore[no-any-return]
-    plain = np.ascontiguousarray(host, dtype) if np.ndim(host) else np.array(host, dtype)
-    made = DeviceArray(plain.shape, plain.dtype)
+    plain = np.asarray(host, dtype)
+    plain = np.asarray(plain, plain.dtype.type)  # in the native byte order
+    keeps_order = plain.flags.fnc and kwargs.get("order") != "C"
+    made = DeviceArray(plain.shape, plain.dtype, order="F" if keeps_order else "C")
     if plain.ndim:
         made.set(plain)
     else:

@@ -66,7 +66,7 @@ class Heap:
         return self._owners[bisect.bisect_right(self._starts, address - BASE) - 1]
 
     def contains(self, offsets, size):
-        """Return for each offset from BASE whether `size` bytes there are in an accessible block."""
+        """Return for each offset from BASE whether `size` bytes there are accessible."""
         if self._table is None:
             self._table = np.array(self._starts), np.array(self._ends), np.array(self._owners)
         starts, ends, owners = self._table

@@ -1,7 +1,7 @@
 """Answer CuPy's calls of the CUDA runtime and driver.
 
-MPIDL_SOFTGPU is the compute capability and the number of devices, for example "80,4". A third number
-names a device that is full, and cannot be opened.
+MPIDL_SOFTGPU is the compute capability and the number of devices, for example "80,4". A third
+number names a device that is full, and cannot be opened.
 """
 
 import ctypes

@@ -58,6 +58,7 @@ class DeviceDenseOps(DenseOps):
         accumulate: bool = False,
     ) -> bool:
         """Run a matmul with cuBLASLt or cuBLAS. Return False if the epilogue is unsupported."""
+        self._use_device()
         fast_paths, products = self.fast_paths, self._products
         if epilogue and not fast_paths[f"epilogue {epilogue[0].name}"]:
             return False
@@ -92,6 +93,7 @@ class DeviceDenseOps(DenseOps):
             self.copy_rows(rows, out)
 
     def matmul_add(self, a: Array, b: Array, bias: Array | None, addend: Array, out: Array) -> None:
+        self._use_device()
         is_fused = (
             self._products is not None
             and self.fast_paths["cublaslt"]
@@ -146,6 +148,7 @@ class DeviceDenseOps(DenseOps):
     def matmul_each(
         self, a: Array, b: Array, out: Array, *, accumulate: bool = False, subtract: bool = False
     ) -> None:
+        self._use_device()
         stacks, how = self._stacks, {"accumulate": accumulate, "subtract": subtract}
         for begin in range(0, len(out), MAX_BATCH):
             part = slice(begin, begin + MAX_BATCH)
