@@ -36,7 +36,7 @@ from mpidl.collectives.dispatch import (
     run_by_nccl,
     tag_of_call,
 )
-from mpidl.collectives.execute import execute
+from mpidl.collectives.execute import execute, execute_through_host
 from mpidl.collectives.group import PLANS, Group, get_group
 from mpidl.collectives.reduction import as_wire, is_half
 from mpidl.collectives.repeated import prepare_ring, prepare_tensor_sum, repeat_tensor_sum
@@ -171,8 +171,13 @@ class Window:
         memory, _ = self.win.Shared_query(rank)
         return np.frombuffer(memory, self.dtype)
 
+    @on_its_gpu
     def get(self, rank: int, out: NDArray[Any], offset: int = 0) -> None:
         """Read the memory of `rank`, starting at element `offset`, into `out` (n,)."""
+        if is_device(out):
+            with host_view(out) as host:
+                self.get(rank, host, offset)
+            return
         MPI = mpi.load()
         # Get_accumulate with NO_OP: atomic per element, whereas Get is not
         for start, stop in segments((0, out.size), transport.MAX_COUNT):
@@ -189,8 +194,9 @@ class Window:
         """Add `values` (n,) to the memory of `rank`, starting at element `offset`."""
         self._combine(rank, values, offset, mpi.load().SUM)
 
-    def _combine(self, rank: int, values: NDArray[Any], offset: int, op: MPITypes.Op) -> None:
-        values = np.ascontiguousarray(values, self.dtype)
+    @on_its_gpu
+    def _combine(self, rank: int, values: Any, offset: int, op: MPITypes.Op) -> None:
+        values = np.ascontiguousarray(values.get() if is_device(values) else values, self.dtype)
         for start, stop in segments((0, values.size), transport.MAX_COUNT):
             target = (offset + start, stop - start)
             self.win.Accumulate(values[start:stop], rank, target, op)
@@ -486,6 +492,7 @@ def barrier(*, comm: Ranks) -> None:
     )
 
 
+@on_its_gpu
 def run_rounds(
     rounds: Iterable[Round], buffer: Any, *, comm: Ranks, what: str, name: str = ""
 ) -> None:
@@ -502,7 +509,9 @@ def run_rounds(
     group = get_group(comm)
     buffer = checks.flatten(buffer, what, name)
     with group.exchanging(ANY_PEER, CollectiveCall(what, buffer, "", name)):
-        execute(rounds, buffer, group, tag=tag_of_call(buffer, group))
+        is_staged = is_cupy(buffer) and not group.gpu_aware
+        interpret = execute_through_host if is_staged else execute
+        interpret(rounds, buffer, group, tag=tag_of_call(buffer, group))
 
 
 def _run_in_place(

@@ -66,6 +66,21 @@ def execute(
         _Execution(buffer, group, op, tag).run(schedule, blocking)
 
 
+def execute_through_host(schedule: Iterable[Round], buffer: Any, group: Group, *, tag: int) -> None:
+    """Run rounds on a device array that MPI cannot read, and copy only the ranges of each round."""
+    host = np.empty(buffer.size, buffer.dtype)  # its untouched pages take no memory
+    for step in schedule:
+        if isinstance(step, Exchange):
+            sent, received = slice(*step.send), slice(*step.receive)
+            if step.reduce:
+                host[received] = buffer[received].get()
+        else:
+            sent = received = slice(step.start, step.stop)
+        host[sent] = buffer[sent].get()
+        execute([step], host, group, tag=tag)
+        buffer[received].set(host[received])
+
+
 def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int) -> None:
     """Run the rounds of a collective on a small buffer, with less overhead than `_Execution`."""
     sendrecv = group.comm.Sendrecv

@@ -12,7 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import zip_longest
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
+
+import numpy as np
 
 from mpidl.backend import Array, Ops, Workspace
 from mpidl.backend.contract.basic import Nonlinearity
@@ -134,6 +136,8 @@ class Layer(ABC):
     # layer that adds the array to its output or to its input gradient resets the attribute.
     _output_addend: Array | None = None
     _gradient_addend: Array | None = None
+
+    _has_custom_code = False  # whether it or a sublayer has a user's class; set by `Model`
 
     def __init_subclass__(cls, *, base: bool = False, **kwargs: Any) -> None:
         """Check that the class defines `kind`, unless it is only a base class (`base=True`)."""
@@ -358,6 +362,12 @@ class ShapePreserving(Layer, base=True):
         return shape
 
 
+def mark_custom_code(layer: Layer) -> None:
+    """Record whether a layer runs a user's code, whose results `run_layers` must convert."""
+    if not all(type(inner).__module__.startswith("mpidl.") for inner in layer.walk()):
+        layer._has_custom_code = True
+
+
 def is_builtin(layer: Layer) -> bool:
     """Return whether a layer is mpidl's own, and neither a user's subclass nor model-parallel."""
     return type(layer).__module__.startswith("mpidl.nn.layers.")
@@ -394,9 +404,15 @@ def run_layers(
     """
     steps: list[Backward] = []
     fused = None
+    follows_custom = False
     for layer, following in zip_longest(layers, layers[1:]):
         if enter is not None:
             enter(layer)
+        is_custom = layer._has_custom_code
+        if follows_custom and not is_custom:
+            x = _make_contiguous(x, layer.ops)
+        feeds_kernels = is_custom and bool(steps) and not follows_custom
+        follows_custom = is_custom
         if fused is not None:  # the previous layer has applied this activation
             fused = None
             steps.append(lambda dy: dy)
@@ -404,8 +420,19 @@ def run_layers(
         if following is not None and following.fusable_function is not None:
             fused = layer.forward_activated(x, following.fusable_function, train=train)
         x, step = fused or layer._run_guarded(x, train=train)
-        steps.append(step)
+        steps.append(_with_contiguous_result(step, layer.ops) if feeds_kernels else step)
     return x, steps
+
+
+def _make_contiguous(array: T, ops: Ops) -> T:
+    """Convert what a custom layer passes to a built-in layer, whose kernels take no views."""
+    if isinstance(array, (np.ndarray, ops.xp.ndarray)):
+        return cast(T, ops._accept(array))
+    return array
+
+
+def _with_contiguous_result(backward: Backward, ops: Ops) -> Backward:
+    return lambda dy: _make_contiguous(backward(dy), ops)
 
 
 def number_layers(layers: Sequence[Layer]) -> list[str]:

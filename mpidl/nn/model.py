@@ -16,10 +16,19 @@ from mpidl.backend import Array, Ops
 from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ConfigError, ShapeError
+from mpidl.nn.arguments import accept_gradient, accept_input, place
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.gradient_modes import GradientModes, Propagate
 from mpidl.nn.gradient_modes import GradientsReady as GradientsReady
-from mpidl.nn.layer import Backward, Layer, Shape, is_builtin, number_layers, run_layers
+from mpidl.nn.layer import (
+    Backward,
+    Layer,
+    Shape,
+    is_builtin,
+    mark_custom_code,
+    number_layers,
+    run_layers,
+)
 from mpidl.nn.layers.activation import Dropout
 from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
 from mpidl.nn.parameters import FlatParameters
@@ -212,6 +221,7 @@ class Model:
         local_specs = [declared[index] for indices in parts for index in indices]
         for number, layer in enumerate(chain.from_iterable(top.walk() for top in all_layers)):
             layer.number = number
+            mark_custom_code(layer)
         self.layers = [all_layers[index] for indices in parts for index in indices]
         self.input_shape, self.output_shape = shapes[parts[0].start], shapes[parts[-1].stop]
         self.ops = ops
@@ -362,6 +372,7 @@ class Model:
             reused = y
 
         def propagate(dy: Array, ready: GradientsReady | None) -> Array | None:
+            dy = accept_gradient(dy, y, self.ops, layers)
             if train:
                 self.runtime._warn_if_repeating()
             self._clear_shared(chunk)
@@ -531,33 +542,15 @@ class Model:
 
     def _prepare_input(self, x: Any, *, takes_ids: bool) -> Array:
         """Return `x` as a contiguous device array in the compute dtype, or as int64 ids."""
-        xp = self.ops.xp
-        fields = None
-        if self.layers:
-            fields = self.layers[0].field_shapes
-        if isinstance(x, FieldBatch):
-            compute_dtype = self.parameters.compute_dtype
-            if fields:
+        self.ops._use_device()
+        if self.layers and (fields := self.layers[0].field_shapes):
+            if isinstance(x, FieldBatch):
                 return cast(Array, x)
-            return x.write_rows(xp.empty(x.shape, compute_dtype))
-        given: Array = x
-        if not isinstance(x, xp.ndarray):
-            given = self.ops.to_device(np.asarray(x))
-        if fields and given.shape[1:] == self.input_shape:
-            return cast(Array, FieldBatch.of_rows(given, fields))
-        wanted, kinds, numbers = self.parameters.compute_dtype, "fiub", "real numbers"
-        if takes_ids:
-            wanted, kinds, numbers = np.dtype(np.int64), "iu", "integer ids"
-        if given.dtype.kind not in kinds and given.dtype not in self.ops.half_types:
-            raise ShapeError(
-                f"the model takes {numbers}, but got {given.dtype}",
-                where=f"layer {self.layers[0].name}",
-                remedy="convert the input: tokens to int64, fields to float32",
-            )
-        if given.dtype == wanted and given.flags.c_contiguous:
-            return given
-        converted: Array = xp.ascontiguousarray(given, wanted)
-        return converted
+            x = place(self.ops._as_array(x), self.ops)
+            if x.shape[1:] == self.input_shape:
+                return cast(Array, FieldBatch.of_rows(x, fields))
+        dtype = self.parameters.compute_dtype
+        return accept_input(x, self.ops, self.layers, dtype, takes_ids=takes_ids)
 
 
 def constant_weights(model: Model, *, unchanged: bool = False) -> AbstractContextManager[None]:

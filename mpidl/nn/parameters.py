@@ -87,6 +87,7 @@ class FlatParameters:
         whole: Layout | None = None,
         ties: Ties | None = None,
     ) -> None:
+        ops._use_device()
         self.ops = ops
         self.dtype = np.dtype(dtype)
         self.compute_dtype = self.dtype if compute_dtype is None else np.dtype(compute_dtype)
@@ -171,6 +172,9 @@ class FlatParameters:
 
     def assign(self, name: str, values: Array) -> None:
         """Set a parameter or state, or the part of it that this rank stores."""
+        self.ops._use_device()
+        if not self.is_external(name) and not np.isscalar(values):
+            values = self.ops._accept(values)
         if name in self.slots:
             self.storage.assign(self.slots[name], values)
         elif self.is_external(name):

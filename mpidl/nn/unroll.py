@@ -174,7 +174,7 @@ class FrameLoss(Loss):
         return self.frame.target_dtype(dtype)
 
     def _accept_outputs(self, outputs: Array) -> Array:
-        return self.loss._accept_outputs(outputs)
+        return self.frame._accept_outputs(outputs)
 
     def compute(self, outputs: Array, targets: Array, scale: float) -> LossResult:
         frames = outputs.shape[1]

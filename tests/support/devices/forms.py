@@ -35,7 +35,7 @@ def _on_device(form):
     return lambda array: form(array, sys.modules["cupy"])
 
 
-_ANYWHERE = {
+ANYWHERE = {
     "plain": lambda array, xp: xp.asarray(array),
     "strided": _strided,
     "reversed": lambda array, xp: xp.asarray(array)[::-1],
@@ -52,8 +52,8 @@ _ANYWHERE = {
     "negative": lambda array, xp: xp.asarray(array - 1),
 }
 ARRAYS = {
-    **{f"host {name}": partial(form, xp=np) for name, form in _ANYWHERE.items()},
-    **{f"device {name}": _on_device(form) for name, form in _ANYWHERE.items()},
+    **{f"host {name}": partial(form, xp=np) for name, form in ANYWHERE.items()},
+    **{f"device {name}": _on_device(form) for name, form in ANYWHERE.items()},
     "list": np.ndarray.tolist,
     "read-only": _read_only,
     "big-endian": lambda array: array.astype(array.dtype.newbyteorder(">")),
@@ -192,7 +192,7 @@ def clip(ops, form):
     return norm, parameters.gradients, extra
 
 
-LAYOUTS = {name: _ANYWHERE[name] for name in _ANYWHERE if name in VALID}
+LAYOUTS = {name: ANYWHERE[name] for name in ANYWHERE if name in VALID}
 CALLS = {
     "ids": (partial(embedding, 3), ARRAYS),
     "ids of wide rows": (partial(embedding, 8), ARRAYS),
@@ -222,11 +222,11 @@ def find_outcome(call, ops, form):
         return error
 
 
-def compare(expected, actual, form):
+def compare(expected, actual, form, *, is_valid):
     """Return how two outcomes differ, or ""."""
     errors = [outcome for outcome in (expected, actual) if isinstance(outcome, Exception)]
     if errors:
-        if type(expected) is type(actual) and not form.endswith(VALID):
+        if type(expected) is type(actual) and not is_valid:
             return ""
         return " / ".join(repr(x)[:150] if x in errors else "a result" for x in (expected, actual))
     tolerance = 2e-2 if "float16" in form else 2e-4
@@ -242,7 +242,7 @@ def find_differences(cases, cpu, gpu):
     for name, form in cases:
         call, forms = CALLS[name]
         outcomes = [find_outcome(call, ops, forms[form]) for ops in (cpu, gpu)]
-        if difference := compare(*outcomes, form):
+        if difference := compare(*outcomes, form, is_valid=form.endswith(VALID)):
             yield f"{name}, {form}: {difference}"
 
 
