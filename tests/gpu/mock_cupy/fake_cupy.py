@@ -70,7 +70,13 @@ def _like(make: Any) -> Any:
 
 def _view(name: str) -> Any:
     function = getattr(np, name)
-    return lambda array, *args, **kwargs: array._part(function(array.raw, *args, **kwargs))
+
+    def view(array: DeviceArray, *args: Any, **kwargs: Any) -> DeviceArray:
+        raw = function(array.raw, *args, **kwargs)
+        raw.flags.writeable = True  # CuPy has no read-only arrays
+        return array._part(raw)
+
+    return view
 
 
 def _contiguous(array: Any, dtype: Any = None) -> DeviceArray:

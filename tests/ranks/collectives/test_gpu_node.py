@@ -21,7 +21,8 @@ pytestmark = pytest.mark.mpi
 
 
 @pytest.fixture(autouse=True)
-def cupy():
+def cupy(monkeypatch):
+    monkeypatch.setenv("MPIDL_BACKEND", "auto")
     with fresh_gpus("devices=8") as cupy:
         yield cupy
 

@@ -22,6 +22,13 @@ def _strided(array, xp):
     return xp.asarray(np.repeat(array, 2, -1))[..., ::2]
 
 
+def _broadcast(array, xp):
+    view = xp.broadcast_to(xp.asarray(array[:1]), array.shape)
+    if xp is np:
+        view.flags.writeable = True  # as in CuPy
+    return view
+
+
 def _read_only(array):
     array.flags.writeable = False
     return array
@@ -41,7 +48,7 @@ ANYWHERE = {
     "reversed": lambda array, xp: xp.asarray(array)[::-1],
     "fortran": lambda array, xp: xp.asarray(array.T.copy()).T,
     "offset": lambda array, xp: xp.asarray(np.insert(array, 0, 0))[1:].reshape(array.shape),
-    "broadcast": lambda array, xp: xp.broadcast_to(xp.asarray(array[:1]), array.shape),
+    "broadcast": _broadcast,
     **{name: _cast(name) for name in ("float16", "float64", "int32", "uint8", "bool", "complex64")},
     "bfloat16": _cast(ml_dtypes.bfloat16),
     "empty": lambda array, xp: xp.asarray(array[:0]),
@@ -56,6 +63,7 @@ ARRAYS = {
     **{f"device {name}": _on_device(form) for name, form in ANYWHERE.items()},
     "list": np.ndarray.tolist,
     "read-only": _read_only,
+    "read-only broadcast": lambda array: _read_only(_broadcast(array, np)),
     "big-endian": lambda array: array.astype(array.dtype.newbyteorder(">")),
     "long double": lambda array: array.astype(np.longdouble),
     "strings": lambda array: np.full(array.shape, "x"),

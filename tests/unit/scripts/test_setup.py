@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import sysconfig
 import venv
 from pathlib import Path
 
@@ -217,3 +218,13 @@ def test_loaded_mpi_replaces_that_of_pypi(own):
     assert "CRAY" in own.run(INSTALLED, "run").stdout and own.installed == ["install ."]
     own.run(INSTALLED, "run", LOADEDMODULES="cray-mpich", MPIDL_MPI="pypi")
     assert own.installed == ["install requirements/run.txt"]
+
+
+def test_the_gpu_extra_is_installed_on_request(own):
+    venv.create(own.venv, symlinks=True)
+    (own.commands.parent / "packages/cupy.py").write_text("raise ImportError")
+    paths = os.pathsep.join([own.env["PYTHONPATH"], str(ROOT), sysconfig.get_path("purelib")])
+    done = own.run(BARE, "gpu", PYTHONPATH=paths)
+    assert done.returncode == 0 and "cupy-cuda1" in own.calls.read_text(), done.stderr
+    failed = own.run(BARE, "gpu", PYTHONPATH=paths, PIP_FAILS="install")
+    assert failed.returncode != 0 and "pip fails" in failed.stderr

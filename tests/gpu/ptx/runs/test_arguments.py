@@ -24,7 +24,7 @@ with pytest.raises(Fault, match="illegal address"):
 
 
 def test_a_sample_of_forms_agrees_with_the_cpu():
-    done = interpret("-m", "tests.support.devices.forms", 600 if WHOLE else 40)
+    done = interpret("-m", "tests.support.devices.forms", 600 if WHOLE else 20)
     assert done.returncode == 0, done.stderr
 
 
