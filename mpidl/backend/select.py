@@ -13,7 +13,7 @@ from typing import Any
 from mpidl import environment
 from mpidl.accelerator import gpus
 from mpidl.accelerator.array import TensorArray
-from mpidl.accelerator.process import this_process
+from mpidl.accelerator.process import has_cuda_context, this_process
 from mpidl.backend.ops import Ops
 from mpidl.environment import JOB_ID_VARIABLES
 from mpidl.errors import BackendError
@@ -506,6 +506,7 @@ def create_ops(
     before = this_process.current_gpu() if name in ("auto", "cupy") else 0
     if local_rank is Unset.GPU:
         local_rank = 0 if before == this_process.ops_gpu else before
+    has_own_arrays = name in ("auto", "cupy") and not this_process.has_gpu and _has_gpu_arrays()
     choice = choose(name, local_rank, pytorch=name.startswith("torch"))
     if choice.is_lost:
         choice = name_rank(choice)
@@ -519,8 +520,18 @@ def create_ops(
             suggest_tf32(ops)
     if name in ("auto", "cupy") and (current := this_process.current_gpu()) != before:
         this_process.ops_gpu = current
+        if has_own_arrays:
+            logger.warning(
+                f"GPU {current} is now current, but the program has arrays on GPU {before}\n"
+                "  what to do: to keep each rank's GPU, select it before mpidl.init, or call "
+                "fleet.create_ops()"
+            )
     this_process.record_backend(name, backend)
     return ops
+
+
+def _has_gpu_arrays() -> bool:
+    return has_cuda_context() and sys.modules["cupy"].get_default_memory_pool().used_bytes() > 0
 
 
 def _affects_this_rank(choice: ChosenBackend) -> bool:

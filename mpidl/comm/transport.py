@@ -112,7 +112,7 @@ def on_its_gpu(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, 
         if "cupy" in sys.modules:
             values = [*args, *options.values()]
             if values and isinstance(values[0], list | tuple):  # of a grouped collective
-                values = list(values[0])
+                values += values[0]
             array: Any = next(filter(is_cupy, values), None)
             if array is not None:
                 with using_gpu(array.device.id):

@@ -28,7 +28,7 @@ from mpidl.accelerator.array import TensorArray
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
-from mpidl.comm.transport import SideStream, ThreadDevice, follow
+from mpidl.comm.transport import SideStream, ThreadDevice, follow, is_device
 from mpidl.distributed.arrays import FlatBuffer, split_into
 from mpidl.errors import CollectiveError, MpidlError, wrap
 from mpidl.log import logger
@@ -65,7 +65,9 @@ class Reduction:
         self.flat = flat = buffer.array
         self.op = op
         self.name = str(name or "")
-        self.kind = (op, flat.dtype.num) if _is_fusable(flat, op) else None
+        self.kind = (
+            (op, flat.dtype.num) if type(flat) is np.ndarray and _is_fusable(flat, op) else None
+        )
         self.address = _address(flat) if self.kind else 0
         self.nbytes = flat.nbytes if self.kind else 0
 
@@ -80,9 +82,16 @@ class Reduction:
         return self.array
 
 
+def _is_small_device_reduction(operation: Operation) -> bool:
+    """Return whether a rank on a CPU would try to fuse its side of an all-reduce on GPUs."""
+    if type(operation) is not Reduction or not is_device(operation.flat):
+        return False
+    return _is_fusable(operation.flat, operation.op)
+
+
 def _is_fusable(flat: Any, op: str) -> bool:
-    """Return whether a validated array can be fused with others into one message."""
-    if type(flat) is not np.ndarray or not 0 < flat.nbytes <= FUSED_ARRAY:
+    """Return whether a host array like `flat` can be fused with others into one message."""
+    if not 0 < flat.nbytes <= FUSED_ARRAY:
         return False
     return flat.dtype.num in NUMBERS and type(op) is str and op in OP_CODES
 
@@ -253,11 +262,11 @@ class Channel:
             head = waiting[0]
             if head is None:
                 return
-            if head._kind is None:
+            if head._kind is None and not _is_small_device_reduction(head._operation):
                 self._run_alone(head)
                 waiting.popleft()
                 continue
-            batch = _batch(waiting)
+            batch = [head] if head._kind is None else _batch(waiting)
             try:
                 count = self._agree(len(batch))
             except Exception as error:  # the ranks disagree on what comes next

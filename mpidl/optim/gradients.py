@@ -68,7 +68,7 @@ def clip_by_global_norm(
     else:
         squares = squared_norm(parameters, parameters.gradients)
     if extra is not None:
-        squares += float(np.square(extra).sum(dtype=np.float64))
+        squares += float((extra * extra).sum(dtype=np.float64))
     norm = math.sqrt(squares)
     if norm > limit:
         for part in parts if extra is None else [*parts, extra]:
@@ -130,7 +130,9 @@ class LossScaler:
         shard = shard or self.parameters
         shard.ops._use_device()
         finite = bool(shard.ops.xp.isfinite(shard.gradients).all())
-        finite = finite and (extra is None or bool(np.isfinite(extra).all()))
+        finite = finite and (
+            extra is None or bool(shard.ops.xp.isfinite(shard.ops._accept(extra)).all())
+        )
         broken = np.array([mean_over_parts(shard, float(not finite))])
         sum_over_ranks(shard, broken)
         if broken[0]:

@@ -119,6 +119,7 @@ class OutlineOps(CupyOps):
         super().__init__()
         self.xp = Outlines()
         notes: Any = Notes()
+        notes.faults = self._launcher.faults
         self._launcher, self.launches = notes, notes.launches
         self._products: Any = LibraryProducts()
 

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import h5py
 import numpy as np
 import pytest
 
@@ -37,6 +38,20 @@ def test_all_forms_agree(gpu):
 @pytest.mark.parametrize("part", range(8))
 def test_all_forms_agree_in_each_layer(gpu, part):
     assert list_differences(OF_LAYERS[part::8], gpu) == []
+
+
+@pytest.mark.parametrize("form", forms.ANYWHERE)
+def test_the_writer_takes_device_arrays_as_host_arrays(gpu, form, tmp_path):
+    def write(ops, reform):
+        with mpidl.data.ShardWriter(tmp_path / "shards", overwrite=True) as writer:
+            writer.append(x=reform(forms.draw(4, 3)), y=reform(forms.draw(4, 1)))
+        [path] = (tmp_path / "shards").glob("**/*.h5")
+        with h5py.File(path) as file:
+            return file["x"][:], file["y"][:]
+
+    names = f"host {form}", f"device {form}"
+    outcomes = [forms.find_outcome(write, gpu, forms.ARRAYS[name]) for name in names]
+    assert not forms.compare(*outcomes, form, is_valid=form in forms.VALID)
 
 
 @pytest.mark.parametrize("classes", [3, 11])
@@ -113,12 +128,13 @@ def test_each_call_finds_its_gpu_in_a_new_thread():
             assert in_new_thread(mpidl.create_ops, "cupy").device == 1
 
 
-def test_an_input_may_be_on_another_gpu():
+def test_an_input_may_be_on_another_gpu(capsys):
     with fresh_gpus("devices=2") as cupy:
         x = cupy.ones((2, 4), np.float32)
         model = forms.build(mpidl.create_ops("cupy", 1), nn.Dense(3), (4,))
         expected = model.forward(np.ones((2, 4)))[0].get()
         np.testing.assert_array_equal(model.forward(x)[0].get(), expected)
+    assert "arrays on GPU 0" in capsys.readouterr().err
 
 
 def test_custom_loops_hear_of_tf32_once(capsys):

@@ -144,7 +144,7 @@ def test_operations_with_ways_of_their_own_check_too(ops: Any) -> None:
     ]
     with pytest.raises(BackendError, match="label 3"):
         ops.softmax_cross_entropy(*args, np.zeros(2, np.uint8), 1.0)
-    with pytest.raises(BackendError, match="ids from"):
+    with pytest.raises(BackendError, match="id 5"):
         ops.embedding_forward(
             np.zeros((5, 2), np.float32), np.array([[0, 5]]), np.zeros((1, 2, 2), np.float32)
         )

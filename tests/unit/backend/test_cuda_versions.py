@@ -68,7 +68,7 @@ def cupy(monkeypatch):
 )
 def test_advice_fits_the_gpus_the_driver_and_pytorch(install, driver, capabilities, torch, extra):
     install(driver, capabilities, torch)
-    assert extras.advise_gpu_install().endswith(extras.pip_install(extra))
+    assert extras.advise_gpu_install().endswith(extras.pip_install(extra).partition(" -m ")[2])
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_cuda_13_falls_back_on_an_old_gpu_or_driver(install, cupy, versions, ter
     cupy(*versions)
     choice = select.choose("cupy")
     assert choice.backend == "numpy" and term in choice.problem
-    assert extras.pip_install("torch-cuda12") in choice.remedy
+    assert extras.pip_install("torch-cuda12").partition(" -m ")[2] in choice.remedy
 
 
 @pytest.mark.parametrize(
