@@ -58,6 +58,7 @@ nav:
       - Start here: start/mpi4py.md
       - Collectives: how-to/loops/collectives.md
       - Loops with mpidl's layers: how-to/loops/fleet.md
+      - Surrogate models: how-to/loops/surrogates.md
       - In situ training: how-to/loops/in-situ.md
   - Running jobs:
       - Clusters: how-to/clusters.md

@@ -7,6 +7,7 @@ Where to start:
     data.ShardWriter, Reader    write and read HDF5 shards
     collectives.all_reduce      the ring, and other algorithms
     nn, optim, fleet            layers, optimizers, and strategies for a custom loop
+    save_model, load_model      keep that loop's model in a file, and differentiate it
 
 The core, in the order of a job (docs/architecture.md has a tour):
 
@@ -34,6 +35,8 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl import nn as nn
     from mpidl import optim as optim
     from mpidl import step as step
+    from mpidl.api.model_file import load_model as load_model
+    from mpidl.api.model_file import save_model as save_model
     from mpidl.api.run import Run as Run
     from mpidl.api.run import fit as fit
     from mpidl.api.run import load as load
@@ -50,7 +53,9 @@ if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
     from mpidl.inference.export.onnx_file import build_onnx as build_onnx
     from mpidl.inference.export.onnx_file import describe_onnx as describe_onnx
     from mpidl.inference.predict import Predictor as Predictor
+    from mpidl.inference.trained_model import TrainedModel as TrainedModel
     from mpidl.launch import log_metrics as log_metrics
+    from mpidl.modeling.handbuilt.normalization import Normalization as Normalization
     from mpidl.parallel.pipeline.schedule import PIPELINE_SCHEDULES as PIPELINE_SCHEDULES
     from mpidl.parallel.pipeline.simulate import simulate_pipeline as simulate_pipeline
     from mpidl.parallel.ranks import Division as Division
@@ -77,6 +82,7 @@ _PUBLIC = {
     "ModelParallel": "mpidl.parallel.ranks",
     "ModelParallelStep": "mpidl.train.step.divided",
     "MpidlError": "mpidl.errors",
+    "Normalization": "mpidl.modeling.handbuilt.normalization",
     "ONNX_CONVERTERS": "mpidl.inference.export.layers",
     "PIPELINE_SCHEDULES": "mpidl.parallel.pipeline.schedule",
     "ParallelConfig": "mpidl.parallel.section",
@@ -85,6 +91,7 @@ _PUBLIC = {
     "Run": "mpidl.api.run",
     "StepBatch": "mpidl.train.step.engine",
     "StepOptions": "mpidl.train.step.engine",
+    "TrainedModel": "mpidl.inference.trained_model",
     "Trainer": "mpidl.train.trainer",
     "TrainingStep": "mpidl.train.step.engine",
     "best_interval": "mpidl.checkpoint",
@@ -97,10 +104,12 @@ _PUBLIC = {
     "init": "mpidl.comm.context",
     "load": "mpidl.api.run",
     "load_config": "mpidl.config",
+    "load_model": "mpidl.api.model_file",
     "log_metrics": "mpidl.launch",
     "nn": "",
     "optim": "",
     "parameter_array": "mpidl.inference.export.graph",
+    "save_model": "mpidl.api.model_file",
     "simulate_pipeline": "mpidl.parallel.pipeline.simulate",
     "step": "",
 }

@@ -20,6 +20,7 @@ from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.nn import CrossEntropy, Dense, Model
 from mpidl.optim import SGD
 
+WINDOW = 512  # steps that are read and shuffled together, which bounds the memory
 GLOBAL_BATCH = 128
 LEARNING_RATE = 0.05
 PIXELS = 28 * 28
@@ -51,7 +52,10 @@ def train(model: Model, reader: Reader, context: mpidl.Context, steps: int) -> N
 
     # 1. Parallel IO. The sampler assigns random blocks of the file to each rank, and the loader
     # reads only those. The global batches are the same on any number of ranks.
-    sampler = LaneSampler(len(reader), GLOBAL_BATCH, context.rank, context.size, order="blocks")
+    window = WINDOW if len(reader) > WINDOW * GLOBAL_BATCH else None  # None caches all samples
+    sampler = LaneSampler(
+        len(reader), GLOBAL_BATCH, context.rank, context.size, window=window, order="blocks"
+    )
     loader = Loader(reader, sampler, context=context)
     batches = (batch for epoch in itertools.count() for batch in loader.epoch(epoch))
 

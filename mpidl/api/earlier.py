@@ -17,6 +17,7 @@ from mpidl.api.saved import look_at
 from mpidl.api.settings import Tree, drop_checksums, merge_settings
 from mpidl.api.trained import coding_of
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.checkpoint.settings import reject_hand_built
 from mpidl.comm.context import Context
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import Manifest
@@ -37,6 +38,7 @@ class Earlier:
             self._file = ckpt.find(path)
             with open_checkpoint(self._file) as checkpoint:
                 meta = read_meta(checkpoint, self._file)
+            reject_hand_built(meta, self._file)
             self.spec = decode_tree(meta.inputs, InputSpec)
             self._settings = look_at(self._file).settings
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from mpidl.api.inputs.labels import LABEL
 from mpidl.api.inputs.samples import Pair
@@ -256,6 +256,19 @@ class Run:
                     remedy="call predict",
                 )
             return predictions["probability"]
+
+    def gradient(self, x: Any, dy: ArrayLike = 1.0) -> Any:
+        """Return the gradient of `sum(dy * outputs)` with respect to raw inputs.
+
+        The outputs are values in the data's units, or class probabilities. For repeated calls
+        and for Jacobians, see `load_model`.
+
+        Args:
+            x: An array (n, ...), or arrays by field name.
+            dy: The gradient of your objective with respect to the outputs. It is broadcast.
+        """
+        with python_errors(single_rank=True):
+            return self._load().gradient(x, dy)
 
     def evaluate(self, x: Any, y: Any = None) -> dict[str, float]:
         """Return the loss and metrics on labeled samples.

@@ -7,7 +7,8 @@ import json
 import os
 import shutil
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,6 +32,14 @@ def copy_run_once(source: Path, target: Path, about: About, *, overwrite: bool) 
     Processes without a shared MPI context cannot know whether they have the same target folder.
     Each process therefore attempts the copy, one at a time.
     """
+    with taking_turns(target):
+        if not _is_copy(source, target):
+            copy_run(source, target, about, overwrite=overwrite)
+
+
+@contextmanager
+def taking_turns(target: Path) -> Iterator[None]:
+    """Let one process at a time into a `with` block that writes `target`."""
     turn = target.absolute().with_name(f".{target.name}.saving")
     target.parent.mkdir(parents=True, exist_ok=True)
     while True:
@@ -40,8 +49,7 @@ def copy_run_once(source: Path, target: Path, about: About, *, overwrite: bool) 
             break
         time.sleep(POLL_SECONDS)
     try:
-        if not _is_copy(source, target):
-            copy_run(source, target, about, overwrite=overwrite)
+        yield
     finally:
         lock.release()
         with suppress(OSError):
@@ -94,7 +102,7 @@ def look_at(path: Path) -> About:
     if steps := meta.config["train"].get("steps"):
         complete = meta.step >= steps
     settings = essential(stored_settings(meta, file))
-    if not meta.inputs:  # a custom loop has stored the default in place of its model
+    if meta.is_hand_built or not meta.inputs:  # the default stands in place of the model
         settings["model"] = {"name": "custom"}
     if (security := settings.get("security", {})).get("seal_for") and is_sealed(file):
         from mpidl.storage import update_names

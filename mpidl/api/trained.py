@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from mpidl.api.inputs.arrays import FEATURES, Features, read_features
 from mpidl.api.inputs.datasets import open_object
@@ -76,6 +76,11 @@ class Trained:
 
     def predict(self, x: Any) -> dict[str, NDArray[Any]]:
         """Return all predictions of the task by name, as arrays (n, ...)."""
+        if _is_empty(x):
+            self.predictor.follow({field.name: field.shape for field in self.spec.features})
+            return self.predictor.task.predictions(
+                np.empty((0, *self.predictor.shape), self.predictor.task.dtype)
+            )
         with closing(self._open(Pair(x, None), scored=False)) as samples:
             grids = OutputGrids(self.predictor.task, samples.grids)
             watch = RangeWatch(self.predictor.task, self._ranges or NO_RANGES)
@@ -87,6 +92,15 @@ class Trained:
             self._ranges = None
         return {name: np.concatenate([piece[name] for piece in pieces]) for name in pieces[0]}
 
+    def gradient(self, x: Any, dy: ArrayLike) -> Any:
+        """Implement `Run.gradient`."""
+        from mpidl.inference.trained_model import TrainedModel
+
+        model = TrainedModel(self.predictor)
+        if _has_channels_first(tuple(getattr(x, "shape", ()))[1:], self.spec.features[0].shape):
+            return np.moveaxis(model.gradient(np.moveaxis(np.asarray(x), 1, -1), dy), -1, 1)
+        return model.gradient(x, dy)
+
     def predict_custom(self, x: Any, objects: Mapping[str, Any]) -> Any:
         """Predict with a module that has its own `training_step`; return an array or a dict.
 
@@ -97,6 +111,8 @@ class Trained:
         from mpidl.inference.jobs.steps import StepWork
         from mpidl.inference.runner import VALUE
 
+        if _is_empty(x):  # only a call of the module would show the form of its outputs
+            return np.empty(0, np.float32)
         choice = _choose(Pair(x, None))
         with (
             _collate_of(objects),
@@ -203,6 +219,19 @@ class Trained:
         return {field.name: _shaped(given[field.name], field) for field in wanted}
 
 
+def _is_empty(x: object) -> bool:
+    """Return whether `x` is an array, a table, a list or a dict of these, without samples."""
+    if isinstance(x, Mapping):
+        return bool(x) and all(map(_is_empty, x.values()))
+    if isinstance(shape := getattr(x, "shape", None), tuple):
+        return shape[:1] == (0,)
+    return isinstance(x, Sized) and not isinstance(x, str) and not len(x)
+
+
+def _has_channels_first(actual: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
+    return actual != wanted and len(actual) == 3 and (*actual[1:], actual[0]) == wanted
+
+
 def _is_torch_dataset(x: Any) -> bool:
     data = sys.modules.get("torch.utils.data")
     return data is not None and isinstance(x, data.Dataset)
@@ -233,7 +262,7 @@ def _shaped(array: NDArray[Any], field: FieldSpec) -> NDArray[Any]:
         return array
     if actual == (1,) and wanted == ():
         return array[:, 0]
-    if len(actual) == 3 and (*actual[1:], actual[0]) == wanted:
+    if _has_channels_first(actual, wanted):
         return np.moveaxis(array, 1, -1)
     is_single_sample = array.shape in (wanted, (*wanted, 1))
     raise DataError(

@@ -58,6 +58,7 @@ ROUNDING = {
     "float16": Rounding(2.0**-9, (2.0**-11, 2.0**-10)),
     "bfloat16": Rounding(2.0**-6, (2.0**-8, 2.0**-7)),
 }
+ROUNDING["float64"] = ROUNDING["float32"]
 
 
 class Comparison(msgspec.Struct, frozen=True):

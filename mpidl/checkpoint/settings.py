@@ -9,6 +9,7 @@ from mpidl.checkpoint.file.format import Meta
 from mpidl.comm.context import Context
 from mpidl.config.inputs import locate_inputs, run_directory
 from mpidl.config.load import Config, build_config
+from mpidl.errors import CheckpointError
 from mpidl.usercode.allowed import distrust, offer_copies
 from mpidl.usercode.code import is_code
 
@@ -31,6 +32,16 @@ def read_stored_config(meta: Meta, checkpoint: Path) -> Config:
         ConfigError: The settings are invalid, or name code that the user has not allowed.
     """
     return build_config(stored_settings(meta, checkpoint), str(checkpoint))
+
+
+def reject_hand_built(meta: Meta, checkpoint: Path) -> None:
+    """Reject a checkpoint whose settings do not describe its model."""
+    if meta.is_hand_built:
+        raise CheckpointError(
+            "this model was built from layers in a program, so a run cannot train with it",
+            file=checkpoint,
+            remedy="use mpidl.load_model(FILE).model in your own loop",
+        )
 
 
 def compare_model_files(config: Config, meta: Meta, context: Context) -> None:

@@ -60,7 +60,7 @@ def read_job(config: Config, spread: float) -> tuple[DividedTraining, Callable[[
         global_batch=config.train.global_batch,
         micro_batches=int(config.train.micro_batches),
         buffers=config.optim.buffer_count,
-        itemsize=4 if config.train.precision == "float32" else 2,
+        itemsize={"float32": 4, "float64": 8}.get(config.train.precision, 2),
         zero=getattr(config.sync.options, "stage", 0),
         spread=spread,
         rounds_up=rounds_micro_batches(config.train),

@@ -267,7 +267,8 @@ class TrainConfig(Section, frozen=True):
             resumed run keeps its value.
         precision: Mixed precision (AMP): dtype of activations and matmuls. Parameters and gradients
             stay float32. On CPUs, "bfloat16" casts only matmul operands. "float16" requires a GPU
-            and uses loss scaling.
+            and uses loss scaling. "float64" is double precision, also for parameters and
+            predictions.
         seed: Random seed for parameter initialization and data order.
         output: Run directory, which receives checkpoints, metrics and the report.
         log_every: Steps between records in metrics.jsonl.
@@ -300,7 +301,7 @@ class TrainConfig(Section, frozen=True):
     epochs: Positive = 1
     global_batch: Positive = 128
     micro_batches: Positive = Unset.MICRO_BATCHES
-    precision: Literal["float32", "float16", "bfloat16"] = "float32"
+    precision: Literal["float32", "float16", "bfloat16", "float64"] = "float32"
     seed: NotNegative = 0
     output: str = "runs/default"
     log_every: Positive = 20

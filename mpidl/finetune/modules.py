@@ -38,7 +38,11 @@ from mpidl.finetune.padding_free import (  # noqa: E402
     warn_once,
 )
 from mpidl.nn.torch.memory import KEPT_IF_SHARDED, keep_memory  # noqa: E402
-from mpidl.pretrained.model import PretrainedModule, has_dynamic_positions, load_model  # noqa: E402
+from mpidl.pretrained.model import (  # noqa: E402
+    PretrainedModule,
+    has_dynamic_positions,
+    load_transformer,
+)
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 Labels = Annotated[list[str], Meta(min_length=2)]
@@ -209,7 +213,7 @@ class FineTunedModule(PretrainedModule):
                 raise quantized_base_error(folder)
             if method == "bitsandbytes":
                 _require_base(base)
-            model = load_model(folder, self.KIND, dtype, strict=True, **_head_options(labels))
+            model = load_transformer(folder, self.KIND, dtype, strict=True, **_head_options(labels))
             if trains_all and getattr(model, "is_quantized", False):
                 raise quantized_base_error(folder)
             name, _, revision = base.partition("@") if not Path(base).is_dir() else (base, "", "")
@@ -384,7 +388,7 @@ def _sum_loss(logits: Any, targets: Any) -> Any:
 
 
 def _head_options(labels: list[str] | None) -> dict[str, Any]:
-    """Return the arguments of `load_model` for a classifier with these classes."""
+    """Return the arguments of `load_transformer` for a classifier with these classes."""
     if labels is None:
         return {}
     return {

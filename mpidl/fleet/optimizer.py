@@ -24,6 +24,8 @@ from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.modeling.build import build_strategy, localize_batch_norm
+from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
+from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.nn import Loss, Model, WholeStorage
 from mpidl.optim import Adam, Optimizer, Stateful
 from mpidl.step import passes_per_rank
@@ -187,14 +189,14 @@ class DistributedOptimizer:
             this rank.
         model: The model. Rank 0's parameters and running statistics are broadcast to all ranks. An
             uninitialized model is initialized from `seed`.
-        loss: The training loss. If it is given and the model comes from `build_layers`, then `mpidl
-            evaluate`, `mpidl predict` and `Predictor` can load the files that `save` writes.
+        loss: The training loss, which `save` stores for `mpidl evaluate`.
         epoch_steps: Steps per epoch, for strategies that count epochs.
         micro_batches: Gradient accumulation: the number of backward passes per `step`, summed over
             all ranks. If the ranks do not divide it, each runs one pass.
         seed: Seed for the strategy's random choices and for random layers such as dropout.
         clip_norm: Gradient clipping: the maximum norm of the gradient of each update, after the sum
             over the ranks if the strategy has one. 0 disables it.
+        normalization: The fields and their scaling, which `save` stores. The loop applies it.
 
     Raises:
         ConfigError: On all ranks, if `init` has not been called, or if the strategy does not
@@ -227,6 +229,7 @@ class DistributedOptimizer:
         micro_batches: int = 1,
         seed: int = 0,
         clip_norm: float = 0.0,
+        normalization: Normalization | None = None,
     ) -> None:
         model.ops._use_device()
         self._settings = ranks.chosen()
@@ -247,6 +250,7 @@ class DistributedOptimizer:
         )
         with self.context.fail_together("setting up the strategy"):
             self._settings.chosen.check(self._settings.options, run)
+            check_normalization(normalization, model)
             if not clip_norm >= 0:
                 what = f"clip_norm must be at least 0, got {clip_norm}"
                 raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
@@ -255,7 +259,7 @@ class DistributedOptimizer:
                 logger.notice(text)
         self.model = model
         self.optimizer = optimizer
-        self._loss = loss
+        self._describer = ModelDescriber(model, loss, normalization)
         model.parameters.initialize_if_untouched(seed)
         values = model.parameters.values.copy()  # the strategy may move the parameters
         self._resources = RunResources()
@@ -448,7 +452,7 @@ class DistributedOptimizer:
     def _checkpoints(self) -> LoopCheckpoints:
         stateful: dict[str, Stateful] = {"statistics": self._shared, "dynamic": self._dynamic}
         return LoopCheckpoints(
-            self.model, self._loss, self.optimizer, self.strategy, stateful, self._settings
+            self._describer, self.optimizer, self.strategy, stateful, self._settings
         )
 
     def save(
@@ -511,6 +515,8 @@ class DistributedOptimizer:
     def resume(self, path: str | Path) -> Resumed | None:
         """Load a checkpoint written by `save`, on any number of ranks. Collective.
 
+        A warning names the first difference in the layers or in the normalization.
+
         Args:
             path: The path given to `save`. From a directory, the newest intact file is loaded.
 
@@ -542,7 +548,12 @@ class DistributedOptimizer:
 
 @overload
 def distributed_optimizer(
-    optimizer: Optimizer, model: Model, *, loss: Loss | None = None, clip_norm: float = 0.0
+    optimizer: Optimizer,
+    model: Model,
+    *,
+    loss: Loss | None = None,
+    clip_norm: float = 0.0,
+    normalization: Normalization | None = None,
 ) -> DistributedOptimizer: ...
 
 
@@ -563,6 +574,7 @@ def distributed_optimizer(
     loss: Loss | None = None,
     strategy: ranks.DistributedStrategy | None = None,
     clip_norm: float = 0.0,
+    normalization: Normalization | None = None,
 ) -> DistributedOptimizer | PaddleOptimizer:
     """Return a `DistributedOptimizer` with the default options, as in Fleet. Collective.
 
@@ -572,9 +584,10 @@ def distributed_optimizer(
         optimizer: The optimizer to wrap.
         model: The model, which starts from rank 0's parameters on all ranks. A Paddle optimizer
             needs none, and takes `strategy` in this position.
-        loss: The training loss; needed to use saved checkpoints for evaluation and prediction.
+        loss: The training loss, which `save` stores for `mpidl evaluate`.
         strategy: For a Paddle optimizer only. Its flags are checked as in `init`.
         clip_norm: Gradient clipping by global norm, for an mpidl optimizer. 0 disables it.
+        normalization: The fields and their scaling, which `save` stores. The loop applies it.
 
     Example:
         >>> from mpidl import fleet
@@ -593,9 +606,14 @@ def distributed_optimizer(
                 "clip_norm cannot be used with a Paddle optimizer",
                 remedy="give the optimizer grad_clip=paddle.nn.ClipGradByGlobalNorm(...)",
             )
+        if normalization is not None:
+            what = "normalization cannot be used with a Paddle optimizer"
+            raise ConfigError(what, option="normalization", remedy="omit it")
         is_positional = type(model).__name__ == "DistributedStrategy"  # Paddle's or mpidl's
         ranks.register_paddle_optimizer(optimizer, model if is_positional else strategy)
         return optimizer
     if model is None or isinstance(model, ranks.DistributedStrategy) or strategy is not None:
         raise TypeError("an mpidl optimizer needs its model; pass the strategy to fleet.init")
-    return DistributedOptimizer(optimizer, model, loss=loss, clip_norm=clip_norm)
+    return DistributedOptimizer(
+        optimizer, model, loss=loss, clip_norm=clip_norm, normalization=normalization
+    )

@@ -26,10 +26,12 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.log import logger, route_messages
+from mpidl.modeling.handbuilt.metadata import ModelDescriber, name_loss
+from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.python_state import modules_of
 from mpidl.models.defaults import shorten
-from mpidl.nn import LOSSES, Loss, Model
+from mpidl.nn import Loss, Model
 from mpidl.optim import OPTIMIZERS, Optimizer, RunState, Stateful
 from mpidl.options import Place
 from mpidl.sync import AnyStrategy
@@ -46,6 +48,7 @@ def describe_loop(
     """Return the configuration and input specification to store in a checkpoint.
 
     The input specification is empty unless the model and the loss are both built in.
+    `ModelDescriber` describes all other models.
     """
     name = next((name for name in OPTIMIZERS if OPTIMIZERS[name] is type(optimizer)), None)
     optim = {"name": name, **msgspec.to_builtins(optimizer.options)} if name else {}
@@ -54,11 +57,10 @@ def describe_loop(
         optim=OptimConfig.read(optim, Place(("optim",))),
         sync=sync,
     )
-    loss_name = next((name for name in LOSSES if loss and LOSSES[name] is type(loss)), None)
-    if model.description is None or loss_name is None or loss is None:
+    loss_section = name_loss(loss)
+    if model.description is None or not loss_section or loss is None:
         return config.to_tree(), {}
     model_section = {"name": model.description.name, **model.description.options}
-    loss_section = {"name": loss_name, **msgspec.to_builtins(loss.options)}
     config = msgspec.structs.replace(
         config,
         model=ModelConfig.read(model_section, Place(("model",))),
@@ -111,23 +113,22 @@ class LoopCheckpoints:
     """Saves and restores a model, its optimizer and its strategy. Its methods are collective.
 
     Args:
-        loss: The training loss, if known.
+        describer: The model, with its loss and normalization if they are known.
         optimizer: The optimizer on the shard of this rank.
         stateful: Further parts whose state is saved, by section name.
     """
 
     def __init__(
         self,
-        model: Model,
-        loss: Loss | None,
+        describer: ModelDescriber,
         optimizer: Optimizer,
         strategy: AnyStrategy,
         stateful: dict[str, Stateful],
         sync: SyncConfig,
     ) -> None:
         self.context: Context = strategy.context
-        self.model = model
-        self.loss = loss
+        self.model = model = describer.model
+        self.describer = describer
         self.strategy = strategy
         self.stateful: dict[str, Stateful] = {"strategy": strategy, **stateful}
         self.sync = sync
@@ -168,11 +169,11 @@ class LoopCheckpoints:
         for part in self.stateful.values():
             if isinstance(part, SharedState):
                 state = part.complete(state)
-        selected = self.arrays.select(self._meta(step), state)
-        on_host = self.model.ops.name == "numpy"
-        snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
         single = target.suffix == SUFFIX
         path = target if single else ckpt.checkpoint_path(_checkpoint_folder(target), step)
+        selected = self.arrays.select(self._meta(step, path), state)
+        on_host = self.model.ops.name == "numpy"
+        snapshot = selected if on_host else selected.copy(self.model.ops.to_host)
         if not single:
             self.lock.before_save(path.parent, step, self.context)
         finish = (lambda: None) if single else partial(loops.prune_loop_folder, path, step, keep)
@@ -193,12 +194,22 @@ class LoopCheckpoints:
     def _origin(self) -> JobOrigin:
         return JobOrigin.of((), self.model.ops, self.context)
 
-    def _meta(self, step: int) -> ckpt.Meta:
-        config, inputs = describe_loop(self.model, self.loss, self.arrays.optimizer, self.sync)
+    def _meta(self, step: int, path: Path) -> ckpt.Meta:
+        # The fields of a normalization replace those that a loss implies.
+        loss = None if self.describer.normalization else self.describer.loss
+        config, inputs = describe_loop(self.model, loss, self.arrays.optimizer, self.sync)
         config["model"] = shorten(config["model"])
         version = SHARED_FILES_VERSION if modules_of(self.model) else version_for(config)
         origins = (self._origin,) if self.context.is_root else ()
-        return self.arrays.describe(config, step, version=version, inputs=inputs, origins=origins)
+        meta = self.arrays.describe(config, step, version=version, inputs=inputs, origins=origins)
+        if self.context.is_root:  # only its metadata is written
+            try:
+                described = self.describer.complete(meta, path)
+                msgspec.json.encode(described)
+                return described
+            except Exception as error:  # a job must not be lost for its description
+                logger.warning(f"{path} can be resumed, but has no model description: {error}")
+        return meta
 
     # --- resuming ---
     def read(self, source: Path) -> tuple[Resumed, int] | None:
@@ -221,8 +232,8 @@ class LoopCheckpoints:
         path, snapshot = loops.load_for_loop(Path(place), self.context, is_file=is_file)
         with route_messages(logger.notice if self.context.is_root else None):
             self._check(snapshot.meta, set(snapshot.datasets), str(path))
-            for text in _normalization_notices(snapshot.meta, str(path)):
-                logger.status(text)
+            compare = partial(self._compare, snapshot.meta, str(path))
+            self.context.on_root(compare, f"comparing the model with {path}")
             state = self.arrays.fill([snapshot])
             state = keep_usable(state, snapshot.meta, self.sync, self.arrays)
             optimizer_steps = int(state.take_number(STEPS, snapshot.meta.step))
@@ -234,6 +245,18 @@ class LoopCheckpoints:
             log_dropped(unused, "the loop has other settings now")
         decoded = {name: _decode(name, values.take(name), str(path)) for name in [*values.names()]}
         return Resumed(snapshot.meta.step, decoded, path), optimizer_steps
+
+    def _compare(self, meta: ckpt.Meta, file: str) -> None:
+        """Log what differs between the model and a checkpoint with the same parameter shapes."""
+        if difference := self.describer.find_difference(meta, file):
+            logger.warning(
+                f"{file} was saved from another model: {difference}\n"
+                "  what to do: unless you intend this, use the model and the normalization of "
+                "mpidl.load_model(FILE)"
+            )
+        if meta.network is None:
+            for text in _normalization_notices(meta, file):
+                logger.status(text)
 
     def _check(self, meta: ckpt.Meta, datasets: set[str], file: str) -> None:
         """Reject a checkpoint of another model or optimizer, on all ranks."""
@@ -257,7 +280,8 @@ class LoopCheckpoints:
             raise CheckpointError(
                 f"was saved with an optimizer other than {type(self.arrays.optimizer).__name__}",
                 file=file,
-                remedy="resume with the optimizer that it was saved with",
+                remedy="resume with the optimizer that it was saved with; to start a new "
+                "optimizer, take the model from mpidl.load_model(FILE).model",
                 agreed=True,
             )
 
@@ -291,6 +315,9 @@ def _normalization_notices(meta: ckpt.Meta, file: str) -> Iterator[str]:
 
 
 def _encode(name: str, value: Any) -> bytes:
+    if isinstance(value, Normalization):
+        what = "a Normalization belongs to the optimizer, so that resume can compare it"
+        raise ConfigError(what, remedy="pass normalization= to fleet.distributed_optimizer")
     try:
         return codec.encode(value)
     except (TypeError, ValueError, RecursionError) as error:

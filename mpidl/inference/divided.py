@@ -26,6 +26,7 @@ from mpidl.generation.divided import DividedDecoder
 from mpidl.inference.loaded import LoadedRun, Replicated
 from mpidl.inference.predict import Predictor
 from mpidl.modeling.build import build_for_data
+from mpidl.modeling.handbuilt.rebuild import rebuild_network
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.model_parallel import DividedForward, find_local_rows
 from mpidl.nn import Model
@@ -49,14 +50,21 @@ class _ModelParallel(Replicated):
             what = "tensor=N and pipeline=N cannot load a fine-tuning run, only its exported folder"
             remedy = "run 'mpidl export RUN FOLDER', and name that folder; or use shard=N"
             raise ConfigError(what, option="--parallel", remedy=remedy)
+        self._check_task(task)
+        with constructing(external=False):
+            return build_for_data(config.model, task, ops, part=self._division.divide)
+
+    def _check_task(self, task: Task) -> None:
         if not task.divisible:
             what = f"the task {task.spec.task!r} does not support model parallelism"
             raise ConfigError(what, option="--parallel", remedy="omit --parallel")
         if settings := task.spec.fitted.settings:
             what = f"a model with {', '.join(settings)} does not support model parallelism"
             raise ConfigError(what, option="--parallel", remedy="omit --parallel")
-        with constructing(external=False):
-            return build_for_data(config.model, task, ops, part=self._division.divide)
+
+    def build_network(self, meta: ckpt.Meta, task: Task, ops: Ops) -> Model:
+        self._check_task(task)
+        return rebuild_network(meta, task, ops, divide=self._division.divide)
 
     def digest(self, model: Model, meta: ckpt.Meta) -> str:
         """Return a digest of the checkpoint's metadata, since no rank has all parameters."""
@@ -84,6 +92,9 @@ class DividedPredictor(Predictor):
     def __init__(self, path: Path, context: Context, backend: str, division: Division) -> None:
         file = context.on_root(lambda: ckpt.find(path), f"looking for {path}", Path)
         snapshot = ckpt.load_snapshot(file, context, DataAccess.of_site().file, PARAMETERS)
+        if snapshot.meta.config["train"].get("precision") == "float64":
+            what = "model-parallel inference does not support float64"
+            raise ConfigError(what, option="--parallel", remedy="omit --parallel", agreed=True)
         super().__init__(LoadedRun(file, snapshot.meta, context, backend, _ModelParallel(division)))
         with context.fail_together(f"building the model of {file}"):
             # Score on the host: the gathered outputs may not fit on one device.

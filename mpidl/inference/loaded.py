@@ -19,6 +19,7 @@ from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.retention import warn_if_best_is_lost
 from mpidl.checkpoint.settings import compare_model_files
+from mpidl.checkpoint.snapshot.pieces import Dataset
 from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
@@ -37,8 +38,10 @@ from mpidl.modeling.build import check_same_parameters, rebuild_for_data
 from mpidl.modeling.chat_template import was_trained_with_template
 from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.frozen import as_saved, build_for_inference
+from mpidl.modeling.handbuilt.rebuild import LayerClasses, rebuild_network
 from mpidl.modeling.inputs import Inputs
 from mpidl.modeling.python_state import load_python_state, python_state_of
+from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Forward, Model
 from mpidl.optim import RunState
@@ -62,7 +65,16 @@ BATCH = 32  # records of a forward pass, if there is no run to take them from
 
 
 class Replicated:
-    """Places all weights of a model on every rank. Subclasses distribute them."""
+    """Places all weights of a model on every rank. Subclasses distribute them.
+
+    Args:
+        classes: The user's layer classes, for a hand-built model.
+    """
+
+    classes: LayerClasses = ()
+
+    def __init__(self, classes: LayerClasses = ()) -> None:
+        self.classes = classes
 
     def check(self, saved: ckpt.StoredWeights) -> None:
         """Reject a checkpoint that cannot be placed. Collective."""
@@ -75,6 +87,10 @@ class Replicated:
         if task.spec.task == CUSTOM:
             return build_step_model(config.model, ops, config.train.precision)
         return rebuild_for_data(config, task, ops)
+
+    def build_network(self, meta: ckpt.Meta, task: Task, ops: Ops) -> Model:
+        """Build a hand-built model, without its weights."""
+        return rebuild_network(meta, task, ops, self.classes)
 
     def open_module(
         self, source: ModelSource, options: ModelOptions, config: ModelConfig, ops: Ops
@@ -96,6 +112,8 @@ class Replicated:
         quantization = msgspec.json.encode(meta.quantized)
         parts = [compute_digest(np.asarray(model.ops.to_host(array))) for array in buffers]
         parts += [meta.external.digest] if meta.external else []
+        if meta.is_hand_built:  # the same weights may be saved with other layers or scales
+            quantization += msgspec.json.encode((meta.network, meta.inputs))
         return "".join([*parts, hashlib.sha256(quantization).hexdigest()])
 
 
@@ -128,7 +146,7 @@ class LoadedModel(ABC):
     def __init__(
         self,
         context: Context,
-        backend: str,
+        backend: Ops | str,
         options: ModelOptions | None,
         placement: Replicated,
         *,
@@ -137,7 +155,9 @@ class LoadedModel(ABC):
         self.options = options or ModelOptions()
         self.placement = placement
         self.position = StepContext(split="validation", rank=context.rank, ranks=context.size)
-        self.ops = create_ops_together(backend, context, pytorch=pytorch)
+        if isinstance(backend, str):
+            backend = create_ops_together(backend, context, pytorch=pytorch)
+        self.ops = backend
         self.scoring_ops = self.ops
         announce_gpus(self.ops, context)
 
@@ -220,7 +240,7 @@ class LoadedRun(LoadedModel):
         path: Path,
         meta: ckpt.Meta,
         context: Context,
-        backend: str,
+        backend: Ops | str,
         placement: Replicated,
         options: ModelOptions | None = None,
         code: str = "",
@@ -237,7 +257,10 @@ class LoadedRun(LoadedModel):
             self.task = self.config.task.create(self.spec)
             with as_saved(meta), _sparing_memory(bool(meta.pretrained)):
                 build = partial(placement.build_model, self.config, self.task, self.ops)
-                self.model = build_for_inference(build)
+                if meta.is_hand_built:
+                    self.model = placement.build_network(meta, self.task, self.ops)
+                else:
+                    self.model = build_for_inference(build)
             if code:
                 check_trained_layout(meta, self.model, path)
             compare_model_files(self.config, meta, context)
@@ -246,7 +269,7 @@ class LoadedRun(LoadedModel):
         self.path = path
         self.files = (path,)
         self.meta = meta
-        self.title = self.config.model.name
+        self.title = "custom" if meta.is_hand_built else self.config.model.name
         self.stored_models = meta.pretrained
         self.release = meta.release
         self.first_version = str(meta.origins[0].environment.get("mpidl")) if meta.origins else ""
@@ -300,8 +323,11 @@ class LoadedRun(LoadedModel):
 
     def _rebuild(self, task: Task) -> Model:
         """Return the model for another grid size, with the same parameters and state."""
-        with as_saved(self.meta):
-            model = build_for_inference(partial(rebuild_for_data, self.config, task, self.ops))
+        if self.meta.is_hand_built:
+            model = self.placement.build_network(self.meta, task, self.ops)
+        else:
+            with as_saved(self.meta):
+                model = build_for_inference(partial(rebuild_for_data, self.config, task, self.ops))
         trained = self.model.parameters
         check_same_parameters(self.model, model)
         model.parameters.values[...], model.parameters.state[...] = trained.values, trained.state
@@ -323,7 +349,7 @@ class LoadedModule(LoadedModel):
         self,
         name: Path | str,
         context: Context,
-        backend: str,
+        backend: Ops | str,
         placement: Replicated,
         options: ModelOptions | None,
     ) -> None:
@@ -390,7 +416,7 @@ class LoadedModule(LoadedModel):
 def open_loaded_model(
     name: Path | str,
     context: Context,
-    backend: str,
+    backend: Ops | str,
     options: ModelOptions | None,
     placement: Replicated,
     *,
@@ -411,10 +437,21 @@ def open_loaded_model(
         placement.check(saved)
         if context.is_root and file.name not in (Path(name).name, ckpt.BEST):
             warn_if_best_is_lost(file, saved.meta.best_score)
-        run = LoadedRun(saved.path, saved.meta, context, backend, placement, options, code)
+        meta = with_stored_precision(saved.meta, saved.datasets)
+        run = LoadedRun(saved.path, meta, context, backend, placement, options, code)
         run.loss_state = saved.state if is_code(run.config.loss.name) else None
         quantized.load(saved, run.model)
+    warn_of_unresolved_labels(run.task, run.model, "train the model in float64")
     return run
+
+
+def with_stored_precision(meta: ckpt.Meta, datasets: Mapping[str, Dataset]) -> ckpt.Meta:
+    """Return `meta` with `train.precision`, if a loop has saved mpidl's layers in float64."""
+    stored = datasets.get("parameters")
+    if stored is None or np.dtype(stored.dtype) != np.float64 or is_in_pytorch(meta.parameters):
+        return meta
+    train = meta.config.get("train", {}) | {"precision": "float64"}
+    return msgspec.structs.replace(meta, config=meta.config | {"train": train})
 
 
 def _sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:

@@ -186,7 +186,7 @@ class TopClasses(Output):
 
     def columns(self, passed: Passed) -> Columns:
         count = self._count
-        probability = softmax(passed.outputs)
+        probability = softmax(passed.outputs, self.predictor.task.probability_dtype)
         order = np.argsort(-probability, axis=-1, kind="stable")[..., :count]
         return {
             "top_label": order.astype(np.int64),

@@ -230,7 +230,10 @@ class Predictor:
             out: Array to write the result to (default: a new array).
         """
         self.reject_custom("pass arrays to")
-        outputs = self.ops.to_host(self.through.forward(self.inputs.features(arrays))[0])
+        x = self.inputs.features(arrays)
+        if not len(x) and not self.model.parameters.gathers_in_passes:  # a module may fail on it
+            return np.empty((0, *self.shape), self.task.dtype) if out is None else out
+        outputs = self.ops.to_host(self.through.forward(x)[0])
         if out is None:
             return np.array(outputs, self.task.dtype)  # the next pass reuses the memory
         out[...] = outputs
@@ -399,6 +402,10 @@ class Predictor:
         Raises:
             MpidlError: The model fails, or an output cannot be assigned to the records.
         """
+        if not records:
+            if self.is_custom:  # only a call of the module would show the names of its outputs
+                return {}
+            return dict(self.task.predictions(np.empty((0, *self.shape), self.task.dtype)))
         if not self.is_custom:
             parts = {name: [item.inputs[name] for item in records] for name in records[0].inputs}
             with preserving_key(self.model.runtime):
@@ -417,6 +424,8 @@ class Predictor:
 
     def predict_batch(self, batch: Any, samples: Sequence[int]) -> dict[str, OutputColumn]:
         """Return the outputs of a model with `is_custom` for a collated batch of a dataset."""
+        if not len(samples):
+            return {}
         if self.processor is None:
             return self.__loaded.runner.predict(batch, self._position_of(samples))
         from mpidl.inference.runner import split_fields

@@ -179,11 +179,13 @@ def build_for_data(
 
 
 def rebuild_for_data(config: Config, task: Task, ops: Ops, loss: LossConfig | None = None) -> Model:
-    """Build a run's model in float32, or in the run's precision if the module needs that.
+    """Build a run's model without mixed precision, unless its module needs that.
 
     Some kernels, such as FlashAttention, accept only 16-bit inputs.
     """
     precision = config.train.precision
+    if precision == "float64":
+        return build_for_data(config.model, task, ops, precision, loss=loss)
     try:
         return build_for_data(config.model, task, ops, loss=loss)
     except DryRunError:
@@ -236,6 +238,12 @@ def model_of_layers(
         for layer in layers:
             getattr(layer, "try_on_device", lambda *_: None)(ops, precision)
         dtype = _parameter_dtype(layers, shape)
+        if precision == "float64":
+            if casts and np.dtype(dtype) != np.float64:
+                what = "a PyTorch module computes in float64 only if its parameters are float64"
+                remedy = "call self.double() at the end of its constructor"
+                raise ConfigError(what, setting="train.precision", remedy=remedy)
+            dtype = np.float64
         compute_dtype = dtype if casts else getattr(ml_dtypes, precision, precision)
         model = Model(
             layers,

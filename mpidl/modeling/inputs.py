@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -254,6 +255,8 @@ def read_checkpoint_spec(path: Path) -> InputSpec | None:
 
     with open_checkpoint(path) as file:
         meta = read_meta(file, path)
+    if meta.network and meta.is_hand_built and not meta.network.has_normalization:
+        return None
     return read_input_spec(meta, str(path)) if meta.inputs else None
 
 
@@ -391,6 +394,9 @@ class Inputs:
         self.spec = task.spec
         self.ops = model.ops
         task.dtype = model.parameters.dtype
+        # A float64 PyTorch module has float32 probabilities, unless `train.precision` is set.
+        if model.runtime.precision == "float64" or not model.autocasts:
+            task.probability_dtype = task.dtype.name
         self.ids = model.ends.takes_ids
         self.dtype = np.dtype(np.int64 if self.ids else model.parameters.compute_dtype)
         if self.spec.fitted.skip:
@@ -486,16 +492,20 @@ class Scale:
         scale, shift = 1.0 / np.array(std), -np.array(mean) / np.array(std)
         self.scale, self.shift = float(scale[0]), float(shift[0])
         self.scales: Array | None = None
-        self._exact = np.array(mean, np.float64), np.array(std, np.float64)
+        self._numbers = mean, std
         if len(scale) > 1:
             self.scales = ops.to_device(scale.astype(np.float32))
             kinds = map(np.dtype, ("float32", "float64"))
             self.means = {kind: ops.to_device(np.array(mean, kind)) for kind in kinds}
 
+    @cached_property
+    def _exact(self) -> list[Array]:
+        return [self.ops.to_device(np.array(values, np.float64)) for values in self._numbers]
+
     def apply(self, raw: Array, out: Array) -> None:
         """Compute out = (raw - mean) / std. Both arrays have the same shape."""
         if out.dtype == np.float64:
-            mean, std = map(self.ops.to_device, self._exact)
+            mean, std = self._exact
             self.ops.xp.subtract(raw, mean, out=out, casting="unsafe")
             out /= std
         elif self.scales is not None:

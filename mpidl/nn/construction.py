@@ -6,6 +6,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import wraps
+from typing import cast
 
 ATTRIBUTE = "_mpidl_construction"
 
@@ -44,7 +45,7 @@ def record_calls(constructor: Callable[..., None]) -> Callable[..., None]:
     @wraps(constructor)
     def construct(self: object, /, *args: object, **kwargs: object) -> None:
         constructor(self, *args, **kwargs)
-        if type(self).__init__ is construct:
+        if cast(object, type(self).__init__) is construct:
             vars(self)[ATTRIBUTE] = LayerConstruction((args, kwargs))
 
     return construct

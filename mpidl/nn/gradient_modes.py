@@ -72,7 +72,12 @@ class GradientModes:
             reported.append((start, stop))
             ready(start, stop)
 
-        dx = propagate(dy, None if ready is None else report)
+        try:
+            dx = propagate(dy, None if ready is None else report)
+        except Exception:
+            if len(reported) == 1:  # nothing is being sent, so the sum so far can be kept
+                ops.assign(gradients, earlier)
+            raise
         position = 0
         for start, stop in sorted(reported):
             add(position, start)
@@ -101,6 +106,7 @@ class GradientModes:
                 where="backward",
                 remedy="use another strategy, or ZeRO stage 1",
             )
+        parameters.ops._use_device()
         if self._earlier is None:
             self._earlier = parameters.ops.xp.empty(parameters.length, parameters.dtype)
         parameters.ops.assign(self._earlier, parameters.gradients)

@@ -574,6 +574,20 @@ def constant_weights(model: Model, *, unchanged: bool = False) -> AbstractContex
     return model._packed.selected()
 
 
+def infer_outputs(model: Model, x: Array) -> Array:
+    """Return `model.forward(x)[0]` with less overhead, for an input that needs no conversion."""
+    if not (model.ops.folds_norms and model._has_local_passes and model._passes.free):
+        return model.forward(x)[0]
+    activations = model.runtime.activations = model._passes.free[-1]
+    activations.uses += 1
+    activations.activated = activations.until = None
+    activations.is_transient = True
+    try:
+        return infer_layers(model.layers, x)
+    finally:
+        activations.is_transient = False
+
+
 def release_activations(model: Model) -> None:
     """Free the activation memory that no training pass holds. The next pass allocates it again."""
     for activations in model._passes.free:

@@ -104,7 +104,7 @@ DIFFERENCES = {
     "optim.milestones": "it lists epochs",
     "train.global_batch": "it counts the samples of a step over all ranks",
     "train.micro_batches": "it is the number of parts of the global batch, over all ranks",
-    "train.precision": 'it is "float32", "bfloat16" or "float16"',
+    "train.precision": 'it is "float32", "bfloat16", "float16" or "float64"',
     "sync.strategy": 'DDP is "allreduce"; FSDP is "zero" with sync.stage = 3',
     "checkpoint.keep": "it keeps the latest checkpoints, in addition to the best",
 }
@@ -118,6 +118,7 @@ VALUES = {
     },
     "train.precision": {
         "float32": "32 32-true fp32 no",
+        "float64": "64 64-true fp64 double",
         "float16": "16 16-mixed fp16 half mixed_float16",
         "bfloat16": "bf16 bf16-mixed mixed_bfloat16",
     },

@@ -58,7 +58,7 @@ def find_model_kind(architecture: str, config: Mapping[str, Any]) -> ModelKind |
     return "embedding" if not architecture or architecture.endswith(_ENCODERS) else None
 
 
-def load_model(
+def load_transformer(
     folder: ModelFolder,
     kind: ModelKind,
     dtype: str = "auto",
@@ -123,7 +123,7 @@ def _load_adapted(folder: ModelFolder, base: ModelFolder, kind: ModelKind, dtype
         labels = dict(enumerate(read_json_config(folder.path / LABELS, list)))
         head = {"id2label": labels} if labels else {"num_labels": shapes[max(last)][0]}
         head["ignore_mismatched_sizes"] = True
-    model = load_model(base, kind, dtype, strict=True, replaced=shapes, **head)
+    model = load_transformer(base, kind, dtype, strict=True, replaced=shapes, **head)
     with loading("the adapter", folder.name), warnings.catch_warnings():
         warnings.filterwarnings("error", ".*missing adapter keys")  # it would have no effect
         return peft.PeftModel.from_pretrained(model, str(folder.path), torch_device="cpu")
@@ -372,7 +372,7 @@ def load_pretrained(
     recipe = EmbeddingRecipe((pooling,)) if pooling else None
     if not pooling and kind == "embedding" and (folder.find(MODULES) / MODULES).is_file():
         recipe = read_recipe(folder.find(MODULES))
-    model = load_model(folder, kind, dtype, strict=True)
+    model = load_transformer(folder, kind, dtype, strict=True)
     if modality or (kind == "embedding" and "vision_config" in folder.config):
         _select_encoder(unwrap_adapter(model), modality, folder.name)
     is_text = model.main_input_name == "input_ids"

@@ -415,7 +415,7 @@ def describe_strategy(
         return features
     # Whole replicas gather parameters and batch statistics in the same order on every rank.
     is_ordered = kind.runs_in_lockstep(options) or (features.get("zero") and run.parts == 1)
-    is_half = run.precision == "float16" or (run.precision != "float32" and not run.host_memory)
+    is_half = run.precision == "float16" or (run.precision == "bfloat16" and not run.host_memory)
     return features | {
         "no_lockstep": run.ranks > 1 and not is_ordered,
         "collective_layers": run.needs_collective,

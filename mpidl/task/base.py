@@ -97,6 +97,7 @@ class Task(ABC):
     leaves_out: ClassVar[bool] = False
     declares_metrics: ClassVar[bool] = True
     maximized: tuple[str, ...] | None = None
+    probability_dtype = "float32"  # "float64" if `train.precision` is
     soft: ClassVar[type[SoftLoss] | None] = None
 
     def __init__(self, options: Any, spec: InputSpec) -> None:
@@ -347,7 +348,7 @@ class Task(ABC):
         """Return the input arrays of a batch, before normalization."""
         spec = self.spec
         if spec.fitted.table:
-            return [spec.fitted.table.encode(*spec.join_columns(arrays))]
+            return [spec.fitted.table.encode(*spec.join_columns(arrays), self.dtype)]
         return [field.to_model(spec.fill_gaps(field, arrays)) for field in spec.features]
 
     def batch_shape(self, features: Sequence[NDArray[Any]]) -> Shape:

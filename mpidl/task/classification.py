@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import msgspec
 import numpy as np
 from msgspec import Meta
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.data.schema.field import Arrays, Field, is_one_hot
 from mpidl.data.schema.manifest import Manifest
@@ -44,7 +44,7 @@ class ClassTask(Task):
         return [self.classes]
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
-        probability = softmax(outputs)
+        probability = softmax(outputs, self.probability_dtype)
         return {"label": probability.argmax(axis=-1), "probability": probability}
 
 
@@ -113,15 +113,15 @@ class Classification(ClassTask):
         return metrics
 
 
-def softmax(logits: NDArray[Any]) -> NDArray[np.float32]:
-    """Return float32 probabilities along the last axis."""
+def softmax(logits: NDArray[Any], dtype: DTypeLike = np.float32) -> NDArray[np.float32]:
+    """Return probabilities along the last axis."""
     # classes first: NumPy reduces a short last axis ten times as slowly as a first one
     rows = logits.reshape(-1, logits.shape[-1])
     scores = rows.T.astype(np.float64, order="C")
     scores -= scores.max(axis=0)
     np.exp(scores, out=scores)
     scores /= scores.sum(axis=0)
-    probabilities: NDArray[np.float32] = scores.T.astype(np.float32, order="C")
+    probabilities: NDArray[np.float32] = scores.T.astype(dtype, order="C")
     return probabilities.reshape(logits.shape)
 
 
@@ -301,7 +301,8 @@ class Multilabel(Task):
 
     def predictions(self, outputs: NDArray[Any]) -> dict[str, NDArray[Any]]:
         logits = outputs.reshape(len(outputs), self.labels).astype(np.float64)
-        probability = (0.5 * (1 + np.tanh(logits / 2))).astype(np.float32)  # does not overflow
+        # The sigmoid, in a form that does not overflow
+        probability = (0.5 * (1 + np.tanh(logits / 2))).astype(self.probability_dtype)
         return {
             "label": (probability > self.options.threshold).astype(np.uint8),
             "probability": probability,

@@ -194,7 +194,8 @@ class Regression(Task):
         if len(parts) == 1:
             return np.reshape(parts[0], (-1, *self.shape))
         axes = self.shape[:-1]
-        return np.concatenate([part.reshape(len(part), *axes, -1) for part in parts], axis=-1)
+        pairs = zip(parts, self._count_channels(), strict=True)
+        return np.concatenate([part.reshape(len(part), *axes, n) for part, n in pairs], axis=-1)
 
     def targets(self, arrays: Arrays) -> NDArray[Any]:
         stored = self._stored_targets(arrays)

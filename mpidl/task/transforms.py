@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.nn.layers.skip_path import SkipArrays
@@ -56,7 +56,9 @@ class TableEncoding(msgspec.Struct, frozen=True, dict=True):
         columns, middles, slopes = np.reshape(self.ramps, (-1, 3)).T.copy()
         return columns.astype(np.int64), middles, slopes
 
-    def encode(self, rows: NDArray[Any], is_missing: NDArray[np.bool_]) -> NDArray[np.float32]:
+    def encode(
+        self, rows: NDArray[Any], is_missing: NDArray[np.bool_], dtype: DTypeLike = np.float32
+    ) -> NDArray[np.floating]:
         """Return the model's inputs (n, width) for stored values (n, columns)."""
         center, scale, flagged = self.column_arrays
         centered = np.where(is_missing, 0.0, rows - center)
@@ -68,7 +70,7 @@ class TableEncoding(msgspec.Struct, frozen=True, dict=True):
             columns, middles, slopes = self.ramp_arrays
             ramps = (centered.take(columns, axis=1) - middles) * slopes
             parts.append(ramps.clip(-RAMP_HEIGHT / 2, RAMP_HEIGHT / 2, out=ramps))
-        return np.concatenate(parts, axis=1, dtype=np.float32)
+        return np.concatenate(parts, axis=1, dtype=dtype)
 
 
 class SkipSpec(msgspec.Struct, frozen=True):

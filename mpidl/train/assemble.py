@@ -57,6 +57,7 @@ from mpidl.modeling.matching import (
     settle_run_transforms,
 )
 from mpidl.modeling.normalization import keep_pretrained_normalization
+from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model
 from mpidl.sync import AnyStrategy, RunInfo
@@ -492,6 +493,7 @@ def _match_task_and_model(
 
         verify_conversion(reader, task, model)
     say_remarks(model)
+    warn_of_unresolved_labels(task, model, 'set train.precision = "float64"')
     names = [n for n in task.spec.field_names if reader.fields[n].dtype in ("float16", "float32")]
     if names and model.parameters.dtype == "float64":
         logger.info(f"the model computes in float64, but {', '.join(names)} are stored in float32")

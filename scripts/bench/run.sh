@@ -63,6 +63,7 @@ bench accuracy 3600 python scripts/bench/accuracy.py
 bench first-step 600 python scripts/bench/first_step.py
 bench whole-command 300 python scripts/bench/overhead/command.py
 bench host-step 300 python scripts/bench/overhead/host_step.py
+bench loaded-model 300 python scripts/bench/overhead/loaded_model.py
 bench ring 300 env OMPI_MCA_mpi_yield_when_idle=0 mpirun -n 2 python scripts/bench/overhead/ring.py
 bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
 bench loop-apis 300 bash -c 'for api in horovod paddle; do

@@ -181,3 +181,22 @@ def _models(folder: Path) -> Target:
 
     seed = b'[server]\nin_flight = 2\n[security]\nburst = 3\n[models.a]\npath = "a"\nweight = 2.0\n'
     return Target([seed], by_file(folder / "models.toml", load_settings))
+
+
+@target("description of layers", "mpidl.modeling.handbuilt.values")
+def _layers(folder: Path) -> Target:
+    from mpidl import Predictor, create_ops, nn, save_model
+    from mpidl.checkpoint.file.reader import decode_meta
+    from mpidl.modeling.handbuilt.rebuild import rebuild_network
+
+    layers = [nn.Residual([nn.Conv1D(1, pad_mode="circular")]), nn.AlongAxis(0, np.eye(2))]
+    model = nn.Model(layers, (2, 1), create_ops("numpy"))
+    saved = Predictor(save_model(folder / "layers.h5", model), backend="numpy")
+
+    def parse(content: bytes) -> None:
+        edited = msgspec.structs.replace(saved.meta, network=msgspec.Raw(content))
+        meta = decode_meta(msgspec.json.encode(edited), saved.path)
+        if meta.network is not None:
+            rebuild_network(meta, saved.task, model.ops)
+
+    return Target([msgspec.json.encode(saved.meta.network)], parse)

@@ -101,7 +101,8 @@ def test_functions_have_few_parameters() -> None:
         if path.relative_to(ROOT).parts[0] in ("mpidl", "scripts")
         and path.relative_to(ROOT).parts[1] != "backend"
         for name, (_, count) in outline(path).functions.items()
-        if count > PARAMETERS
+        # The constructor of convolutions has eight released arguments, and `pad_mode`.
+        if count > PARAMETERS + (path.match("nn/layers/conv.py") and name.endswith("__init__"))
     }
     assert found == {}
 

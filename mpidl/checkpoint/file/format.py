@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.data.schema.plan import has_grid_selection, has_selection
 from mpidl.errors import CheckpointError, SecurityError
@@ -174,6 +175,7 @@ class Meta(msgspec.Struct, frozen=True):
         external: The frozen parameters of a module that are stored in their own dtype, if any.
         uses_chat_template: Whether the training data is in the format of the model's chat
             template; None if that is unknown, or if there is no template.
+        network: The layers of a model that `save_model` or a fleet loop has saved.
     """
 
     version: int
@@ -203,6 +205,12 @@ class Meta(msgspec.Struct, frozen=True):
     pretrained: dict[str, StoredModel] = {}
     external: ExternalFile | None = None
     uses_chat_template: bool | None = None
+    network: StoredNetwork | None = None
+
+    @property
+    def is_hand_built(self) -> bool:
+        """Return whether the model is built from `network` instead of the `[model]` section."""
+        return self.network is not None and not self.network.is_named
 
     @classmethod
     def of(cls, config: dict[str, Any], step: int = 0, **fields: Any) -> Meta:
@@ -240,6 +248,8 @@ _KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip
 
 
 def _needs_version_10(config: Mapping[str, Any]) -> bool:
+    if config.get("train", {}).get("precision") == "float64":
+        return True
     return config.get("defaults") not in (None, "0.8", "0.9")
 
 
@@ -270,7 +280,7 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
     Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
     Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
-    Version 10 adds the defaults of 0.10.
+    Version 10 adds float64 runs, hand-built models and the defaults of 0.10.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
@@ -310,10 +320,10 @@ def read_input_spec(meta: Meta, where: str) -> InputSpec:
     """
     if not meta.inputs:
         remedy = (
-            "build the model in Python and load it with fleet.DistributedOptimizer.resume; for "
-            "self-describing checkpoints, build the layers with mpidl.models.build_layers and "
-            "pass the loss to fleet.distributed_optimizer"
+            "build the model in Python and load it with fleet.DistributedOptimizer.resume; "
+            "mpidl.save_model then writes a file with a description"
         )
+        cause = meta.network.problem if meta.network else "it was saved by a custom training loop"
         if TORCH in meta.own:
             remedy = (
                 "call mpidl.torch.save_model(FOLDER, model, x, y) in the loop, after "
@@ -321,7 +331,7 @@ def read_input_spec(meta: Meta, where: str) -> InputSpec:
                 "give this command FOLDER, which may be the folder of the saved training state"
             )
         raise CheckpointError(
-            "this checkpoint has no model description: it was saved by a custom training loop",
+            f"this checkpoint has no model description: {cause}",
             file=where,
             remedy=remedy,
         )

@@ -157,6 +157,23 @@ def stored_state_layout(parameters: FlatParameters, meta: Meta) -> Layout:
     return Layout.of([replace(spec, external=name in external) for name, spec in stored])
 
 
+def locate_slots(layout: Layout) -> dict[str, tuple[int, list[int]]]:
+    """Return each parameter's offset and shape, in the form of `Meta.parameters`."""
+    slots = layout.slots.items()
+    return {name: (int(slot.start), list(map(int, slot.spec.shape))) for name, slot in slots}
+
+
+def describe_parameters(
+    parameters: FlatParameters, config: dict[str, Any], step: int, **fields: Any
+) -> Meta:
+    """Return the metadata of a checkpoint of a model; `fields` are those of `Meta`."""
+    whole = parameters.whole
+    if whole.frozen:
+        fields["frozen"] = {name: int(slot.start) for name, slot in whole.frozen.items()}
+        fields["thawed"] = locate_slots(whole.thaw())
+    return Meta.of(config, step, parameters=locate_slots(whole), **fields)
+
+
 def _part_of(slab: ParameterPart, rank: int, size: int) -> ParameterPart:
     """Return another rank's shard of the same parameter."""
     start, stop = block_range(rank, size, slab.view[slab.axis])
@@ -196,17 +213,11 @@ class RunArrays:
 
     def layout(self) -> dict[str, tuple[int, list[int]]]:
         """Return each parameter's offset in the flat buffer and its shape."""
-        slots = self.model.parameters.whole.slots
-        return {name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()}
+        return locate_slots(self.model.parameters.whole)
 
     def describe(self, config: dict[str, Any], step: int, **fields: Any) -> Meta:
         """Return the metadata of a checkpoint of these arrays; `fields` are those of `Meta`."""
-        whole = self.model.parameters.whole
-        if whole.frozen:
-            thawed = whole.thaw().slots.items()
-            fields["frozen"] = {name: slot.start for name, slot in whole.frozen.items()}
-            fields["thawed"] = {name: (slot.start, list(slot.spec.shape)) for name, slot in thawed}
-        return Meta.of(config, step, parameters=self.layout(), **fields)
+        return describe_parameters(self.model.parameters, config, step, **fields)
 
     def select(self, meta: Meta, state: RunState) -> Snapshot:
         """Return this rank's part of a checkpoint, as views of the arrays. Collective.

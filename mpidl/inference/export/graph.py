@@ -37,6 +37,7 @@ class OperatorGraph(ABC):
     """The operations that preprocessing and postprocessing need, on tensors that have names."""
 
     scope = ""
+    data_dtype: type[np.floating] = np.float32  # of values in the data's units
 
     @abstractmethod
     def input(self, name: str, shape: Shape, dtype: DTypeLike) -> Value:
@@ -57,6 +58,10 @@ class OperatorGraph(ABC):
     @abstractmethod
     def cast(self, name: str, dtype: DTypeLike) -> str:
         """Cast a tensor to `dtype` and return the result's name."""
+
+    def data_constant(self, array: NDArray[Any]) -> str:
+        """Add a constant in `data_dtype` and return its name."""
+        return self.constant(array)
 
     def apply(self, operator: str, x: Value, *others: str, **attributes: Any) -> Value:
         """Add an operator whose output has the shape of `x`."""
@@ -95,7 +100,13 @@ class OnnxGraph(OperatorGraph):
 
     def constant(self, array: NDArray[Any]) -> str:
         """Add a constant and return its name. Floats are stored as float32."""
-        stored = np.array(array, np.float32 if array.dtype.kind == "f" else array.dtype, order="C")
+        return self._store(array, np.float32 if array.dtype.kind == "f" else array.dtype)
+
+    def data_constant(self, array: NDArray[Any]) -> str:
+        return self._store(array, self.data_dtype)
+
+    def _store(self, array: NDArray[Any], dtype: DTypeLike) -> str:
+        stored = np.array(array, dtype, order="C")
         name = self._name("constant")
         self.bytes += stored.nbytes
         self._constants.append(self._onnx.numpy_helper.from_array(stored, name))
@@ -153,7 +164,7 @@ class OnnxGraph(OperatorGraph):
         """Declare `value` as a graph output of shape (batch, *value.shape)."""
         self._nodes.append(self._onnx.helper.make_node("Identity", [value.name], [name], name))
         make = self._onnx.helper.make_tensor_value_info
-        self._outputs.append(make(name, self._code(dtype), [BATCH, *value.shape]))
+        self._outputs.append(make(name, self._code(dtype), [BATCH, *map(int, value.shape)]))
 
     def include(self, program: bytes, inputs: Sequence[str]) -> str:
         """Inline another ONNX model into this graph, and return the name of its output.

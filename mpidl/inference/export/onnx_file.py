@@ -68,14 +68,15 @@ class Onnx(Exporter):
         fields = _stored_fields(predictor.config.data.folders)
         names = [field.name for field in predictor.spec.features]
         ids = predictor.model.takes_ids
+        real = "float64" if predictor.model.runtime.precision == "float64" else "float32"
         dtypes = {
-            field.name: self._dtype(fields.get(field.name), ids=ids or field.is_integer)
+            field.name: self._dtype(fields.get(field.name), real, ids=ids or field.is_integer)
             for field in predictor.task.spec.features
         }
         samples = self._read_samples(predictor)
         program = build_program(predictor.model, predictor.task, dtypes, samples)
         units = {name: field.units for name, field in fields.items() if field.units}
-        about = {"model": predictor.config.model.name, "checkpoint": predictor.digest}
+        about = {"model": predictor.title, "checkpoint": predictor.digest}
         describe(program, predictor.task, about, units)
         with writing(self.path):
             write_output(self.path, program.SerializeToString())
@@ -105,13 +106,13 @@ class Onnx(Exporter):
             )
             return None
 
-    def _dtype(self, field: Field | None, *, ids: bool) -> str:
+    def _dtype(self, field: Field | None, real: str, *, ids: bool) -> str:
         """Return an input's dtype: the requested dtype, else the dtype of the training data."""
         if self.input_dtype != AUTO:
             return self.input_dtype
         if field is not None and field.dtype in DTYPES:
             return field.dtype
-        return "int64" if ids else "float32"
+        return "int64" if ids else real
 
 
 def _stored_fields(folders: tuple[str, ...]) -> Mapping[str, Field]:
@@ -142,6 +143,9 @@ def build_program(
         raise _too_large(model.parameters.count * 4)
     check_onnx_task(task)
     graph = OnnxGraph()
+    if model.runtime.precision == "float64":  # ONNX Runtime lacks many float64 operators
+        graph.data_dtype = np.float64
+        logger.notice("the ONNX model normalizes in float64, but its layers compute in float32")
     x = convert_inputs(graph, task, dtypes, ids=model.takes_ids)
     if x.fields and not model.layers[0].field_shapes:
         x = join_rows(graph, x)

@@ -103,11 +103,13 @@ class Safetensors(Exporter):
 
     def write(self, predictor: Predictor) -> str:
         settings = predictor.config.model.to_tree()
+        if predictor.meta.is_hand_built:
+            settings = {"name": predictor.title}
         settings.pop("weights", None)  # the initial weights are irrelevant now
         has_module = find_module_source(predictor.model) is not None
         if self.names == "module" and not has_module:
             raise ConfigError(
-                f"the model {predictor.config.model.name!r} is not a PyTorch module",
+                f"the model {predictor.title!r} is not a PyTorch module",
                 option="--names",
                 remedy="omit the option",
             )

@@ -86,14 +86,19 @@ def _impute(graph: OperatorGraph, raw: Value, field: FieldSpec, dtype: Any) -> V
 
 
 def _normalized(graph: OperatorGraph, raw: Value, field: FieldSpec) -> Value:
-    """Compute (raw - mean) / std in float32."""
+    """Compute (raw - mean) / std, and return it in float32."""
     mean, std = np.array(field.mean), np.array(field.std)
     mean = mean if len(std) > 1 else mean[:1]  # as `Scale` does, with which the model was trained
-    x = Value(graph.cast(raw.name, np.float32), raw.shape)
+    x = Value(graph.cast(raw.name, graph.data_dtype), raw.shape)
     if (mean != 0).any() or (std != 1).any():
-        x = graph.apply("Sub", x, graph.constant(mean))
-        x = graph.apply("Mul", x, graph.constant(1.0 / std))
-    return x
+        x = graph.apply("Sub", x, graph.data_constant(mean))
+        x = graph.apply("Mul", x, graph.data_constant(1.0 / std))
+    return Value(_convert(graph, x.name, np.float32), x.shape)
+
+
+def _convert(graph: OperatorGraph, name: str, dtype: type[np.floating]) -> str:
+    """Cast between the dtypes of the data and the network, if they differ."""
+    return name if graph.data_dtype is np.float32 else graph.cast(name, dtype)
 
 
 def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bool) -> Value:
@@ -162,8 +167,9 @@ def _history(graph: OperatorGraph, task: Rollout, dtypes: Mapping[str, Any], ids
         joined = graph.node("Concat", [frames[field.spec.name] for field in group], axis=-1)
         is_predicted = group[0].kind == "variable"
         mean, std = task.scales if is_predicted else join_scales(group)
-        joined = graph.node("Sub", [joined, graph.constant(mean)])
-        joined = graph.node("Mul", [joined, graph.constant(1.0 / std)])
+        joined = graph.node("Sub", [joined, graph.data_constant(mean)])
+        joined = graph.node("Mul", [joined, graph.data_constant(1.0 / std)])
+        joined = _convert(graph, joined, np.float32)
         last = len(task.frame)
         joined = graph.transpose(joined, 0, *range(2, last + 1), 1, last + 1)
         steps = history if is_predicted else 1
@@ -183,12 +189,12 @@ def _declare_frames(
     if field.timed:
         shape[field.order[0]] = steps
     raw = graph.input(input_name(stored.name, task), tuple(shape), dtype)
-    x = graph.cast(_impute(graph, raw, stored, dtype).name, np.float32)
+    x = graph.cast(_impute(graph, raw, stored, dtype).name, graph.data_dtype)
     x = graph.transpose(x, 0, *(axis + 1 for axis in field.order))
     if field.space:
         return graph.reshape(x, -1, steps, *task.grid, field.channels)
     x = graph.reshape(x, -1, steps, *[1] * len(task.grid), field.channels)
-    return graph.node("Add", [x, graph.constant(np.zeros((*task.grid, 1)))])  # broadcasts it
+    return graph.node("Add", [x, graph.data_constant(np.zeros((*task.grid, 1)))])  # broadcast
 
 
 def check_onnx_task(task: Task) -> None:
@@ -232,8 +238,9 @@ def _token(graph: OperatorGraph, task: LanguageModel, outputs: Value) -> Predict
 
 def _denormalize(graph: OperatorGraph, y: Value, scales: Sequence[Any]) -> Value:
     mean, std = scales
-    y = graph.apply("Mul", y, graph.constant(np.asarray(std, np.float64)))
-    return graph.apply("Add", y, graph.constant(np.asarray(mean, np.float64)))
+    y = Value(_convert(graph, y.name, graph.data_dtype), y.shape)
+    y = graph.apply("Mul", y, graph.data_constant(np.asarray(std, np.float64)))
+    return graph.apply("Add", y, graph.data_constant(np.asarray(mean, np.float64)))
 
 
 def _values(graph: OperatorGraph, task: Regression, outputs: Value) -> Predictions:
@@ -244,7 +251,7 @@ def _values(graph: OperatorGraph, task: Regression, outputs: Value) -> Predictio
         moved = graph.as_samples(value, tuple(field.shape[axis] for axis in field.order))
         order = (np.argsort(field.order) + 1).tolist()
         value = Value(graph.transpose(moved.name, 0, *order), field.shape)
-    return {"value": (value, np.float32)}
+    return {"value": (value, graph.data_dtype)}
 
 
 def _frame(graph: OperatorGraph, task: Rollout, outputs: Value) -> Predictions:
@@ -255,7 +262,7 @@ def _frame(graph: OperatorGraph, task: Rollout, outputs: Value) -> Predictions:
         order = np.argsort(variable.order[1:]).tolist()
         moved = graph.transpose(value.name, 0, *(axis + 1 for axis in order))
         value = Value(moved, tuple(value.shape[axis] for axis in order))
-    return {"value": (value, np.float32)}
+    return {"value": (value, graph.data_dtype)}
 
 
 INPUTS: dict[type[Task], Any] = {

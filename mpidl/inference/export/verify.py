@@ -51,7 +51,7 @@ def verify_program(
     draw = partial(_draw_samples, task, dtypes, _count_ids(model))
     probes = [*real_probes(samples), *random_probes(draw)]
     run, runtime = _open_runtime(program, task)
-    is_half = model.parameters.compute_dtype.itemsize < 4 or model.runtime.precision != "float32"
+    is_half = model.parameters.compute_dtype.itemsize < 4 or model.runtime.precision.endswith("16")
     tolerance = HALF_TOLERANCE if is_half else FLOAT32_TOLERANCE
     if _is_random(program):
         tolerance = np.inf
@@ -94,7 +94,8 @@ def _is_random(program: Any) -> bool:
 
 def _run_model(inputs: Inputs, batch: Batch) -> Any:
     exact = {field.name for field in inputs.spec.features if inputs.ids or field.is_integer}
-    arrays = {name: a if name in exact else a.astype(np.float32) for name, a in batch.items()}
+    real = np.float64 if inputs.model.runtime.precision == "float64" else np.float32
+    arrays = {name: a if name in exact else a.astype(real) for name, a in batch.items()}
     model = inputs.task.with_skip(inputs.model)
     return inputs.ops.to_host(model.forward(inputs.features(arrays))[0])
 

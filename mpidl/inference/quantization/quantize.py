@@ -19,6 +19,7 @@ from mpidl.comm.context import Context
 from mpidl.comm.signals import StopRequest
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.reader import Reader
+from mpidl.errors import ConfigError
 from mpidl.inference.inputs.datasets import DataChoice
 from mpidl.inference.inputs.samples import is_dataset, open_raw
 from mpidl.inference.jobs.choice import PredictionSettings
@@ -64,6 +65,9 @@ def quantize(
     chosen = {name for _, name in matrices(model)} if recipe.mode != "none" else set()
     names = tuple(name for name in model.parameters.slots if name in chosen)
     is_module = is_in_pytorch(predictor.meta.parameters)
+    if predictor.config.train.precision == "float64":
+        what = "a float64 model cannot be quantized"
+        raise ConfigError(what, file=predictor.path, remedy="train it in float32")
     mode: Any = "weight_only" if is_module and recipe.mode == "dynamic" else recipe.mode
     about = ckpt.QuantizedStorage(mode, recipe.storage, names, folded, pruned)
     with context.fail_together("quantizing"):

@@ -45,9 +45,16 @@ def read_stored_levels(
     training: Reader | Mixture, arranged: Mapping[str, FieldAxes]
 ) -> dict[str, Statistics]:
     """Return the statistics by level of all training values; none if a dataset lacks them."""
+    return read_manifest_levels([reader.manifest for reader in readers_of(training)], arranged)
+
+
+def read_manifest_levels(
+    manifests: list[Manifest], arranged: Mapping[str, FieldAxes]
+) -> dict[str, Statistics]:
+    """Return the pooled statistics by level of some datasets; none if a dataset lacks them."""
     statistics = {}
     for name, axes in arranged.items():
-        parts = [_list_moments(reader.manifest, name, axes) for reader in readers_of(training)]
+        parts = [_list_moments(manifest, name, axes) for manifest in manifests]
         if not all(parts):
             return {}
         statistics[name] = _round(statistics_of([*chain(*parts)], (math.prod(axes.level_shape),)))

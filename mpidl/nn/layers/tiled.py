@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import product
 
 from mpidl.backend import Array
@@ -39,11 +40,16 @@ class Tiled:
         tile = self._space.get("tile", (len(x), *self._size, x.shape[-1]), x.dtype)
         shape = (len(x), *self.output_shape)
         outputs = self._space.get("outputs", shape, outer_dtype(self.model))
+        for taken, inner, outer in self.list_tiles():
+            tile[...] = x[taken]
+            values, backward = self.model.forward(tile)
+            outputs[outer] = values[inner]
+        return outputs, backward
+
+    def list_tiles(self) -> Iterator[list[tuple[slice, ...]]]:
+        """Yield the indices of each tile, and of its kept part in the tile and in the batch."""
         for parts in product(*self._axes):
             taken = (slice(s, s + size) for (s, _), size in zip(parts, self._size, strict=True))
-            tile[...] = x[(slice(None), *taken)]
-            values, backward = self.model.forward(tile)
             inner = (slice(kept.start - start, kept.stop - start) for start, kept in parts)
             outer = (slice(kept.start, kept.stop) for _, kept in parts)
-            outputs[(slice(None), *outer)] = values[(slice(None), *inner)]
-        return outputs, backward
+            yield [(slice(None), *index) for index in (taken, inner, outer)]

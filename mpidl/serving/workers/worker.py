@@ -267,10 +267,11 @@ class ServedModel:
         predictor = self.predictor
         self.outputs = choose_outputs(load.outputs, predictor)
         ids = predictor.inputs.ids
+        real = "FP64" if predictor.config.train.precision == "float64" else "FP32"
         datatypes = {"int64": "INT64", "bool": "BOOL"}
         inputs = tuple(
             TensorSpec(
-                f.name, "INT64" if ids else datatypes.get(f.dtype, "FP32"), f.shape, f.fill_values
+                f.name, "INT64" if ids else datatypes.get(f.dtype, real), f.shape, f.fill_values
             )
             for f in predictor.spec.features
         )

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mpidl import checkpoint as ckpt
 from mpidl.backend import Array, Ops
 from mpidl.checkpoint.file.format import compute_digest
-from mpidl.checkpoint.settings import read_stored_config
+from mpidl.checkpoint.settings import read_stored_config, reject_hand_built
 from mpidl.comm.context import Context
 from mpidl.config import TrainConfig
 from mpidl.data import Reader
@@ -53,6 +53,7 @@ class Teacher:
 
     def __init__(self, saved: ckpt.Checkpoint, precision: str, task: Task, model: Model) -> None:
         where = str(saved.path)
+        reject_hand_built(saved.meta, saved.path)
         self.config = read_stored_config(saved.meta, saved.path)
         spec = ckpt.read_input_spec(saved.meta, where)
         _check_transforms(spec.fitted, task.spec.fitted, where)

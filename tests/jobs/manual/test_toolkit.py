@@ -47,6 +47,7 @@ def test_the_programs(terminal, commands, write, train):
     assert "1088 samples in 2 shards" in output and output.count("1 passed") == 2
     assert read_losses(output)[-1] < 1e-3
     assert float(re.search(r"largest error ([\d.]+)", output)[1]) < 0.03
+    assert abs(float(re.search(r"diffusivity ([\d.]+)", output)[1]) - 0.37) < 0.01
     check = "assert np.mean((prediction - batch['y']) ** 2) < 0.05 and spread.all()"
     (terminal.folder / "page.py").write_text("\n".join(map(terminal.text, (write, train, check))))
     terminal.run("mpirun -n 3 python page.py")

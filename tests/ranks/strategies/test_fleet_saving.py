@@ -138,10 +138,10 @@ def test_a_known_model_predicts_and_another_says_why_not(context: Any, folder: P
     x = np.random.default_rng(0).standard_normal((5, 6)).astype(np.float32)
     found = Predictor(folder / "known", context).predict({"x": x})
     np.testing.assert_array_equal(found["label"], model.forward(x)[0].argmax(axis=1))
-    saved = make().save(folder / "unknown")
-    with raises(CheckpointError, file=saved) as caught:
+    model.layers[-1].forward = model.layers[-1].forward  # as a program that patches a layer
+    saved = fleet.distributed_optimizer(plain, model).save(folder / "unknown")
+    with raises(CheckpointError, "dense2", file=saved):
         Predictor(folder / "unknown", context)
-    assert "build_layers" in caught.value.remedy
 
 
 def test_all_ranks_stop_after_the_same_step(context: Any, monkeypatch: pytest.MonkeyPatch) -> None:

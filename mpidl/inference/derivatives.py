@@ -1,0 +1,227 @@
+"""Vector-Jacobian products of a whole model, from its predictions back to its raw inputs.
+
+Each function takes the gradient of one stage's output, and returns the gradient of its input. The
+network runs on its device, and the stages around it run on the host in float64.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import accumulate
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mpidl.data.schema.axes import channel_shape
+from mpidl.data.schema.field import Arrays, is_cut
+from mpidl.errors import ConfigError
+from mpidl.modeling.units import UnitConverter, host_array
+from mpidl.nn import Forward, Model, Unrolled
+from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
+from mpidl.nn.layers.tiled import Tiled
+from mpidl.task import InputSpec, Task
+from mpidl.task.classification import ClassTask, Multilabel, Segmentation
+from mpidl.task.regression import Regression
+from mpidl.task.rollout import Rollout, join_scales
+from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, fill_forward, find_imputed
+
+Floats = NDArray[np.floating]
+
+
+def differentiate(
+    units: UnitConverter, through: Forward, arrays: Arrays, dy: Floats, *, accumulate: bool
+) -> Arrays:
+    """Return the gradient of sum(dy * predictions) with respect to each input field.
+
+    Args:
+        accumulate: Also add to the parameter gradients.
+    """
+    task = units.task
+    network = _Network(units.model, accumulate)
+    x = np.array(units.ops.to_host(units.to_inputs(arrays)))
+    if isinstance(task, ClassTask | Multilabel):
+        doutputs = _of_probabilities(task, network.run(through, x).astype(np.float64), dy)
+    else:
+        doutputs = _of_values(task, dy)
+    dx = network.pull(through, x, doutputs.reshape(len(x), *through.output_shape))
+    if isinstance(task, Rollout):
+        gradients = _of_frames(task, dx)
+    elif task.spec.fitted.table:
+        gradients = _of_table(task.spec, units.impute(arrays), dx)
+    else:
+        gradients = _of_fields(task.spec, units.impute(arrays), dx)
+    for field in task.spec.features:
+        if field.missing:
+            gradients[field.name][np.isnan(host_array(arrays[field.name]))] = 0
+    return gradients
+
+
+def _of_probabilities(task: Task, logits: Floats, dy: Floats) -> Floats:
+    if isinstance(task, Multilabel):
+        return np.asarray(dy * (1 - np.tanh(logits / 2) ** 2) / 4)
+    if isinstance(task, Segmentation) and task.stored_order:
+        dy = dy.transpose(0, *(np.argsort(task.stored_order) + 1))
+    probabilities = np.exp(logits - logits.max(axis=-1, keepdims=True))
+    probabilities /= probabilities.sum(axis=-1, keepdims=True)
+    return np.asarray(probabilities * (dy - (dy * probabilities).sum(axis=-1, keepdims=True)))
+
+
+def _of_values(task: Task, dy: Floats) -> Floats:
+    assert isinstance(task, Regression | Rollout)
+    if isinstance(task, Rollout):
+        variable, *others = task.field_groups[0]
+        if not others:
+            dy = dy.transpose(0, 1, *(np.argsort(np.argsort(variable.order[1:])) + 2))
+    elif len(task.spec.target.fields) == 1:
+        dy = task.spec.target.fields[0].to_model(dy)
+    std = task.scales[1]
+    return dy.reshape(-1, len(std)) * std
+
+
+class _Network:
+    """Differentiates a model within its wrappers. It keeps no activations between its calls."""
+
+    def __init__(self, model: Model, accumulate: bool) -> None:
+        self._ops = model.ops
+        self._accumulate = accumulate
+
+    def run(self, stage: Forward, x: Floats) -> Floats:
+        return np.array(self._ops.to_host(stage.forward(self._ops.to_device(x))[0]))
+
+    def pull(self, stage: Forward, x: Floats, dy: Floats) -> Floats:
+        if isinstance(stage, SkipPath):
+            return self._pull_skip(stage, x, dy)
+        if isinstance(stage, Tiled):
+            return self._pull_tiles(stage, x, dy)
+        if isinstance(stage, Unrolled):
+            return self._pull_steps(stage, x, dy)
+        assert isinstance(stage, Model)
+        y, backward = stage.forward(self._ops.to_device(x))
+        # The data's units may put dy outside the range of float32.
+        scale = 1.0 if self._accumulate else 2.0 ** math.frexp(abs(dy).max())[1]
+        scaled = self._ops.to_device(np.ascontiguousarray(dy / scale, y.dtype))
+        weight = stage.runtime.sample_weight
+        stage.runtime.sample_weight = 0.0  # an auxiliary loss is no part of the predictions
+        try:
+            dx = backward(scaled, accumulate=self._accumulate, parameter_gradients=self._accumulate)
+        finally:
+            stage.runtime.sample_weight = weight
+        if dx is None:
+            what = "a layer of the model returns no input gradient"
+            raise ConfigError(what, remedy="return it from the backward pass of each layer")
+        return self._ops.to_host(dx).astype(np.float64).reshape(x.shape) * scale
+
+    def _pull_skip(self, path: SkipPath, x: Floats, dy: Floats) -> Floats:
+        ops = self._ops
+        arrays = SkipArrays(*(None if part is None else ops.to_host(part) for part in path._arrays))
+        inputs = ops.to_host(path.split(ops.to_device(x))[0])
+        dx = self.pull(path.model, inputs, dy).reshape(-1, arrays.width)
+        rows = dy.reshape(len(dx), -1)
+        dz = np.zeros_like(dx)
+        if arrays.origin is not None:  # the network has received z instead of x
+            dz = dx * arrays.is_visible
+            dx = np.zeros_like(dx)
+            np.add.at(dx.T, arrays.origin, (rows * arrays.gain).T)
+        if arrays.weights is not None:
+            dz += rows @ arrays.weights.reshape(arrays.width, -1).T
+        if arrays.latest is not None:
+            dz *= arrays.scale
+            np.subtract.at(dx.T, arrays.latest, (dz * arrays.is_earlier).T)
+        return (dx + dz).reshape(x.shape)
+
+    def _pull_tiles(self, tiled: Tiled, x: Floats, dy: Floats) -> Floats:
+        dx = np.zeros(x.shape)
+        for taken, inner, outer in tiled.list_tiles():
+            dtile = np.zeros((*x[taken].shape[:-1], dy.shape[-1]))
+            dtile[inner] = dy[outer]
+            dx[taken] += self.pull(tiled.model, np.ascontiguousarray(x[taken]), dtile)
+        return dx
+
+    def _pull_steps(self, unrolled: Unrolled, x: Floats, dy: Floats) -> Floats:
+        # With all frames side by side as channels, each step reads a sliding window of them.
+        channels = dy.shape[-1]
+        past = unrolled.history * channels
+        forced = x.shape[-1] - unrolled.steps * unrolled.forcings
+        frames = np.concatenate([x[..., :past], *self.run(unrolled, x).swapaxes(0, 1)], -1)
+        dframes = np.concatenate([np.zeros_like(x[..., :past]), *dy.swapaxes(0, 1)], -1)
+        dx = np.zeros(x.shape)
+        for step in reversed(range(unrolled.steps)):
+            window = slice(step * channels, step * channels + past)
+            forcing = forced + step * unrolled.forcings
+            known = np.r_[past:forced, forcing : forcing + unrolled.forcings]
+            inputs = np.concatenate([frames[..., window], x[..., known]], -1)
+            dframe = dframes[..., window.stop : window.stop + channels]
+            dinputs = self.pull(unrolled.model, inputs, dframe)
+            dframes[..., window] += dinputs[..., :past]
+            dx[..., known] += dinputs[..., past:]
+        dx[..., :past] = dframes[..., :past]
+        return dx
+
+
+def _split(dx: Floats, widths: list[int]) -> list[Floats]:
+    return np.split(dx, list(accumulate(widths[:-1])), axis=-1)
+
+
+def _number_elements(shape: tuple[int, ...]) -> NDArray[np.int64]:
+    return np.arange(math.prod(shape)).reshape(shape)
+
+
+def _scatter(gradient: Floats, sources: NDArray[np.int64], shape: tuple[int, ...]) -> Floats:
+    """Return the input gradient of a gather, given the flat index that each output has read."""
+    total = np.bincount(sources.ravel(), gradient.ravel(), math.prod(shape))
+    return np.asarray(total, np.float64).reshape(shape)
+
+
+def _of_fields(spec: InputSpec, arrays: Arrays, dx: Floats) -> Arrays:
+    shapes = [channel_shape(field.model_shape, spec.layout) for field in spec.features]
+    widths = [math.prod(shape) if spec.apart else shape[-1] for shape in shapes]
+    gradients = {}
+    for field, shape, part in zip(spec.features, shapes, _split(dx, widths), strict=True):
+        raw = arrays[field.name]
+        gradient = field.from_model(part.reshape(len(dx), *shape) / field.std).reshape(raw.shape)
+        if spec.fitted.fills_forward and is_cut(field):
+            sources = fill_forward(
+                _number_elements(raw.shape), find_imputed(raw, field.fill_values)
+            )
+            gradient = _scatter(gradient, sources, raw.shape)
+        gradients[field.name] = gradient
+    return gradients
+
+
+def _of_table(spec: InputSpec, arrays: Arrays, dx: Floats) -> Arrays:
+    table = spec.fitted.table
+    assert table is not None
+    center, scale, _ = table.column_arrays
+    centered = spec.join_columns(arrays)[0] - center
+    drows = dx[:, : len(center)] * scale
+    if table.is_limited:
+        drows *= (1 + np.square(centered * scale / SMOOTH_LIMIT)) ** -1.5
+    if table.ramps:
+        columns, middles, slopes = table.ramp_arrays
+        # Each quantile is the end of one ramp and the start of the next, and is often a value of
+        # the data. Only the ramp to its right counts, whatever the rounding.
+        heights = (centered[:, columns] - middles) * slopes
+        rises = abs(heights + 1e-9) < RAMP_HEIGHT / 2
+        np.add.at(drows.T, columns, (dx[:, -len(columns) :] * slopes * rises).T)
+    parts = _split(drows, [math.prod(field.shape) for field in spec.features])
+    pairs = zip(spec.features, parts, strict=True)
+    return {field.name: part.reshape(len(dx), *field.shape) for field, part in pairs}
+
+
+def _of_frames(task: Rollout, dx: Floats) -> Arrays:
+    history = task.options.history
+    shapes = {field.name: (len(dx), *field.shape) for field in task.spec.features}
+    times = range(history), range(1), range(history, history + task.ahead)
+    gradients = {}
+    for fields, steps in zip(task.field_groups, times, strict=True):
+        if not fields:
+            continue
+        _, std = task.scales if fields[0].kind == "variable" else join_scales(fields)
+        group, dx = np.split(dx, [len(steps) * len(std)], axis=-1)
+        group = np.moveaxis(group.reshape(*group.shape[:-1], len(steps), len(std)) / std, -2, 1)
+        parts = _split(group, [field.channels for field in fields])
+        for field, part in zip(fields, parts, strict=True):
+            shape = shapes[field.spec.name]
+            sources = field.frames(_number_elements(shape), task.grid)[:, steps.start : steps.stop]
+            gradients[field.spec.name] = _scatter(part, sources, shape)
+    return gradients

@@ -1,0 +1,163 @@
+"""A trained model as a differentiable function of raw inputs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import cast, overload
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from mpidl.comm.transport import array_module
+from mpidl.data.schema.field import Arrays
+from mpidl.errors import ConfigError, ShapeError
+from mpidl.inference.derivatives import differentiate
+from mpidl.inference.predict import Predictor
+from mpidl.modeling.handbuilt.normalization import Normalization
+from mpidl.modeling.units import RawBatch, UnitConverter, host_array
+from mpidl.models.custom import is_in_pytorch
+from mpidl.nn import Model
+from mpidl.nn.model import infer_outputs
+
+Derivatives = np.ndarray | dict[str, np.ndarray]
+
+
+class TrainedModel:
+    """The result of `load_model`: a function from raw inputs to outputs in the data's units.
+
+    Inputs are an array (n, ...), or arrays by field name; n may be 0. Results are new arrays in
+    the model's dtype: CuPy arrays for CuPy inputs, and otherwise NumPy arrays. No method
+    communicates. A fully convolutional model also takes other grid sizes.
+
+    Attributes:
+        model: The network alone, which works on normalized values and can be trained further.
+        normalization: The conversions around `model`.
+    """
+
+    def __init__(self, predictor: Predictor) -> None:
+        predictor.reject_custom("pass arrays to")
+        self._predictor = predictor
+        self._bind()
+
+    def _bind(self) -> None:
+        self.model: Model = self._predictor.model
+        self.model.parameters.untouched = False
+        self._through = self._predictor.through
+        self._units = UnitConverter(self._predictor.task, self.model)
+        self.normalization = Normalization._of(self._units)
+        if not is_in_pytorch(self.model.parameters.slots):
+            self.model.input_gradient = True
+            for layer in self.model.walk():
+                layer._require_input_gradient()
+
+    def _read(self, x: RawBatch) -> Arrays:
+        fields = self._units.spec.features
+        arrays = self._units.read(x, fields)
+        shape = arrays[fields[0].name].shape[1:]
+        if shape != fields[0].shape and len(shape) == len(fields[0].shape):
+            self._predictor.follow({name: array.shape[1:] for name, array in arrays.items()})
+            # An optimizer may hold the parameters of the model for the previous size.
+            self._predictor.model.parameters.use(self.model.parameters.storage)
+            self._predictor.model.parameters.state = self.model.parameters.state
+            self._bind()
+        return arrays
+
+    def predict(self, x: RawBatch) -> np.ndarray:
+        """Return values in the data's units, or class probabilities. `model(x)` does the same.
+
+        Several targets are joined along the last axis.
+        """
+        units = self._units
+        # A solver may make this call for every cell, so the common case skips the general checks.
+        if self._through is self.model and (inputs := units.scale_directly(x)) is not None:
+            return cast(np.ndarray, units.from_outputs(infer_outputs(self.model, inputs)))
+        arrays = self._read(x)
+        units = self._units
+        values = units.from_outputs(self._through.forward(units.to_inputs(arrays))[0])
+        first = next(iter(arrays.values()))
+        if isinstance(first, np.ndarray):
+            return units.ops.to_host(values)
+        on_device: np.ndarray = array_module(first).asarray(values)
+        return on_device
+
+    __call__ = predict
+
+    @overload
+    def gradient(
+        self, x: Mapping[str, ArrayLike], dy: ArrayLike = 1.0, *, accumulate: bool = False
+    ) -> dict[str, np.ndarray]: ...
+
+    @overload
+    def gradient(
+        self, x: ArrayLike, dy: ArrayLike = 1.0, *, accumulate: bool = False
+    ) -> np.ndarray: ...
+
+    def gradient(
+        self, x: RawBatch, dy: ArrayLike = 1.0, *, accumulate: bool = False
+    ) -> Derivatives:
+        """Return the gradient of `sum(dy * predict(x))` with respect to `x`, in the form of `x`.
+
+        Args:
+            x: The raw inputs.
+            dy: The gradient of your objective with respect to the outputs. It is broadcast.
+            accumulate: Also add to `model.parameters.gradients`, which otherwise stay unchanged.
+
+        Raises:
+            ConfigError: The inputs are tokens, or the model is a PyTorch module.
+        """
+        arrays = self._read(x)
+        shape = self._find_output_shape(arrays)
+        weights = host_array(dy).astype(np.float64)
+        try:
+            weights = np.broadcast_to(weights, shape)
+        except ValueError:
+            what = f"dy must have the shape of the outputs, {shape}, but has {weights.shape}"
+            raise ShapeError(what, option="dy", remedy="reshape it") from None
+        return self._in_form_of(x, arrays, self._differentiate(arrays, weights, accumulate), ())
+
+    @overload
+    def jacobian(self, x: Mapping[str, ArrayLike]) -> dict[str, np.ndarray]: ...
+
+    @overload
+    def jacobian(self, x: ArrayLike) -> np.ndarray: ...
+
+    def jacobian(self, x: RawBatch) -> Derivatives:
+        """Return each output's derivative by each input, as (n, *output shape, *input shape).
+
+        It costs one call of `gradient` for each output of a sample.
+        """
+        arrays = self._read(x)
+        shape = self._find_output_shape(arrays)
+        jacobians = {name: np.empty(shape + array.shape[1:]) for name, array in arrays.items()}
+        for output in np.ndindex(shape[1:]):
+            dy = np.zeros(shape)
+            dy[:, *output] = 1
+            for name, gradient in self._differentiate(arrays, dy, False).items():
+                jacobians[name][:, *output] = gradient
+        return self._in_form_of(x, arrays, jacobians, shape[1:])
+
+    def _find_output_shape(self, arrays: Arrays) -> tuple[int, ...]:
+        empty = self.model.ops.xp.empty((0, *self._through.output_shape), self._units.task.dtype)
+        return len(next(iter(arrays.values()))), *self._units.from_outputs(empty).shape[1:]
+
+    def _differentiate(self, arrays: Arrays, dy: np.ndarray, accumulate: bool) -> Arrays:
+        if not self.model.input_gradient:
+            what = "the model is a PyTorch module, which autograd differentiates"
+            raise ConfigError(what, remedy="use mpidl.load(RUN).to_torch()")
+        if self.model.takes_ids or self._units.task.gives_tokens:
+            raise ConfigError("integer ids have no gradient", remedy="use a model of real inputs")
+        if not len(dy):
+            return {name: np.zeros(array.shape) for name, array in arrays.items()}
+        return differentiate(self._units, self._through, arrays, dy, accumulate=accumulate)
+
+    def _in_form_of(
+        self, x: RawBatch, arrays: Arrays, derivatives: Arrays, outputs: tuple[int, ...]
+    ) -> Derivatives:
+        results = {}
+        for name, array in arrays.items():
+            values = derivatives[name].astype(self._units.task.dtype)
+            if array.size == len(array) > 0:  # a scalar may be given as (n,) or (n, 1)
+                given = host_array(x[name] if isinstance(x, Mapping) else x)
+                values = values.reshape(len(array), *outputs, *given.shape[1:])
+            results[name] = array_module(array).asarray(values)
+        return results if isinstance(x, Mapping) else next(iter(results.values()))

@@ -1,0 +1,1 @@
+"""Describes and rebuilds the models that a program builds from layers itself."""

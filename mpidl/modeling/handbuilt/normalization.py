@@ -1,0 +1,132 @@
+"""The fields of a hand-built model, and their normalization."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from mpidl.backend import Array
+from mpidl.data.schema.manifest import Manifest, load_manifest, require_dense
+from mpidl.data.storage.reader import Reader
+from mpidl.errors import DataError, nearest
+from mpidl.modeling.fields.levels import read_manifest_levels
+from mpidl.modeling.handbuilt import fields
+from mpidl.modeling.handbuilt.fields import FieldScales
+from mpidl.modeling.units import RawBatch, UnitConverter, warn_of_unresolved_labels
+from mpidl.nn import Model
+from mpidl.nn.specs import Shape
+from mpidl.task import TASKS, FieldSpec, InputSpec
+
+FieldNames = str | Sequence[str] | None
+
+
+class Normalization:
+    """The names of a model's inputs and targets, and their scaling (value - mean) / std.
+
+    Apply it in the training loop, and pass it to `save_model` or `fleet.distributed_optimizer`.
+    Its methods take NumPy or CuPy arrays, and return new arrays on the model's device.
+
+    Args:
+        model: The model, whose shapes the fields must fit.
+        inputs: The (mean, std) of each field, by name: numbers, or one value per channel. None or
+            a bare name leaves a field unchanged. Several fields are joined along the channels, and
+            those with plain numbers then have no channel axis.
+        targets: The fields of the output, in the same form as `inputs`.
+
+    Raises:
+        ConfigError: A mean or a standard deviation is invalid.
+        ShapeError: The fields do not fit the model.
+
+    Example:
+        >>> from mpidl import create_ops, nn
+        >>> model = nn.Model([nn.Dense(1)], (2,), create_ops("numpy"))
+        >>> scaling = Normalization(model, {"x": ([300, 0], [10, 2])}, {"pressure": (1e5, 1e3)})
+        >>> scaling.inputs([[320.0, 1.0]]).tolist()
+        [[2.0, 0.5]]
+    """
+
+    def __init__(self, model: Model, inputs: FieldScales = "x", targets: FieldScales = "y") -> None:
+        features = fields.read_given_fields(inputs, model.input_shape, fields.list_branches(model))
+        labels = fields.read_given_fields(targets, model.output_shape, {})
+        self._bind(model, fields.join_fields(model, features, labels))
+
+    def _bind(self, model: Model, spec: InputSpec) -> None:
+        kind = TASKS[spec.task]
+        self._units = UnitConverter(kind(kind.Options(), spec), model)
+        warn_of_unresolved_labels(self._units.task, model, "build the Model with dtype=np.float64")
+
+    @classmethod
+    def _of(cls, units: UnitConverter) -> Normalization:
+        normalization = cls.__new__(cls)
+        normalization._units = units
+        return normalization
+
+    @classmethod
+    def from_dataset(
+        cls,
+        model: Model,
+        dataset: Reader | Path | str,
+        inputs: FieldNames = None,
+        targets: FieldNames = None,
+    ) -> Normalization:
+        """Take the fields, their units and their statistics by channel from a dataset.
+
+        Args:
+            model: The model, whose shapes the fields must fit.
+            dataset: A reader, or the folder of a dataset.
+            inputs: The input fields, in the order of the channels (default: all features).
+            targets: The target fields, in the order of the channels (default: all labels).
+        """
+        manifest = dataset.manifest if isinstance(dataset, Reader) else load_manifest(str(dataset))
+        branches = fields.list_branches(model)
+        features = [
+            _read_field(manifest, name, branches.get(name, model.input_shape))
+            for name in _select(manifest, inputs or list(branches), "feature")
+        ]
+        names = _select(manifest, targets, "label")
+        shape = model.output_shape
+        if len(names) == 1 and fields.holds_classes(label := manifest.fields[names[0]], shape):
+            spec = fields.join_fields(model, features, [FieldSpec(names[0], shape)])
+            spec = fields.with_classes(
+                spec, FieldSpec.of(names[0], label), shape, label.class_names
+            )
+        else:
+            labels = [_read_field(manifest, name, shape) for name in names]
+            spec = fields.join_fields(model, features, labels)
+        normalization = cls.__new__(cls)
+        normalization._bind(model, replace(spec, plan=manifest.plan).with_grids(manifest.grids))
+        return normalization
+
+    def inputs(self, x: RawBatch) -> Array:
+        """Return the model's input for raw values: an array (n, ...), or arrays by field name."""
+        return self._units.to_inputs(self._units.read(x, self._units.spec.features)).copy()
+
+    def targets(self, y: RawBatch) -> Array:
+        """Return the targets of the loss for raw values: an array, or arrays by field name."""
+        return self._units.to_targets(self._units.read(y, self._units.spec.target.fields))
+
+    def restore(self, outputs: Array) -> Array:
+        """Return the model's outputs in the data's units, or as class probabilities."""
+        return self._units.from_outputs(outputs)
+
+
+def _select(manifest: Manifest, wanted: FieldNames, role: str) -> list[str]:
+    names = [wanted] if isinstance(wanted, str) else list(wanted or ())
+    for name in names:
+        if name not in manifest.fields:
+            what = f"the dataset has no field {name!r}"
+            raise DataError(what, column=name, remedy=nearest(name, manifest.fields))
+    return names or [name for name, field in manifest.fields.items() if field.role == role]
+
+
+def _read_field(manifest: Manifest, name: str, shape: Shape) -> FieldSpec:
+    require_dense({name: manifest.fields[name]}, fields.WHERE)
+    spec = fields.read_dataset_field(name, manifest.fields[name], shape)
+    axes = spec.arrangement
+    if spec.permutation and (levels := read_manifest_levels([manifest], {name: axes})):
+        std = [value or 1.0 for value in levels[name].channel_stds]
+        mean = axes.per_channel(levels[name].channel_means)
+        return replace(spec, mean=mean, std=axes.per_channel(std))
+    return spec
