@@ -56,6 +56,7 @@ nav:
       - Serve: how-to/serving.md
   - I have an mpi4py program:
       - Start here: start/mpi4py.md
+      - Keep the samples of a simulation: how-to/simulations.md
       - Collectives: how-to/loops/collectives.md
       - Loops with mpidl's layers: how-to/loops/fleet.md
       - Surrogate models: how-to/loops/surrogates.md
@@ -82,6 +83,7 @@ nav:
       - Commands: reference/commands.md
       - Settings: reference/settings.md
       - Formats: reference/formats.md
+      - ShardWriter: reference/writer.md
       - Recipes for other formats: reference/recipes.md
       - Tasks, metrics, models, losses: reference/models.md
       - Custom steps: reference/custom-steps.md

@@ -430,11 +430,21 @@ install_apptainer() {  # link .venv/apptainer to conda-forge's build, since Debi
     ln -sfn "$folder" "$VENV/apptainer"
 }
 
+install_solver() {  # mpi4py-fft in .venv/solver; it has no wheel, and must not build mpi4py
+    [ ! -d "$VENV/solver/mpi4py_fft" ] || return 0
+    system_packages libfftw3-dev
+    say "building mpi4py-fft"
+    CFLAGS=-O0 "$VENV/bin/python" -m pip install -qq --no-deps --no-build-isolation \
+        --target "$VENV/solver" mpi4py-fft==2.0.6 ||
+        say "cannot build it: the test that needs it will be skipped"
+}
+
 more=()
 case ${1:-} in # optional parts, on request
 cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 apptainer) install_apptainer; exit 0 ;;
+solver) install_solver; exit 0 ;;
 torch) required_packages "$TORCH"; exit 0 ;;
 gpu)
     packages=$("$VENV/bin/python" scripts/check_gpus.py requirements) || exit $EXPLAINED

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from mpidl.files import sharedfs, sync
-from mpidl.files.outages import ignoring_outages, retry_io, retrying
+from mpidl.files.outages import retry_io, retrying
 from mpidl.log import logger
 
 
@@ -55,11 +55,13 @@ def replace_folder(partial: Path, final: Path) -> None:
         if replaces and not final.exists():
             move(old, final)
         raise
-    with ignoring_outages():
+    try:
         retry_io(lambda: sync(final.parent))
-        shutil.rmtree(old, ignore_errors=True)
+    except OSError as error:
+        logger.warning(f"{final} is complete, but its folder was not synced: {error.strerror}")
         return
-    logger.warning(f"{final} is complete, but its parent folder could not be synced")
+    with suppress(OSError):
+        retry_io(lambda: shutil.rmtree(old), is_brief=True)
 
 
 def complete_replacement(folder: Path) -> bool:

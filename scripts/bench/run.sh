@@ -56,7 +56,7 @@ bench shards 600 python scripts/bench/data/shards.py
 bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
-extra writer 300 python scripts/bench/data/writer.py
+extra writer 900 python scripts/bench/data/writer.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench accuracy 3600 python scripts/bench/accuracy.py

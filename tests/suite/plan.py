@@ -44,6 +44,7 @@ SETUPS = {
     "cluster": ("^jobs |test_netns", 0),
     "mpi mpich@5.0.2": ("test_mpis|test_srun", 10),
     "apptainer": ("test_apptainer", 10),
+    "solver": ("test_outside_solver", 30),
     "arm": ("^arm ", 30),
     "account": ("test_an_ordinary_account", 10),
     "clients": ("test_load.*(page|site_)|secured.*(browser|form$)|page_gen|kserve$|_clang_", 120),

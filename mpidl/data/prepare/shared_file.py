@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.mpi_io import MpiFileWriter
 from mpidl.errors import DataError
-from mpidl.files import sharedfs
+from mpidl.files import reading, sharedfs
 
 Placement = tuple[int, str]  # byte offset and dtype of a contiguous HDF5 dataset
 
 
 def find_placements(path: Path, names: list[str]) -> dict[str, Placement]:
     """Return the placement of each named HDF5 dataset that is not empty."""
-    with hdf5.open_file(path) as file:
+    with reading(path), hdf5.open_file(path) as file:
         datasets = {name: file[name] for name in names if file[name].size}
         return {name: (item.id.get_offset(), item.dtype.str) for name, item in datasets.items()}
 
@@ -45,7 +45,11 @@ class WrittenRows:
 
     def verify(self, path: Path, *, is_shared: bool) -> None:
         """Read the rows back, and raise DataError unless they match their checksums."""
-        with sharedfs.open_to_verify(path, is_shared=is_shared), hdf5.open_file(path) as file:
+        with (
+            reading(path),
+            sharedfs.open_to_verify(path, is_shared=is_shared),
+            hdf5.open_file(path) as file,
+        ):
             for name, rows, crc in self._checksums:
                 if _compute_crc(file[name][rows]) != crc:
                     raise DataError(

@@ -67,7 +67,11 @@ class WrittenFile(io.RawIOBase):
         self.error: OSError | None = None
         _lock(self._target)
         if mode == "w":
-            self._target.start()
+            try:
+                self._target.start()
+            except OSError:
+                self.close()  # its lock would refuse a retry
+                raise
 
     def _write(self, action: Callable[[], None]) -> None:
         if self.error is None:

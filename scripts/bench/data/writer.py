@@ -1,13 +1,17 @@
-"""`ShardWriter` beside h5py: speed, and peak memory for one and ten times the samples.
+"""`ShardWriter` beside h5py and beside release 0.9.0: speed, and memory for ten times the samples.
 
     python scripts/bench/data/writer.py
 
-h5py appends to a resizable dataset and syncs the file. It computes no checksums or statistics,
-except in the row that says so.
+Two ranks write 300 MiB each, and sync. Serial h5py appends to one file for each rank. Parallel h5py
+fills one contiguous dataset whose size it knows in advance. Neither computes checksums or
+statistics, except in the row that says so.
 """
 
 import hashlib
+import json
 import os
+import subprocess
+import sys
 import tempfile
 import time
 import tracemalloc
@@ -16,22 +20,36 @@ from pathlib import Path
 
 import numpy as np
 
-from mpidl.data import ShardWriter
+import mpidl
+from mpidl import data
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.files import sync
 
+ROOT = Path(__file__).resolve().parents[3]
+RELEASE = "b47ed7de"  # 0.9.0
 BATCH = np.random.default_rng(0).normal(size=(64, 64, 64)).astype(np.float32)  # 1 MiB
-BATCHES = 400
+BATCHES = 300
+ROUNDS = 3
 
 
-def with_mpidl(path: Path, batches: int, *, shared: bool = False) -> None:
-    with ShardWriter(path, shared=shared) as writer:
-        for _ in range(batches):
+def with_mpidl(path: Path, batches: int, *, shared: bool = False, commits: bool = False) -> None:
+    with data.ShardWriter(path, shared=shared) as writer:
+        for step in range(1, batches + 1):
             writer.append(x=BATCH)
+            if commits and step % 10 == 0:
+                writer.commit(step=step)
+
+
+def with_parts(path: Path, batches: int) -> None:
+    job = mpidl.init()
+    with data.ShardWriter(path) as writer:
+        for _ in range(batches):
+            writer.append_parts(x=data.FieldPart(BATCH, 64 * job.rank, (64 * job.size, 64, 64)))
 
 
 def with_h5py(path: Path, batches: int, *, checks: bool = False) -> None:
     digest, shape = hashlib.sha256(), BATCH.shape[1:]
-    with h5py.File(path, "w") as file:
+    with h5py.File(f"{path}-{mpidl.init().rank}", "w") as file:
         x = file.create_dataset("x", (0, *shape), "f4", maxshape=(None, *shape), chunks=BATCH.shape)
         for _ in range(batches):
             x.resize(len(x) + len(BATCH), axis=0)
@@ -43,39 +61,93 @@ def with_h5py(path: Path, batches: int, *, checks: bool = False) -> None:
         os.fsync(file.id.get_vfd_handle())
 
 
+def with_parallel_h5py(path: Path, batches: int) -> None:
+    job = mpidl.init()
+    with h5py.File(path, "w", driver="mpio", comm=job.comm) as file:
+        x = file.create_dataset("x", (batches, job.size, *BATCH.shape), "f4")
+        for step in range(batches):
+            x[step, job.rank] = BATCH
+    sync(path)
+
+
 WRITERS = {
     "h5py": with_h5py,
+    "parallel h5py": with_parallel_h5py,
     "h5py, with SHA-256 and statistics": partial(with_h5py, checks=True),
-    "ShardWriter": with_mpidl,
-    "ShardWriter, one shared file": partial(with_mpidl, shared=True),
+    "`ShardWriter`": with_mpidl,
+    "with `shared=True`": partial(with_mpidl, shared=True),
+    "with a commit every 10 MiB": partial(with_mpidl, commits=True),
+    "with `append_parts`": with_parts,
 }
 
 
-def measure(name: str, batches: int) -> tuple[float, float]:
-    """Return the elapsed and the CPU seconds of writing."""
+def measure(name: str, batches: int) -> list[float]:
+    """Return the MiB of all ranks per second, and per CPU second."""
+    job = mpidl.init()
     with tempfile.TemporaryDirectory() as folder:
+        path = job.bcast_object(Path(folder, "set"), Path)
         start, cpu = time.perf_counter(), time.process_time()
-        WRITERS[name](Path(folder, "set"), batches)
-        return time.perf_counter() - start, time.process_time() - cpu
+        WRITERS[name](path, batches)
+        cpu = sum(job.allgather_object(time.process_time() - cpu, float))
+        return [batches * job.size / seconds for seconds in (time.perf_counter() - start, cpu)]
 
 
-def measure_peak(name: str, batches: int) -> float:
+def measure_peak(batches: int) -> float:
     """Return the peak MiB of Python objects and arrays."""
     tracemalloc.start()
-    measure(name, batches)
+    measure("`ShardWriter`", batches)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     return peak / 2**20
 
 
+def run_rank(names: list[str]) -> None:
+    results = {}
+    for name in names:
+        if name == "memory":
+            results[name] = [measure_peak(n) for n in (2, BATCHES // 10, BATCHES)][1:]
+        else:
+            measure(name, 2)
+            results[name] = measure(name, BATCHES)
+    if mpidl.init().is_root:
+        print(json.dumps(results))
+
+
+def run_job(tree: Path, *names: str) -> dict[str, list[float]]:
+    command = ["mpirun", "-n", "2", sys.executable, "-P", __file__, *names]
+    output = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(tree)})
+    return dict(json.loads(output))
+
+
+def build_release() -> Path:
+    """Return the tree of 0.9.0 from the git history, with its own kernels."""
+    tree = ROOT / "build" / "writer-baseline"
+    if not any(tree.glob("kernels/libmpidl*.so")):
+        tree.mkdir(parents=True, exist_ok=True)
+        archive = subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT)
+        subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
+        build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
+        subprocess.check_output(build, cwd=tree, env=os.environ | {"MPIDL_KERNELS": "native"})
+    return tree
+
+
 def main() -> None:
-    rounds = [[measure(name, BATCHES) for name in WRITERS] for _ in range(3)]
-    print(f"| writer | MiB/s | MiB per CPU second | peak MiB for {BATCHES // 10}; {BATCHES} MiB |")
-    print("| --- | --- | --- | --- |")
-    for name, (rate, cpu_rate) in zip(WRITERS, BATCHES / np.median(rounds, axis=0), strict=True):
-        peaks = "; ".join(f"{measure_peak(name, n):.1f}" for n in (BATCHES // 10, BATCHES))
-        print(f"| {name} | {rate:,.0f} | {cpu_rate:,.0f} | {peaks} |")
+    release = build_release()
+    rounds = []
+    for _ in range(ROUNDS):
+        results = run_job(ROOT, *WRITERS)
+        (results["`ShardWriter` of 0.9.0"],) = run_job(release, "`ShardWriter`").values()
+        rounds.append(results)
+    print("| writer | MiB/s | MiB per CPU second |\n| --- | --- | --- |")
+    for name in rounds[0]:
+        columns = zip(*(results[name] for results in rounds), strict=True)
+        print(f"| {name} |", *(f"{min(rates):,.0f} to {max(rates):,.0f} |" for rates in columns))
+    small, large = run_job(ROOT, "memory")["memory"]
+    print(f"\nA rank's arrays peak at {large:.1f} MiB, and at {small:.1f} MiB for a tenth of this.")
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:]:
+        run_rank(sys.argv[1:])
+    else:
+        main()

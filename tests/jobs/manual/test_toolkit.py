@@ -7,14 +7,18 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests.jobs.manual.pages import checks, find_block
 from tests.paths import ROOT
 from tests.support.cluster.slurm import local_slurm, state, until, wait
+from tests.support.data.simulations import read_dataset
 
 PAGE = "docs/start/mpi4py.md"
+SIMULATIONS = "docs/how-to/simulations.md"
 EXAMPLES = ROOT / "examples/toolkit"
 # The first job stays in its 50th step until SLURM announces the time limit.
 PAUSE = """step += 1
@@ -34,6 +38,15 @@ def slurm_conf(tmp_path_factory):
 def copy_examples(terminal):
     shutil.copytree(EXAMPLES, terminal.folder, dirs_exist_ok=True)
     (terminal.folder / "torch.py").write_text("raise SystemExit('PyTorch was imported')")
+
+
+def pass_time_limit(terminal, job):
+    until((terminal.folder / "paused").exists, "the job pauses")
+    terminal.run(f"scontrol update JobId={job} TimeLimit=2")
+    until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
+    # slurmd rejects a start within the second in which it has revoked the job's credential.
+    terminal.run(f"sleep 2; scontrol update JobId={job} TimeLimit=10 StartTime=now")
+    return wait(terminal.env, job, terminal.folder)
 
 
 def read_losses(output):
@@ -62,17 +75,54 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
     original = program.read_text()
     program.write_text(original.replace("step += 1", PAUSE))
     job = terminal.run(submit).split()[-1]
-    until((terminal.folder / "paused").exists, "the job pauses")
-    terminal.run(f"scontrol update JobId={job} TimeLimit=2")
-    until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
-    # slurmd rejects a start within the second in which it has revoked the job's credential.
-    terminal.run(f"sleep 2; scontrol update JobId={job} TimeLimit=10 StartTime=now")
-    ended = wait(terminal.env, job, terminal.folder)
+    ended = pass_time_limit(terminal, job)
     output = (terminal.folder / f"heat-{job}.out").read_text()
     assert ended["JobState"] == "COMPLETED", output
     resumed = read_losses(output)
     program.write_text(original)
     assert resumed == read_losses(terminal.run("rm -r runs; mpirun -n 2 python train.py"))
+
+
+@checks(SIMULATIONS, commits="writer.resume()", parts="writer.describe(", forecast="forecast.nc")
+def test_the_guide_for_simulations(terminal, commits, parts, forecast):
+    copy_examples(terminal)
+    for ranks in (3, 1):
+        assert "mpidl:" not in terminal.python(commits, parts, ranks=ranks)
+    assert read_dataset(terminal.folder / "data/trials")[1].samples == 2400
+    flow = read_dataset(terminal.folder / "data/flow")[0]["velocity"]
+    np.testing.assert_array_equal(flow[:5], flow[5:])
+    assert "the model beats the best baseline" in terminal.run(forecast)
+
+
+def simulate_across_the_limit(terminal, submit, slurm_conf):
+    """Interrupt plume.py within a run, compare it with one process, and return the job's output."""
+    copy_examples(terminal)
+    terminal.env["SLURM_CONF"] = str(slurm_conf)
+    terminal.run("python plume.py; mv data/plume data/alone")
+    program = terminal.folder / "plume.py"
+    line = "run, time = divmod"
+    pause = PAUSE.replace("step += 1", "pass")
+    program.write_text(program.read_text().replace(line, f"{pause}\n            {line}"))
+    ended = pass_time_limit(terminal, re.search(r"job (\d+)", terminal.run(submit))[1])
+    output = Path(ended["StdOut"]).read_text()
+    assert ended["JobState"] == "COMPLETED" and "of which 51 are from earlier" in output, output
+    np.testing.assert_equal(
+        *(read_dataset(terminal.folder / f"data/{n}")[0] for n in ("alone", "plume"))
+    )
+    print(output)
+    return output
+
+
+@pytest.mark.slurm
+@checks(SIMULATIONS, submit="sbatch plume.sbatch")
+def test_a_batch_script_simulates_and_trains(terminal, submit, slurm_conf):
+    assert "done after 4 epoch" in simulate_across_the_limit(terminal, submit, slurm_conf)
+
+
+@pytest.mark.slurm
+@checks(SIMULATIONS, submit="mpidl submit plume.py")
+def test_a_submitted_simulation_continues(terminal, submit, slurm_conf):
+    assert "PyTorch" not in simulate_across_the_limit(terminal, submit, slurm_conf)
 
 
 def test_the_programs_import_only_public_names():

@@ -1,0 +1,38 @@
+#!/bin/bash
+# Simulates and then trains across time limits. With mpidl's environment active, in this folder:
+#     sbatch plume.sbatch
+#SBATCH --job-name=plume
+#SBATCH --ntasks-per-node=2
+#SBATCH --time=10
+#SBATCH --output=plume-%j.out
+#SBATCH --open-mode=append
+#SBATCH --requeue
+#SBATCH --signal=B:USR1@120
+
+# SLURM signals this script 120 s before the time limit, and Open MPI forwards that to the ranks.
+warned='' ranks=''
+trap 'warned=1; kill -USR1 $ranks 2>/dev/null' USR1
+
+stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its time is over
+    local status=75 # fleet.STOPPED
+    if [ -z "$warned" ]; then
+        mpirun --bind-to none "$@" &
+        ranks=$!
+        # Bash runs a trap at once only while it is in `wait`.
+        while kill -0 $ranks 2>/dev/null; do wait $ranks; done
+        wait $ranks
+        status=$?
+    fi
+    [ $status != 0 ] || return 0
+    # The warning kills a program that is still starting. Every stage can be repeated.
+    [ $status = 75 ] || [ -n "$warned" ] || exit $status
+    scontrol requeue "$SLURM_JOB_ID"
+    exit
+}
+
+if [ ! -d data/forecast ]; then
+    stage python plume.py
+    stage mpidl index data/plume --feature smoke --label smoke --frames 1 --ahead 1 \
+        --read run=series --split 0.8,0.2 --group run --out data/forecast
+fi
+stage mpidl train plume.toml --auto-resume
