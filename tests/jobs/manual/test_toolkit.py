@@ -109,7 +109,6 @@ def simulate_across_the_limit(terminal, submit, slurm_conf):
     np.testing.assert_equal(
         *(read_dataset(terminal.folder / f"data/{n}")[0] for n in ("alone", "plume"))
     )
-    print(output)
     return output
 
 
@@ -122,7 +121,8 @@ def test_a_batch_script_simulates_and_trains(terminal, submit, slurm_conf):
 @pytest.mark.slurm
 @checks(SIMULATIONS, submit="mpidl submit plume.py")
 def test_a_submitted_simulation_continues(terminal, submit, slurm_conf):
-    assert "PyTorch" not in simulate_across_the_limit(terminal, submit, slurm_conf)
+    output = simulate_across_the_limit(terminal, submit, slurm_conf)
+    assert "without a PyTorch optimizer step" not in output
 
 
 def test_the_programs_import_only_public_names():

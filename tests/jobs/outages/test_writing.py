@@ -41,7 +41,7 @@ def disturb(seeds, keys, launch=launch_locally, fewest=1):
         for fault in FAULTS[seed % len(FAULTS)]:
             job = launch(int(rng.integers(fewest, 5)), *program, *previous, f"{seed}:{fault}")
             print(job.out)
-            was_killed = "signal 9" in job.err
+            was_killed = job.status != 0 and "at {" in job.out and "Traceback" not in job.err
             assert job.status == 0 or (was_killed and "kill" in fault), job.err
             assert was_killed or "injected" in job.out or fault == "rekill", job.err
             check_disturbed(seed, folder / f"{seed}/set")
