@@ -103,7 +103,7 @@ def train(
 
     with context.fail_together("reading the settings"):
         config = build(tree, logger.info)
-    config = follow_checkpoint(config, context, resumes=resumes)
+    config = follow_checkpoint(config, context, resumes=resumes, is_automatic=start.auto_resume)
     with using_resumed_base(config, context, resumes=resumes):
         outcome = TrainingJob(config, make, prepare, _finish).run(context)
     if outcome is None:

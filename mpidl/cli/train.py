@@ -72,7 +72,13 @@ class TrainCommand(Command, frozen=True):
 
         resumes = self.resume or self.auto_resume
         with route_messages(run.write):
-            config = follow_checkpoint(config, context, resumes=resumes, file=self.resume_from)
+            config = follow_checkpoint(
+                config,
+                context,
+                resumes=resumes,
+                file=self.resume_from,
+                is_automatic=self.auto_resume,
+            )
             with using_resumed_base(config, context, resumes=resumes, file=self.resume_from):
                 job = TrainingJob(config, run.make, run.prepare, _finish)
                 return job.run(context) or {"status": 0}

@@ -189,7 +189,7 @@ class Activity:
         self.comms: list[Any] = []
         self.count = 0
         self.in_progress: tuple[str, Any, str, str] | None = None
-        self._before_exchanges: list[tuple[str, Any, str, str] | None] = []
+        self._open: list[_Recording] = []  # the calls of two threads may end in either order
         with _lock:
             _activities.add(self)
 
@@ -221,14 +221,8 @@ class Activity:
         """Record an operation with the rank `peer`, or `ANY_PEER`, that not all ranks join."""
         self.pairwise += 1
         self.peer = peer
-        self._before_exchanges.append(self.in_progress)
-        try:
-            with _Recording(self, call):
-                yield
-        finally:
-            self.peer = None
-            # A send and a receive of two threads may end in either order.
-            self.in_progress = self._before_exchanges.pop()
+        with _Recording(self, call, peer):
+            yield
 
     def queueing(self, call: CollectiveCall) -> _Recording:
         """Return a context manager that marks `call` as in progress until the GPU completes it."""
@@ -244,10 +238,11 @@ class Activity:
 class _Recording:
     """Context manager that records a call. `contextmanager` would add a microsecond."""
 
-    __slots__ = ("activity", "before", "begun", "call", "entry", "outer")
+    __slots__ = ("activity", "begun", "call", "entry", "outer", "peer")
 
-    def __init__(self, activity: Activity, call: CollectiveCall) -> None:
+    def __init__(self, activity: Activity, call: CollectiveCall, peer: int | None = None) -> None:
         self.activity = activity
+        self.peer = peer
         self.call = call
         self.entry: memoryview | None = None
 
@@ -255,16 +250,26 @@ class _Recording:
         if mpi.is_finalized:
             mpi.require_running()
         activity = self.activity
-        self.before = activity.in_progress
+        is_outermost = activity.in_progress is None
+        activity._open.append(self)
         activity.count += 1
         activity.in_progress = self.call
-        if latest.journal is not None and self.before is None:
+        if latest.journal is not None and is_outermost:
             self.outer = latest.entry
             self.entry = latest.entry = latest.journal.begin(*self.call)
             self.begun = self.entry[BEGUN]
 
+    def _close(self) -> None:
+        """Remove this call, and show the latest call that is still open."""
+        activity = self.activity
+        calls = activity._open
+        calls.remove(self)
+        activity.in_progress = calls[-1].call if calls else None
+        if self.peer is not None:
+            activity.peer = calls[-1].peer if calls else None
+
     def __exit__(self, kind: object, *error: object) -> None:
-        self.activity.in_progress = self.before
+        self._close()
         entry = self.entry
         if entry is not None:
             if entry[BEGUN] == self.begun:  # otherwise the entry was overwritten
@@ -280,7 +285,7 @@ class _Queueing(_Recording):
         if kind is not None or queue is None:
             super().__exit__(kind, *error)
             return
-        self.activity.in_progress = self.before
+        self._close()
         if self.entry is not None:
             latest.entry = self.outer
         queue.add(self.activity.count, self.call, self.entry)

@@ -77,6 +77,9 @@ class DataConfig(Section, frozen=True):
         by_position: Take all datasets as they are stored. By default, their coordinates are
             compared with `model.weights` and the first training dataset, and aligned if only
             their order differs.
+        aligned_axes: The dimensions that are aligned by their coordinates besides latitude,
+            longitude and levels, such as ["station"]. The model stores them for `predict`. If
+            unset, all are aligned, unless a field or a class seems to index their positions.
         share_scales: Normalize a forecast's target like its past values in the inputs.
         named_axes: Arrange all fields by the names of their axes: channels and levels become the
             model's channels, each with its own statistics, and a field without them gets one
@@ -187,6 +190,7 @@ class DataConfig(Section, frozen=True):
     forward_fill: bool | Literal["auto"] | None = None
     exact_levels: bool | None = None
     by_position: bool | None = None
+    aligned_axes: tuple[str, ...] | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

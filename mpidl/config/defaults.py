@@ -155,7 +155,24 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             depends_on_data=True,
         ),
     ),
-    "0.10": (),
+    "0.10": (
+        Default(
+            "data.aligned_axes",
+            (),
+            "on fields with coordinates",
+            "aligns only latitude, longitude and levels, and no stations or nodes",
+            lambda config: _has_stored_data(config) and not config.data.by_position,
+            has_note=False,
+        ),
+        Default(
+            "train.inspect_metrics",
+            False,
+            "with baselines",
+            "applies a custom metric to the baselines only if it declares `scores_baselines`",
+            lambda config: config.train.baselines,
+            has_note=False,
+        ),
+    ),
 }
 NEWEST = [*DEFAULTS][-1]
 

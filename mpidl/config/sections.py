@@ -292,6 +292,8 @@ class TrainConfig(Section, frozen=True):
             resumed run keeps its value unless micro_batches changes.
         baselines: Compare the finished model with simple baselines on held-out data, and warn
             if it does not beat them (docs/how-to/not-learning.md).
+        inspect_metrics: Whether the code of a custom `Metric` without `scores_baselines` is
+            inspected, to guess if it can score the baselines. If false, they omit such a metric.
         report_samples: Show predictions and targets of validation samples in report.html. Runs with
             encryption or differential privacy never show them.
         skip_nonfinite: Skip the update of at most this many steps of the run whose loss or gradient
@@ -316,6 +318,7 @@ class TrainConfig(Section, frozen=True):
     baselines: bool = True
     report_samples: bool = True
     skip_nonfinite: NotNegative = 0
+    inspect_metrics: bool | None = None
 
     @classmethod
     def read_values(cls, tree: Mapping[str, Any], place: Place) -> dict[str, Any]:

@@ -15,13 +15,12 @@ from mpidl.data.schema.field import (
     Field,
     LevelMoments,
     Statistics,
-    list_fixed_axes,
     list_step_shapes,
 )
+from mpidl.data.schema.fixed_axes import list_blocked_axes, list_fixed_axes
 from mpidl.data.schema.grid import FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     GridComparison,
-    check_all_follow,
     compare_grids,
     compare_steps,
     match_axes,
@@ -67,11 +66,6 @@ def align_reader(
         expected = expected.with_fields({n: _with_channels_of(*grids) for n, *grids in pairs})
     alignments, findings = _compare_dataset(manifest, actual, expected)
     where = str(reader.folder) if reader.copy is None else reader.place
-    shapes = list_step_shapes(reader.fields)
-    for name, alignment in alignments.items():
-        names = alignment.permute(actual.fields[name].names)
-        moved = {names[axis]: positions.length for axis, positions in alignment.picks}
-        check_all_follow(moved, shapes, actual.fields, where, option)
     if is_root:
         for text in findings.warnings(where, there, option):
             logger.warning(text)
@@ -95,14 +89,14 @@ def _with_channels_of(expected: FieldGrid, actual: FieldGrid) -> FieldGrid:
 
 
 def _compare_dataset(
-    manifest: Manifest, actual: StoredGrids, expected: StoredGrids
+    manifest: Manifest, actual: StoredGrids, expected: StoredGrids, blocked: Sequence[str] = ()
 ) -> tuple[Alignments, GridComparison]:
     findings = GridComparison(different=compare_steps(actual, expected))
     # A dataset of an earlier release keeps its samples.
     aligns = bool(manifest.grids) and not any(
         manifest.fields[n].ragged for n in actual.fields if n in manifest.fields
     )
-    fixed = list_fixed_axes(manifest.fields, actual.fields)
+    fixed = [*blocked, *list_fixed_axes(manifest.fields, actual.fields, expected.aligned_axes)]
     alignments = {}
     for name in manifest.fields:
         if name in actual.fields and name in expected.fields:
@@ -112,6 +106,11 @@ def _compare_dataset(
             findings.include(result)
             if result.alignment:
                 alignments[name] = result.alignment
+    shapes = list_step_shapes(manifest.fields)
+    for name, alignment in alignments.items():
+        grid = actual.fields[name].arranged(alignment.order)
+        if more := list_blocked_axes(grid, alignment, shapes, actual.fields):
+            return _compare_dataset(manifest, actual, expected, [*blocked, *more])
     return alignments, findings
 
 

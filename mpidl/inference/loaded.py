@@ -31,6 +31,7 @@ from mpidl.files.outages import (
     retrying,
 )
 from mpidl.inference.code_choice import check_trained_layout, choose_config, untrained_config
+from mpidl.inference.inputs.axes_up_to_0_8 import with_former_dimensions
 from mpidl.inference.quantization import quantized
 from mpidl.inference.source import ModelOptions, ModelSource, SourceKind, locate_model
 from mpidl.log import logger
@@ -249,9 +250,11 @@ class LoadedRun(LoadedModel):
             context, backend, options, placement, pytorch=is_in_pytorch(meta.parameters)
         )
         activity = f"building the model of {path} for inference"
+        with context.fail_together(activity):
+            self.spec = read_trained_spec(meta, path)
+        self.spec = with_former_dimensions(self.spec, meta, context)
         with context.fail_together(activity), using_stored(meta.pretrained):
             self.config = choose_config(meta, path, code, announce=context.is_root)
-            self.spec = read_trained_spec(meta, path)
             if tiles := self.options.tiles:
                 self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
             self.task = self.config.task.create(self.spec)
@@ -260,7 +263,7 @@ class LoadedRun(LoadedModel):
                 if meta.is_hand_built:
                     self.model = placement.build_network(meta, self.task, self.ops)
                 else:
-                    self.model = build_for_inference(build)
+                    self.model = build_for_inference(build, None if code else meta.module_call)
             if code:
                 check_trained_layout(meta, self.model, path)
             compare_model_files(self.config, meta, context)

@@ -46,6 +46,7 @@ from mpidl.sync.synchronous.buckets import bucket_bytes
 from mpidl.task import AUTO, Task
 from mpidl.usercode.code import is_code
 from mpidl.usercode.construction import construction_options
+from mpidl.usercode.python_state import PythonState
 
 if TYPE_CHECKING:
     from mpidl.nn.torch.sharded.requests import ShardingProtocol
@@ -163,9 +164,13 @@ def build_for_data(
         ConfigError: The output shape does not match the targets, or a model option is invalid.
     """
     task = task.for_model()
-    for outputs in task.output_sizes:
+    call = construction_options().call
+    sizes = [call.outputs] if call and call.shape == task.input_shape else task.output_sizes
+    for outputs in sizes:
         fields, shape = task.spec.fields if task.spec.apart else None, task.input_shape
         layers, chunks = _make_layers(config, fields or shape, shape, outputs, ops, part)
+        if len(layers) == 1 and isinstance(layers[0], PythonState):
+            layers[0].requested_outputs = outputs
         if task.spec.fitted.skip and not is_code(config.name):
             cast(Dense, layers[-1]).init = "zeros"  # the model starts as its skip path
         layers = layers if loss is None else [*layers, *parameter_layers(loss, ops)]

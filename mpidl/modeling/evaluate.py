@@ -26,6 +26,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, is_out_of_me
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.python_state import modules_of
 from mpidl.models.summary import summarize
 from mpidl.nn import Forward, Loss, Model
 from mpidl.nn.layer import Runtime
@@ -175,6 +176,12 @@ def pass_size(model: Model, through: Forward) -> int:
     most = size = model.ops.pass_samples
     while size > 1 and size * sample > model.ops.pass_bytes:
         size //= 2
+    for call in filter(None, (layer.recalled for layer in modules_of(model).values())):
+        # Autograd keeps little of frozen or recomputed layers, so the estimate above is known to
+        # be safe only for the batches that validation has run.
+        sample = numbers + call.created * model.parameters.dtype.itemsize
+        while size // 2 >= max(call.validation_samples, 1) and size * sample > model.ops.pass_bytes:
+            size //= 2
     # stages have the activations of one micro-batch at a time
     return min(most, size * getattr(through, "pieces", 1))
 

@@ -24,6 +24,7 @@ from mpidl.errors import CheckpointError, ConfigError, ShapeError
 from mpidl.models.custom import as_stored
 from mpidl.nn import Model
 from mpidl.usercode.construction import constructing
+from mpidl.usercode.module_call import ModuleCall
 
 
 @contextmanager
@@ -42,12 +43,15 @@ def as_saved(meta: ckpt.Meta) -> Iterator[None]:
         yield
 
 
-def build_for_inference(build: Callable[[], Model]) -> Model:
-    """Build a model whose modules are tried on one sample in evaluation mode, if possible.
+def build_for_inference(build: Callable[[], Model], call: ModuleCall | None = None) -> Model:
+    """Build a model whose module is called as its checkpoint has recorded in `call`.
 
-    A run without validation may have a module that fails, or returns something else, in that mode.
-    A module whose outputs depend on its batch must also get the batch size of its validation.
+    Without a usable record, the module is tried on one sample in evaluation mode. If that fails,
+    or if its outputs depend on its batch, it gets the trial of a training run.
     """
+    if call is not None:
+        with suppress(ConfigError), constructing(samples=1, only_evaluates=True, call=call):
+            return build()
     with suppress(ConfigError, ShapeError), constructing(samples=1, only_evaluates=True):
         return build()
     return build()

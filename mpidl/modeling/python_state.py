@@ -23,6 +23,7 @@ from mpidl.nn import FlatParameters, Loss, Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.optim import RunState
 from mpidl.sync.consistency import tensor_checksum
+from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState, list_names
 
 
@@ -106,6 +107,12 @@ LOSS = "loss"
 def modules_of(model: Model) -> dict[str, PythonState]:
     """Return the layers that wrap a PyTorch module or have other Python state, by name."""
     return {layer.name: layer for layer in model.walk() if isinstance(layer, PythonState)}
+
+
+def describe_module_call(model: Model) -> ModuleCall | None:
+    """Return the record of a model that is one PyTorch module, for its checkpoint."""
+    calls = (layer.describe_call() for layer in modules_of(model).values())
+    return next(filter(None, calls), None)
 
 
 def is_python_state(name: str) -> bool:

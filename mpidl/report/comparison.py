@@ -36,14 +36,15 @@ POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantitie
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
 
 
-def choose_metric(task: Task, loss: str, best: str) -> str:
+def choose_metric(task: Task, loss: str, best: str, inspects: bool | None) -> str:
     """Return the metric that decides: `best` if baselines have it, or else a usual one.
 
     Args:
         loss: The name of the run's loss.
         best: The metric that selects the best checkpoint.
+        inspects: The value of `train.inspect_metrics`.
     """
-    return _choose_among(isolate_metrics(task).metric_names, best, loss)
+    return _choose_among(isolate_metrics(task, inspects).metric_names, best, loss)
 
 
 def _choose_among(known: Collection[str], best: str, loss: str = "") -> str:

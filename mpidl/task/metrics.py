@@ -161,9 +161,12 @@ class Metric(ABC):
             parallelism, it sums over the ranks that hold parts of the same samples; otherwise it
             does nothing.
         weights: The values of `data.spatial_weights`, which broadcast against the targets.
+        scores_baselines: Set it to True if `add` changes only `sums` and the metric's instance. A
+            deep copy then scores the baselines too. If None, `train.inspect_metrics` applies.
     """
 
     size: int
+    scores_baselines: bool | None = None
     weights: NDArray[np.float64] | None = None
     join: Callable[[Sums], None] = staticmethod(lambda numbers: None)
 

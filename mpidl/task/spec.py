@@ -209,6 +209,10 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         tiles: If set, the model is built for tiles, and evaluation and prediction use them.
         transforms: The fitted transforms around the network, if settings have requested any.
         grids: The dimensions, coordinates and time step of the training data, if it has any.
+        spans_long_steps: Whether a long time step, such as a night, separated some training window
+            from its label. A forecast then means the next row, and not one usual step later.
+        former_dimensions: For a model of 0.8.0 or earlier, the dimensions of each field in its
+            training set, if they are needed and still known.
     """
 
     task: str
@@ -220,6 +224,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     tiles: Tiles | UnsetType = UNSET
     transforms: InputTransforms | UnsetType = UNSET
     grids: StoredGrids | UnsetType = UNSET
+    spans_long_steps: bool | UnsetType = UNSET
+    former_dimensions: dict[str, tuple[str, ...]] | UnsetType = UNSET
 
     @property
     def fitted(self) -> InputTransforms:
@@ -307,7 +313,9 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         plans = [plan for plan in (self.plan, other.plan) if plan and (plan.files or plan.picks)]
         plan = other.plan if plans else self.plan
         named = msgspec.structs.replace(self, features=features, target=target, plan=plan)
-        return msgspec.structs.replace(named, tiles=other.tiles, grids=other.grids)
+        return msgspec.structs.replace(
+            named, tiles=other.tiles, grids=other.grids, spans_long_steps=other.spans_long_steps
+        )
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
         """Return a copy with the normalization of the matching fields of `other`."""

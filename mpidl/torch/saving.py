@@ -25,7 +25,7 @@ from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.model_source import name_model
-from mpidl.modeling.python_state import python_state_of
+from mpidl.modeling.python_state import describe_module_call, python_state_of
 from mpidl.models.defaults import shorten
 from mpidl.models.weights.instance import RebuiltModule, as_input, as_reference
 from mpidl.models.weights.module import find_module_source
@@ -271,7 +271,12 @@ def _configure(model: Any, samples: _Samples, task: str) -> Config:
 def _describe_checkpoint(model: Model, task: Task) -> ckpt.Meta:
     slots = model.parameters.whole.slots
     layout = {name: (slot.start, list(slot.spec.shape)) for name, slot in slots.items()}
-    return ckpt.Meta.of({}, inputs=msgspec.to_builtins(task.spec), parameters=layout)
+    return ckpt.Meta.of(
+        {},
+        inputs=msgspec.to_builtins(task.spec),
+        parameters=layout,
+        module_call=describe_module_call(model),
+    )
 
 
 def _write(path: Path, saved: _Saved, context: job.Context) -> None:

@@ -102,7 +102,9 @@ class OutcomeObserver(Observer):
         if self._keeper is not None or config.train.baselines:
             evaluator.on_batch = self._add
         if config.train.baselines:
-            self._metric = choose_metric(parts.task, config.loss.name, parts.task.best)
+            self._metric = choose_metric(
+                parts.task, config.loss.name, parts.task.best, config.train.inspect_metrics
+            )
             self._follow_errors(self._split, evaluator)
             if evaluator.final_test is not None:
                 self._follow_errors("test", evaluator.final_test)
@@ -319,7 +321,7 @@ class OutcomeObserver(Observer):
         if fitted is None or split in self._config.data.custom_splits:
             return []
         test = self._errors[split].test
-        scorer = BaselineScorer(test, fitted)
+        scorer = BaselineScorer(test, fitted, self._config.train.inspect_metrics)
         names = test.task.spec.field_names
         with scorer.noting_failure(), closing(evaluator.reader.reopen(names)) as reader:
             samples = CheckedReader(reader, test.task.missing_in(reader.fields), self._context)

@@ -49,6 +49,8 @@ from mpidl.train.observers.events import (
     RunStart,
 )
 from mpidl.train.outcome import OutcomeObserver
+from mpidl.train.state.facts import log_grid_facts
+from mpidl.train.state.failed_attempt import corrects_failed_attempt
 from mpidl.train.state.position import Position, choose_best_metric
 from mpidl.train.state.saver import Saver
 from mpidl.train.timetable import Timetable
@@ -193,6 +195,7 @@ class Trainer:
         Args:
             resume: Resume from the newest intact checkpoint in the output directory.
             auto_resume: Resume if the output directory has a checkpoint, else start a new run.
+                A job that ended before its first result is resumed only if nothing has changed.
             overwrite: Delete an earlier run in the output directory.
         """
         prepare = partial(self._prepare, resume, auto_resume, resume_from, overwrite)
@@ -204,6 +207,7 @@ class Trainer:
                     self.saver.excuse(error)
                 raise
             self._assembler.log_notes(self.parts)
+            log_grid_facts(self.saver.spec, self.parts)
             if self.context.is_root:
                 code_digest()  # is cached, so its file calls do not delay the first checkpoint
 
@@ -212,7 +216,7 @@ class Trainer:
     ) -> None:
         state: RunState | None = None
         self._lock.acquire(self.context)
-        if resume or resume_from is not None or (auto_resume and self.saver.restorer.exists()):
+        if resume or resume_from is not None or (auto_resume and self._has_run_to_resume()):
             if self._assembler.revise_for_resume(self.parts, resume_from):
                 self._reassemble()
             with self.saver.refusing():
@@ -230,6 +234,13 @@ class Trainer:
             self.parts.evaluator.try_out(self.position.step)
         if self.parts.step.probe is not None and not self.position.step:
             self.parts.step.probe(self.context)
+
+    def _has_run_to_resume(self) -> bool:
+        """Return whether an automatic resume continues a saved state. Collective."""
+        if not self.saver.restorer.exists():
+            return False
+        corrects = partial(corrects_failed_attempt, self.saver.config, self.parts.data)
+        return not self.context.on_root(corrects, "comparing with the failed attempt", bool)
 
     def _initialize(self) -> None:
         """Set the initial weights, and try the largest and the smallest batches. Collective."""

@@ -7,7 +7,10 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from mpidl.usercode.module_call import ModuleCall
 
 
 @dataclass(eq=False)
@@ -20,6 +23,7 @@ class ConstructionOptions:
         samples: The size of the largest micro-batch, which limits the test passes.
         trains: The initial values of the parameters will be needed.
         only_evaluates: The module will never run in training mode, so its test passes need not.
+        call: A checkpoint's record, which replaces the test passes for its input shape.
         external: Whether frozen parameters stay outside the flat buffers. If None, they do if any
             has 16 bits, or if ZeRO stage 3 can shard them.
         frozen: The patterns of `model.frozen` whose parameters may be external too.
@@ -39,6 +43,7 @@ class ConstructionOptions:
     samples: int = sys.maxsize
     trains: bool = False
     only_evaluates: bool = False
+    call: ModuleCall | None = None
     external: bool | None = False
     frozen: Sequence[str] = ()
     flat: Collection[str] = ()

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from mpidl.errors import ConfigError
+from mpidl.usercode.module_call import ModuleCall
 
 MAX_NAMES = 5  # in a message
 
@@ -43,6 +44,8 @@ class PythonState(ABC):
             failed.
         harmless: Names of the state whose changes need no warning.
         set_by_mode: The names and encoded values of the attributes that `Module.train` sets.
+        requested_outputs: The number of outputs for which a run has constructed it.
+        recalled: The checkpoint's record that has replaced its test passes, if any.
     """
 
     title: str
@@ -53,6 +56,8 @@ class PythonState(ABC):
     evaluation_error: ConfigError | None = None
     harmless: frozenset[str] = frozenset()
     set_by_mode: frozenset[tuple[str, bytes]] = frozenset()
+    requested_outputs = 0
+    recalled: ModuleCall | None = None
 
     @abstractmethod
     def export_state(self) -> Export:
@@ -69,6 +74,10 @@ class PythonState(ABC):
     def begin_trial(self) -> Callable[[], None]:
         """Prepare for test passes, and return a function that restores the Python attributes."""
         return partial(self.import_state, self.export_state().data)
+
+    def describe_call(self) -> ModuleCall | None:
+        """Return the results of the test passes for a checkpoint; None if it has run none."""
+        return None
 
     def select_seed(self, seed: int) -> None:
         """Recreate the random constants of the module's constructor with this seed."""

@@ -170,7 +170,7 @@ def extend_frozen(run):
     }
 
 
-def flip_a_bit(run, name, pattern, field, offset=5000):
+def flip_a_bit(run, name, pattern, field, offset=5000, start="--resume"):
     path = max(Path().glob(pattern))
     with open_file(path) as file:
         offset += file[field].id.get_offset()
@@ -179,7 +179,7 @@ def flip_a_bit(run, name, pattern, field, offset=5000):
     mtime = path.stat().st_mtime_ns
     path.write_bytes(content)
     os.utime(path, ns=(mtime, mtime))
-    log = run(f"train configs/{name}.toml --resume", status=1)["log"]
+    log = run(f"train configs/{name}.toml {start}", status=1)["log"]
     return {"names the file": path.name in log}
 
 
@@ -571,11 +571,3 @@ CHECKS = [
     (r"script that .*", restart, f"env FORGET=1 mpidl launch --run-dir script/run {SCRIPT}"),
     (r"script found .*", restart, f"env mpidl launch --run-dir script/new {SCRIPT}"),
 ]
-
-
-def find_check(title):
-    """Return the function and the arguments of the check "RELEASE: NAME"."""
-    for pattern, function, *arguments in CHECKS:
-        if match := re.fullmatch(rf"(?:[\d.]+: )?{pattern}", title):
-            return function, [match.expand(a) if isinstance(a, str) else a for a in arguments]
-    raise LookupError(title)

@@ -14,6 +14,7 @@ from packaging.version import Version
 from mpidl.checkpoint import read_checkpoint
 from mpidl.checkpoint.settings import read_stored_config
 from mpidl.cli.main import main
+from mpidl.cluster.profile import load_profile
 from mpidl.cluster.records import load_records
 from mpidl.collectives.dispatch import load_table
 from mpidl.config import load_config
@@ -23,22 +24,23 @@ from mpidl.data.storage.described.origins_file import load_origins
 from mpidl.launch.files.record import RunFiles
 from mpidl.launch.identity import read_run_record
 from mpidl.models.weights.safetensors import read_tensors
-from mpidl.report.stored import COMPARISON, FITTED, PICTURES
+from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES, RANGES
 from mpidl.serving.settings import load_settings
 from tests.jobs.helpers import LIMIT, Job, environment, finish, require, start
-from tests.promise.checks import find_check
+from tests.promise.checks import CHECKS
+from tests.promise.checks_0_9 import CHECKS_OF_0_9
 from tests.promise.stored import RESULTS, unpack
 
 TITLES = [f"{release}: {name}" for release, checks in RESULTS.items() for name in checks]
 READ_ONLY = re.compile(r": (data|evaluate|read|toml|runs:) ")
 PACKAGES = {
     "peft": "chat|reviews|replies|template|alpaca|plain|titles|tuned",
-    "xarray": "coordinates|job of maps|^0.8.0",
+    "xarray": "coordinates|job of maps|^0.[89].0",
     "lightning": "lightning",
     "accelerate": "transformers",
     "torch": r"^(?!0\.[12]\.0)[\d.]+: (?!data|resume blocks|run dir)",
 }
-OUTCOMES = {file.name: file for file in (COMPARISON, FITTED, PICTURES)}
+OUTCOMES = {file.name: file for file in (COMPARISON, ERRORS, FITTED, PICTURES, RANGES)}
 FRACTIONS = "accuracy", "macro_f1", "mean_iou"  # which one sample changes by a whole step
 
 
@@ -115,6 +117,8 @@ def open_stored_file(path, run):
         run(f"top {path.parent} --once")
     elif path.name == "models.toml":
         assert load_settings(path).models
+    elif path.name == "cluster.toml":
+        assert load_profile(path)
     elif path.name == "run.toml" or path.match("configs/*.toml"):
         load_config(path)
     elif path.name == "tune.json":
@@ -138,6 +142,14 @@ def test_every_file_opens(release, run, unpacked):
         except Exception as error:
             failures[str(path)] = error
     assert not failures, failures
+
+
+def find_check(title):
+    """Return the function and the arguments of the check "RELEASE: NAME"."""
+    for pattern, function, *arguments in [*CHECKS_OF_0_9, *CHECKS]:
+        if match := re.fullmatch(rf"(?:[\d.]+: )?{pattern}", title):
+            return function, [match.expand(a) if isinstance(a, str) else a for a in arguments]
+    raise LookupError(title)
 
 
 def choose_tolerance(title, key):

@@ -29,6 +29,7 @@ from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
 from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.code import is_code
+from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
 VERSION = 10  # earlier ones: see mpidl.migrations
@@ -175,6 +176,7 @@ class Meta(msgspec.Struct, frozen=True):
         external: The frozen parameters of a module that are stored in their own dtype, if any.
         uses_chat_template: Whether the training data is in the format of the model's chat
             template; None if that is unknown, or if there is no template.
+        module_call: How training has called the model, if that is a PyTorch module.
         network: The layers of a model that `save_model` or a fleet loop has saved.
     """
 
@@ -205,6 +207,7 @@ class Meta(msgspec.Struct, frozen=True):
     pretrained: dict[str, StoredModel] = {}
     external: ExternalFile | None = None
     uses_chat_template: bool | None = None
+    module_call: ModuleCall | None = None
     network: StoredNetwork | None = None
 
     @property
@@ -245,10 +248,13 @@ class UntrustedCheckpoint(SecurityError):
 
 _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
 _KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
+_KEYS_OF_10 = (("data", "aligned_axes"), ("train", "inspect_metrics"))
 
 
 def _needs_version_10(config: Mapping[str, Any]) -> bool:
     if config.get("train", {}).get("precision") == "float64":
+        return True
+    if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_10):
         return True
     return config.get("defaults") not in (None, "0.8", "0.9")
 
@@ -280,7 +286,7 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
     Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
     Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
-    Version 10 adds float64 runs, hand-built models and the defaults of 0.10.
+    Version 10 adds float64 runs, hand-built models, the defaults of 0.10, and `_KEYS_OF_10`.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None

@@ -26,7 +26,12 @@ from mpidl.data.formats.stored import holds_dataset, open_stored_dataset
 from mpidl.data.schema.field import Reference
 from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
-from mpidl.data.sources.grids.aligning import align_and_pick, find_moved_fixed_axes, report_joined
+from mpidl.data.sources.grids.aligning import (
+    align_and_pick,
+    find_moved_blocked_axes,
+    find_moved_fixed_axes,
+    report_joined,
+)
 from mpidl.data.sources.labels import (
     doubtful_words,
     real_labels,
@@ -113,7 +118,7 @@ def open_source(
         plan: How to interpret the columns and arrays, as specified by the user or stored with a
             trained model.
         options: The format's `Options`, and also `real_labels` (see `ReadingPlan.labels`), `few`,
-            `training` and the names in `_FLAGS` (see `Roles`), and
+            `training` and the names in `_FLAGS` (see `Roles`), a model's `aligned_axes`, and
             `context` (the ranks that read together).
 
     Raises:
@@ -123,6 +128,7 @@ def open_source(
     labels = (label,) if isinstance(label, str) else tuple(label or ())
     roles = Roles(tuple(features), labels, missing, known or {}, plan)
     context: Context | None = options.get("context")
+    declared = options.pop("aligned_axes", None)
     folders = FolderChoice()
     try:
         source = _open_inputs(paths, roles, format, channels, folders, dict(options))
@@ -134,8 +140,8 @@ def open_source(
             source = _open_inputs(paths, roles, format, channels, folders, dict(options))
         except DataError:
             raise error from None
-    if fixed := find_moved_fixed_axes(source):
-        options["fixed_axes"] = fixed
+    if fixed := find_moved_fixed_axes(source, declared) + find_moved_blocked_axes(source):
+        options["fixed_axes"] = (*options.get("fixed_axes", ()), *fixed)
         source = _open_inputs(paths, roles, format, channels, folders, options)
     if context is None or context.is_root:
         for warning in folders.warnings:
@@ -206,7 +212,7 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
-        source = report_joined(source, where)
+        source = report_joined(source)
         if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
             source = source if read_coordinate_times(source) else source.with_notes(doubts)
         is_new = not (known or plan.files)

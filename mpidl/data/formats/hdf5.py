@@ -310,7 +310,12 @@ def _with_places(
 
     ids = [name for name in columns.names if is_id_name(name) and not roles.plan.array(name).kind]
     ids += [name for name, array in roles.plan.arrays.items() if array.kind == "id"]
-    places = SourcePlaces(blocks, column=lru_cache(4)(columns.read), ids=tuple(ids))
+    places = SourcePlaces(
+        blocks,
+        column=lru_cache(4)(columns.read),
+        ids=tuple(ids),
+        times=lru_cache(1)(columns.read_times),
+    )
     plan = structs.replace(source.plan or OPEN, series=series)
     return source.with_metadata(metadata, places=places, values=values, plan=plan)
 

@@ -315,7 +315,7 @@ class Hdf5Samples:
                     grid = read_hdf5_grid(dataset, path)
                     # Other fields of a sample may refer to its atoms or nodes by position.
                     self._joined[name] = JoinedGrid(
-                        grid, None, origin, roles.by_position, INDEXED_AXES
+                        grid, None, origin, roles.by_position, INDEXED_AXES + roles.fixed_axes
                     )
         self._first_members = self._list_members(0, group)
         if omitted := [f"{name} ({reason})" for name, reason in left_out.items() if reason]:

@@ -40,6 +40,7 @@ from mpidl.data.sources.hdf5_discovery import field_names
 from mpidl.data.sources.layout.dates import Times, read_step_times
 from mpidl.data.sources.layout.places import PLACE_NAMES, SourcePlaces, is_id_name
 from mpidl.data.sources.source import Roles, Source, name_files
+from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.arrays.unwritten import note_unwritten
 from mpidl.data.storage.described.slices import SliceReader, to_class_name
@@ -158,6 +159,7 @@ class _SlicedFiles:
                 lru_cache(4)(self._read_column),
                 self._list_ids(names),
                 has_table=table is not None,
+                times=lru_cache(1)(self._read_time_variable),
             ),
             is_scattered=self._samples == len(self._main.matches),
             aliases=names,
@@ -339,6 +341,18 @@ class _SlicedFiles:
 
     def _read_times(self) -> Times | None:
         return read_step_times({**self._main.metadata, "blocks": self._blocks})
+
+    def _read_time_variable(self, name: str) -> Times:
+        """Implement `SourcePlaces.times`."""
+        values = self._read_values(name)
+        table = self._survey.table
+        if name in (TIME, "file") or (table is not None and name in table.names):
+            return Times(values, "")
+        with closing(self._survey.files):
+            known = self._survey.survey(name, name).metadata
+        units = known.get("units") or ""
+        calendar = calendar_of({**known.get("reference", {}), "units": units})
+        return Times(to_seconds(values, units, calendar), calendar)
 
     def _read_values(self, name: str) -> NDArray[Any]:
         """Implement `Source.values`. Arrays are read only if an option names them."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -183,11 +183,17 @@ def _describe_places(
                 _open_size_check(Path(path), each[name], dim)(0, each.sizes[dim])
         return np.concatenate([each[name].values for each in opened])
 
+    def times(name: str) -> tuple[NDArray[Any], str]:
+        values = np.concatenate([beside(each, name, dim) for each in opened])
+        return values, calendar_of(first[name].attrs)
+
     calendar = calendar_of(first[dim].attrs) if dim in first.coords else ""
     kinds = {str(name): chosen.specified.array(name).kind for name in first.variables}
     ids = [name for name, kind in kinds.items() if kind == "id" or (not kind and is_id_name(name))]
     ids += [dim] if dim and dim in first.coords and not calendar else []
-    return SourcePlaces(blocks, dim is not None, column, tuple(ids), calendar)
+    return SourcePlaces(
+        blocks, dim is not None, column, tuple(ids), calendar, times=lru_cache(1)(times)
+    )
 
 
 def _describe_slice(opened: Sequence[Any], name: str, chosen: ChosenVariables) -> FieldSlice | None:

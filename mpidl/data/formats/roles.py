@@ -61,7 +61,9 @@ def with_user_plan(source: Source, specified: ReadingPlan) -> Source:
     """Record the series, ids and omitted members in the plan of arrays, also for later files."""
     series = specified.series
     if series is not None and series.why:  # inferred from the training data
-        series = SeriesPlan(tuple(name for name in series.by if name in PLACE_NAMES))
+        by = tuple(name for name in series.by if name in PLACE_NAMES)
+        keeps_order = by == series.by and _has_trained_clock(source, series)
+        series = SeriesPlan(by, series.order if keeps_order else ())
     if series is not None:
         source = _without_dropped_times(source, specified)
     kinds = ("id", "drop") if source.aliases or series else ("id",)
@@ -73,6 +75,21 @@ def with_user_plan(source: Source, specified: ReadingPlan) -> Source:
         arrays=arrays, series=series, names=specified.names if source.aliases else {}
     )
     return replace(source, plan=(source.plan or OPEN).with_words(plan))
+
+
+def _has_trained_clock(source: Source, trained: SeriesPlan) -> bool:
+    """Return whether files have the variable that has replaced the time coordinate in training."""
+    series = (source.plan or OPEN).series
+    if not (series and series.order and source.places and source.places.times):
+        return False
+    # The reason names the dimension, so a renamed dimension is not taken for such a variable.
+    if series.why != trained.why or len(trained.order) != 1 or series.order == trained.order:
+        return False
+    try:
+        source.places.times(trained.order[0])
+    except (KeyError, DataError):
+        return False
+    return True
 
 
 def _without_dropped_times(source: Source, specified: ReadingPlan) -> Source:

@@ -19,9 +19,10 @@ from mpidl.data.schema.sequences import to_utf8
 from mpidl.data.sources.layout.dates import (
     DATE,
     Times,
-    has_time_variable,
+    read_clock,
     read_coordinate_times,
     read_period,
+    read_time_variable,
 )
 from mpidl.data.sources.layout.picking import describe_axes
 from mpidl.data.sources.layout.positions import SelectableDimension, find_positions
@@ -32,10 +33,10 @@ from mpidl.errors import ConfigError, DataError
 
 def find_times(source: Source, where: str) -> Times | None:
     """Return the time of each sample of a source that has all samples of its files."""
-    return read_coordinate_times(source) or _read_clock(source, where)
+    return read_clock(source) or _read_columns(source, where)
 
 
-def _read_clock(source: Source, where: str) -> Times | None:
+def _read_columns(source: Source, where: str) -> Times | None:
     """Return the times in the variable or the columns that order the samples."""
     plan = source.plan or OPEN
     if plan.series and plan.series.order:
@@ -95,10 +96,8 @@ def _find_dates(source: Source, name: str, where: str) -> SelectableDimension | 
     """Return the times if `name` means them, or else a table's date column of that name."""
     plan = source.plan or OPEN
     is_clock = name == "time" or (plan.series is not None and plan.series.order == (name,))
-    is_decoded = source.places is not None and bool(source.places.calendar)
-    is_named = name != "time" and has_time_variable(source)
-    read = _read_clock if is_named and is_decoded else find_times
-    if is_clock and (times := read(source, where)):
+    read = read_coordinate_times if name == "time" else read_time_variable
+    if is_clock and (times := read(source) or find_times(source, where)):
         return SelectableDimension(source.samples, times.values, times.calendar)
     if plan.column(name).kind == "date" and (dates := read_column(source, name)) is not None:
         return SelectableDimension(source.samples, dates, "standard")

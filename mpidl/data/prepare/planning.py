@@ -27,6 +27,7 @@ from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.grids.aligning import (
     align_and_pick,
     align_source,
+    find_moved_blocked_axes,
     report_joined,
     report_step,
 )
@@ -202,7 +203,11 @@ class _Planner:
         with together(given["context"], "pairing the files"):
             by_position = self._by_position
             paired = pair_sources((self._paths, inputs), (files, labels), by_position=by_position)
-            paired = report_joined(keeping_first(paired), self.where)
+            paired = report_joined(keeping_first(paired))
+            blocked = find_moved_blocked_axes(paired)
+        if blocked and "fixed_axes" not in given:
+            return self._open_pairs(given | {"fixed_axes": blocked})
+        with together(given["context"], "aligning the files"):
             is_new = self._earlier is None
             return align_and_pick(paired, plan, self.where, by_position=by_position, is_new=is_new)
 

@@ -73,7 +73,7 @@ def open_as_planned(
     files = given["plan"].files
     if files is None:
         return open_source(paths, **given)
-    recalled = _recall(files, given, specified, has_labels=has_labels)
+    recalled = recall_options(files, given, specified, has_labels=has_labels)
     return _open_fitting(paths, files, given, [recalled], has_labels=has_labels)
 
 
@@ -90,7 +90,7 @@ def open_for_step(
         **specified,
         "plan": structs.replace(plan, arrays=arrays).with_words(specified.get("plan", OPEN)),
     }
-    attempts = [_recall(files, given, specified, has_labels=has) for has in (True, False)]
+    attempts = [recall_options(files, given, specified, has_labels=has) for has in (True, False)]
     source = _open_fitting(paths, files, specified, attempts, has_labels=scored)
     with together(specified.get("context"), "cutting the series"):
         if files.windows is None or not _count_fit(source, files, has_labels=False):
@@ -162,7 +162,7 @@ def _has_patterns(files: FilePlan) -> bool:
     return any({"*", "{"} & {*name} for name in files.features)
 
 
-def _recall(
+def recall_options(
     files: FilePlan, given: Options, specified: Options, *, has_labels: bool
 ) -> dict[str, Any]:
     """Return `given` with the stored options, where the user has not replaced them."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 import numpy as np
@@ -200,6 +200,24 @@ NO_GRID = FieldGrid()
 _StoredCoordinate = tuple[Annotated[int, Meta(ge=0)], tuple[AxisNumber, ...]]
 
 
+class AxisLink(msgspec.Struct, frozen=True):
+    """Relates an axis of a model's target to an axis of one of its inputs.
+
+    Attributes:
+        match: What the axes share: their "name" or meaning; or under different names the "values"
+            of their coordinates, which may be only a "numbering" from 0 or 1.
+        is_same: Whether the target had the input's positions, so that outputs follow a new input.
+            If not, the trained coordinate is valid only for the trained region of the input.
+    """
+
+    target: str
+    target_axis: AxisNumber
+    feature: str
+    feature_axis: AxisNumber
+    match: Literal["name", "values", "numbering"]
+    is_same: bool
+
+
 class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     """The grids of a dataset or a model. A coordinate that fields share is stored once.
 
@@ -207,14 +225,22 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         layouts: By field, its axes, and the index in `coordinates` and the axes of each coordinate.
         step: The usual time between the steps of a window; 0 if it is unknown.
         is_dated: Whether `step` is in seconds.
+        links: For a model, the input axes that its targets follow. None before 0.10.0.
+        aligned_axes: For a model, its value of `data.aligned_axes`.
     """
 
     coordinates: tuple[GridCoordinate, ...] = ()
     layouts: dict[str, tuple[tuple[GridAxis, ...], dict[str, _StoredCoordinate]]] = {}
     step: float = 0.0
     is_dated: bool = False
+    links: tuple[AxisLink, ...] | None = None
+    aligned_axes: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
+        for link in self.links or ():
+            for field, number in (link.target, link.target_axis), (link.feature, link.feature_axis):
+                if field not in self.layouts or number >= len(self.layouts[field][0]):
+                    raise ValueError(f"a link names the axis {number}, which {field!r} lacks")
         for axes, coordinates in self.layouts.values():
             for name, (index, along) in coordinates.items():
                 sizes = [axis.size for number, axis in enumerate(axes) if number in along]
@@ -235,7 +261,7 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return grids
 
     def with_fields(self, fields: Mapping[str, FieldGrid]) -> StoredGrids:
-        """Return these grids with the same time step."""
+        """Return these grids with the same time step and `aligned_axes`, but without `links`."""
         distinct: list[GridCoordinate] = []
         layouts = {}
         for field, grid in fields.items():
@@ -248,7 +274,9 @@ class StoredGrids(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
                     distinct.append(shared)
                 stored[name] = distinct.index(shared), coordinate.axes
             layouts[field] = grid.axes, stored
-        return StoredGrids(tuple(distinct), layouts, self.step, self.is_dated)
+        return StoredGrids(
+            tuple(distinct), layouts, self.step, self.is_dated, aligned_axes=self.aligned_axes
+        )
 
     def excerpt(self, names: Iterable[str], max_values: int = MAX_COORDINATE) -> StoredGrids:
         """Return the grids of some fields, without larger coordinates and without `file_order`."""
@@ -275,3 +303,17 @@ def is_in_degrees(coordinate: GridCoordinate, *, has_usual_name: bool) -> bool:
     units = coordinate.attributes.get("units", "").lower()
     is_angle = units.startswith("degree") or (has_usual_name and not units)
     return is_angle and "S" not in coordinate.values.dtype
+
+
+def without_scalar_times(grid: FieldGrid) -> FieldGrid:
+    return grid.keeping(n for n, c in grid.coordinates.items() if c.axes or c.meaning != "time")
+
+
+def fit_grid(grid: FieldGrid, shape: Sequence[int], start: int = 0) -> FieldGrid:
+    """Return a grid of this shape, with the axes of `grid` from `start` on as far as they fit."""
+    order: list[int | GridAxis] = [GridAxis("", size) for size in shape]
+    for axis, size in enumerate(grid.shape[: len(shape) - start]):
+        if size != shape[start + axis]:
+            break
+        order[start + axis] = axis
+    return without_scalar_times(grid.arranged(order))

@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 from mpidl.data.schema.description import block_key
 from mpidl.data.schema.grid import (
     MAX_COORDINATE,
-    NO_GRID,
     FieldGrid,
     GridAlignment,
     GridCoordinate,
@@ -28,7 +27,6 @@ from mpidl.data.schema.grid import (
 )
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
-from mpidl.errors import DataError
 from mpidl.log import WarningText
 
 BY_POSITION = "--by-position"
@@ -177,7 +175,11 @@ class GridComparison:
             sides = describe_sides(self.different, here, there)
             text = f"matched by position despite a difference in {sides}"
             if names := ", ".join(name for name in self.different if name in self.permuted):
-                text += f"; only the order of {names} differs: unless it is intended, sort the data"
+                text += (
+                    f"; only the order of {names} differs: unless it is intended, sort the data. "
+                    "An axis is aligned only if all fields have its coordinate; for stations or "
+                    "nodes, see data.aligned_axes"
+                )
             texts.append(text)
         return [WarningText(text) for text in texts]
 
@@ -344,40 +346,6 @@ def compare_steps(actual: StoredGrids, expected: StoredGrids) -> Sides:
 
 def is_same_step(actual: float, expected: float) -> bool:
     return abs(actual - expected) <= STEP_TOLERANCE * expected
-
-
-def check_all_follow(
-    moved: Mapping[str, int],
-    shapes: Mapping[str, tuple[int, ...]],
-    grids: Mapping[str, FieldGrid],
-    where: str,
-    option: str = BY_POSITION,
-) -> None:
-    """Reject an alignment that would turn some fields against one without coordinates.
-
-    Args:
-        moved: The length of each axis whose positions change, by name.
-        shapes: The result of `list_step_shapes`.
-    """
-    for name, shape in shapes.items():
-        for axis, size in moved.items():
-            if _may_stay_behind(grids.get(name, NO_GRID), shape, axis, size):
-                raise DataError(
-                    f"{axis!r} is in another order, but cannot be aligned: {name!r} {shape} may "
-                    "have this axis too, without its coordinate",
-                    file=where,
-                    column=name,
-                    remedy=f"attach the coordinates to {name!r}, or keep the stored positions by "
-                    f"repeating the command with {option}",
-                )
-
-
-def _may_stay_behind(grid: FieldGrid, shape: tuple[int, ...], axis: str, size: int) -> bool:
-    """Return whether a field may have an axis, but has no coordinate by which to align it."""
-    if axis in grid.names:
-        number = grid.names.index(axis)
-        return grid.shape[number] == size and number not in list_described_axes(grid)
-    return size in shape and is_unnamed(grid)
 
 
 def list_described_axes(grid: FieldGrid) -> set[int]:

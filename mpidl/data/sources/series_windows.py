@@ -20,7 +20,7 @@ from mpidl.data.schema.plan import AxisNames, ReadingPlan, SeriesPlan
 from mpidl.data.schema.ranges import Indices, expand_ranges
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.data.sources.grids.aligning import describe_grids
-from mpidl.data.sources.layout.dates import read_coordinate_times
+from mpidl.data.sources.layout.dates import read_clock
 from mpidl.data.sources.layout.places import PLACE_NAMES, WindowPlaces
 from mpidl.data.sources.layout.skipped_steps import find_short_steps, usual_interval
 from mpidl.data.sources.layout.trajectories import as_time_steps
@@ -247,7 +247,7 @@ def cut_series(
         numbers = np.arange(source.samples) if steps.rows is None else steps.rows
         times = steps.clock
         calendar = source.places.calendar if steps.times is None else "standard"
-        if coordinate := read_coordinate_times(source):
+        if coordinate := read_clock(source):
             times = coordinate.values[numbers]
             calendar = coordinate.calendar
         interval = 0.0 if times is None else usual_interval(times, steps.stops)

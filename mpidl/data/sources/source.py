@@ -156,7 +156,7 @@ class Roles:
         pads: Arrays may differ in shape between files, because the caller pads them.
         rows: The range of samples that the caller will use, to which notes are limited.
         by_position: Join files as they are stored, whatever their coordinates and names.
-        fixed_axes: The meanings of the axes along which files are not aligned.
+        fixed_axes: The names or meanings of the axes along which files are not aligned.
         only_labels: Whether the features come from other files.
     """
 

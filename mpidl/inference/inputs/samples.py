@@ -42,6 +42,7 @@ from mpidl.data.volumes import (
 )
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import reading
+from mpidl.inference.inputs.axes_up_to_0_8 import settle_axis_order
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.predict import Predictor
 from mpidl.log import logger
@@ -587,7 +588,11 @@ def open_as_trained(
         and any(PAST in known for known in given["known"].values())
     ):
         given["label"] = [field.name for field in spec.target.fields]
+    if spec.grids and spec.grids.aligned_axes is not None:
+        given["aligned_axes"] = spec.grids.aligned_axes
     source = open_as_planned(paths, given, options, has_labels=scored)
+    if not spec.grids:
+        source = settle_axis_order(source, spec, paths, given, options, has_labels=scored)
     with together(given.get("context"), f"opening {where}"):
         windows = Windows.known(given["known"].values(), spec.plan)
         if windows:

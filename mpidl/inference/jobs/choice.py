@@ -52,6 +52,7 @@ from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
 from mpidl.log import WarningText, logger
 from mpidl.storage import SealFor
+from mpidl.task import InputSpec
 
 PREPARING = "preparing the prediction"
 _OF_DATASETS = {"tokenizer", "by_position"}  # the reading options that apply to them too
@@ -178,7 +179,7 @@ class WorkChooser:
             else:
                 work = ArrayWork(predictor, samples, *details)
         if isinstance(samples, RawSamples):
-            _add_origins(work, samples.source)
+            _add_origins(work, samples.source, predictor.spec)
         elif options.keys() - _OF_DATASETS and context.is_root:
             logger.notice(f"the options for raw files have no effect on the dataset {choice.name}")
         return work
@@ -221,6 +222,9 @@ class WorkChooser:
 
         predictor, context, settings = self._predictor, self._context, self._settings
         options = {**settings.source, "context": context}
+        declared = (predictor.spec.grids or NO_GRIDS).aligned_axes
+        if declared is not None:
+            options["aligned_axes"] = declared
         source = open_for_step(paths, predictor.spec.plan, options, scored=settings.outputs is None)
         with context.fail_together(PREPARING):
             where, digest = name_files(paths), identify_samples(paths, settings.source)
@@ -245,14 +249,14 @@ class WorkChooser:
 
         whole = with_other_arrays(source, paths, predictor.spec.plan, options)
         with context.fail_together(PREPARING):
-            whole = align_others(whole, source)
+            whole = align_others(whole, source, declared)
             try:
                 work = make_work(whole)
             except MpidlError:
                 if whole is source:
                     raise
                 work = make_work(source)  # the module takes only the fields of its training
-        _add_origins(work, source)
+        _add_origins(work, source, predictor.spec)
         return work
 
     def _open_records(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
@@ -315,8 +319,9 @@ def _with_grids(
     return add_grids(origins, grids, fields)
 
 
-def _add_origins(work: ChunkWork, source: Source) -> None:
-    work.read_origins = lambda: _with_grids(describe_origins(source), work, source.fields)
+def _add_origins(work: ChunkWork, source: Source, spec: InputSpec) -> None:
+    spans = spec.spans_long_steps
+    work.read_origins = lambda: _with_grids(describe_origins(source, spans), work, source.fields)
     if places := source.places:
         work.hides_origins = places.blocks.files.length > 1 or places.windows is not None
 

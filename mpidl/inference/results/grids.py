@@ -2,35 +2,35 @@
 
 An output has the axes of its target. An axis that the target shared with an input during training,
 such as the latitude, comes from the new input. The others, such as its levels, stay as trained.
+The checkpoint stores which axes are shared, as `AxisLink` records.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
 
-from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.field import Shape
-from mpidl.data.schema.grid import NO_GRID, NO_GRIDS, FieldGrid, GridAxis, GridCoordinate
-from mpidl.data.schema.grid_comparison import (
-    BY_POSITION,
-    are_same_values,
-    compare_grids,
-    is_unnamed,
-    match_axes,
+from mpidl.data.schema.grid import (
+    NO_GRID,
+    NO_GRIDS,
+    AxisLink,
+    FieldGrid,
+    GridAxis,
+    GridCoordinate,
+    fit_grid,
 )
-from mpidl.data.schema.plan import OPEN
-from mpidl.data.sources.layout.dates import decode_times
-from mpidl.errors import DataError
+from mpidl.data.schema.grid_comparison import (
+    is_unnamed,
+)
+from mpidl.data.sources.grids.target_axes import AxisOfGrid, is_same_axis
+from mpidl.inference.results.grids_up_to_0_9 import GuessedGrids
 from mpidl.task import FieldSpec, Task
 from mpidl.task.rollout import Rollout
 
 STEP = "step"
-CELL_TOLERANCE = 0.1  # the fraction of a cell by which a file may have rounded its coordinate
-_Origin = tuple[FieldGrid, int]  # an axis of a grid
 
 
 class OutputGrids:
@@ -50,6 +50,9 @@ class OutputGrids:
         self.is_reordered = any(grid.restoration for grid in given.values())
         # Labels come first. A file that is not scored has its target only as a further array.
         self.has_labels = any([*given][:1] == [label.name] for label in task.spec.target.fields)
+        self.guessed = GuessedGrids(task, given, steps, has_labels=self.has_labels)
+        links = (task.spec.grids or NO_GRIDS).links
+        self._links = self.guessed.link_axes() if links is None else links
 
     def restore(self, columns: dict[str, Any]) -> dict[str, Any]:
         """Return a batch of outputs with their positions in the order of the input file."""
@@ -66,40 +69,6 @@ class OutputGrids:
         grid = self._find(output, shape)
         return grid.aligned(grid.restoration)
 
-    def without_new_names(self, output: str, grid: FieldGrid) -> FieldGrid:
-        """Give axes the names of 0.8.0, which has numbered some. Their coordinates remain."""
-        if self._steps or isinstance(self._task, Rollout):
-            return grid
-        selected = {axis.picked_as for each in self._given.values() for axis in each.axes}
-        guessed = self._guess(grid.shape, output.removeprefix("value_"))
-        if self._keeps_guess(output, grid, guessed):
-            return guessed
-        for number, axis in enumerate(guessed.axes):
-            is_selected = axis.picked_as and (guessed.along(number) or not grid.along(number))
-            if not axis.name or (axis.name in selected and not is_selected):
-                grid = grid.with_axis(number, GridAxis("", axis.size))
-        return grid
-
-    def _keeps_guess(self, output: str, grid: FieldGrid, guessed: FieldGrid) -> bool:
-        """Return whether nothing contradicts the axes that 0.8.0 has inferred from their sizes."""
-        spec = self._task.spec
-        if guessed.restoration or any(axis.meaning == "channel" for axis in guessed.axes):
-            return False
-        if spec.task == "classification":  # a class may name a node or a time
-            return output in ("probability", "raw")
-        if spec.task != "regression" or not all(grid.names) or grid.coordinates:
-            return False
-        if {*grid.names} & {*guessed.names} or not guessed.coordinates:
-            return False
-        return not any(
-            label.name in self._given or self._trained.get(label.name, NO_GRID).coordinates
-            for label in spec.target.fields
-        )
-
-    def has_sizes_of_field(self, shape: Shape) -> bool:
-        """Return whether an array has the sizes of some named axes, whatever its axes mean."""
-        return any(self._guess(shape, "").names)
-
     def _find(self, output: str, shape: Shape) -> FieldGrid:
         if (output, shape) not in self._described:
             if self._steps and output.startswith("value_"):
@@ -114,13 +83,13 @@ class OutputGrids:
         task = self._task
         kind, _, name = output.partition("_")
         if kind in ("embedding", "top") or not shape:
-            return _fit(NO_GRID, shape)
+            return fit_grid(NO_GRID, shape)
         if isinstance(task, Rollout):
             name = name or task.locate_variables()[0].field.name
-            return _fit(self._describe_frames(task, name, is_raw=kind == "raw"), shape)
+            return fit_grid(self._describe_frames(task, name, is_raw=kind == "raw"), shape)
         labels = task.spec.target.fields
         if not labels:  # a custom step does not declare its outputs
-            return self._guess(shape, output.removeprefix("value_"))
+            return self.guessed.match_sizes(shape, output.removeprefix("value_"))
         label = next((label for label in labels if label.name == name), labels[0])
         grid = self._describe_target(label)
         is_joined = output == "value" and len(labels) > 1
@@ -132,7 +101,7 @@ class OutputGrids:
                 grid = grid.arranged([n for n, size in enumerate(grid.shape) if size > 1])
         if is_joined:
             grid = grid.keeping(n for n, coordinate in grid.coordinates.items() if coordinate.axes)
-        return _fit(grid, shape)
+        return fit_grid(grid, shape)
 
     def _describe_frames(self, task: Rollout, name: str, *, is_raw: bool) -> FieldGrid:
         """Return the grid of the predicted frames of a variable, with time as the first axis."""
@@ -141,7 +110,7 @@ class OutputGrids:
             return NO_GRID
         time, *others = task.order_of(name)
         shape = next(field.shape for field in task.spec.features if field.name == name)
-        grid = _fit(grid, shape, start=len(shape) - len(grid.axes))
+        grid = fit_grid(grid, shape, start=len(shape) - len(grid.axes))
         if not grid.names[time]:
             grid = grid.with_axis(time, GridAxis(STEP, shape[time]))
         grid = grid.take(time, np.arange(task.options.history, shape[time]))
@@ -152,7 +121,7 @@ class OutputGrids:
         if len(trained.axes) != len(label.shape) or (
             is_unnamed(trained) and not trained.coordinates
         ):
-            return self._describe_unknown_target(label)
+            return self.guessed.describe_unknown_target(label)
         origins = [self._find_axis(label, axis) for axis in range(len(label.shape))]
         coordinates = self._find_scalars(label)
         for grid, _ in origins:
@@ -166,40 +135,61 @@ class OutputGrids:
         names = [field.name for field in self._task.spec.features if field.name in self._trained]
         return [(self._trained[name], self._given.get(name, NO_GRID)) for name in names]
 
-    def _find_axis(self, label: FieldSpec, axis: int) -> _Origin:
+    def _find_axis(self, label: FieldSpec, axis: int) -> AxisOfGrid:
         """Return the axis that has the true coordinates of one axis of a target."""
         target = self._trained[label.name]
         is_level = target.axes[axis].meaning == "channel"
         labels = self._given.get(label.name, NO_GRID)
         has_target = labels.shape == label.shape and bool(labels.names[axis])
         is_same_region = True
-        for trained, given in self._list_features():
-            partner = _find_named_axis(target, axis, trained)
-            is_guess = given.restoration and _is_counter(target.along(axis))
-            if partner is None and not (has_target or is_guess):  # no guess moves values
-                partner = _find_renamed_axis(target, axis, trained)
-            if partner is None:
-                continue
+        for link in self._list_links(label.name, axis, has_target=has_target):
+            trained = self._trained[link.feature]
+            given = self._given.get(link.feature, NO_GRID)
+            partner = link.feature_axis
             if len(given.axes) != len(trained.axes):
                 is_same_region = False
-            elif _is_same_axis((target, axis), (trained, partner)) and given.names[partner]:
-                has_own_name = target.names[axis] != trained.names[partner]
-                has_own_values = has_target and labels.along(axis) and not given.along(partner)
-                if has_own_values or (has_target and has_own_name and self.has_labels):
-                    return labels, axis
-                is_proven = target.along(axis) and trained.along(partner)
-                may_vary = has_target and not is_proven  # between the training files
-                if may_vary and not _is_same_axis((labels, axis), (given, partner)):
-                    return labels, axis
-                if is_proven or not (is_level and has_own_name):
-                    return given, partner
-            elif not _is_same_axis((given, partner), (trained, partner)):
+            elif link.is_same and given.names[partner]:
+                if origin := self._follow(link, has_target=has_target):
+                    return origin
+            elif not is_same_axis((given, partner), (trained, partner)):
                 is_same_region = False
-        if has_target and (not is_level or _is_same_axis((labels, axis), (target, axis))):
+        if has_target and (not is_level or is_same_axis((labels, axis), (target, axis))):
             return labels, axis
         if is_level or is_same_region:
             return target, axis
         return target.keeping(()), axis
+
+    def _list_links(self, target: str, axis: int, *, has_target: bool) -> Iterator[AxisLink]:
+        """Yield the links of a target's axis that apply to the data."""
+        for link in self._links:
+            if (link.target, link.target_axis) != (target, axis):
+                continue
+            if link.match != "name" and has_target:  # the data describe this axis themselves
+                continue
+            if link.match == "numbering" and self._given.get(link.feature, NO_GRID).restoration:
+                continue  # equal numbers are no reason to move values
+            yield link
+
+    def _follow(self, link: AxisLink, *, has_target: bool) -> AxisOfGrid | None:
+        """Return the linked axis of the new input, unless the data's labels describe it better."""
+        axis = link.target_axis
+        partner = link.feature_axis
+        target = self._trained[link.target]
+        trained = self._trained[link.feature]
+        given = self._given[link.feature]
+        has_own_name = target.names[axis] != trained.names[partner]
+        is_proven = target.along(axis) and trained.along(partner)
+        if has_target:
+            labels = self._given[link.target]
+            has_own_values = labels.along(axis) and not given.along(partner)
+            if has_own_values or (has_own_name and self.has_labels):
+                return labels, axis
+            # A coordinate that varied between the training files was not stored.
+            if not is_proven and not is_same_axis((labels, axis), (given, partner)):
+                return labels, axis
+        if has_own_name and not is_proven and target.axes[axis].meaning == "channel":
+            return None
+        return given, partner
 
     def _find_scalars(self, label: FieldSpec) -> dict[str, GridCoordinate]:
         """Return the level of a target, and the scalars that it has in common with an input."""
@@ -214,128 +204,3 @@ class OutputGrids:
                 if trained.coordinates.get(name) == coordinate and new and not new.axes:
                     scalars[name] = new
         return scalars
-
-    def _describe_unknown_target(self, label: FieldSpec) -> FieldGrid:
-        """Return the grid of a target that had no names, or whose model is older than 0.9.0."""
-        spec = self._task.spec
-        pasts = [f.name for f in spec.features if (f.reference or {}).get(PAST) == label.name]
-        for name in (label.name, *pasts):
-            given = self._given.get(name, NO_GRID)
-            if given.shape == label.shape and self._describes_target(name):
-                return _without_times(self._with_shared_coordinates(given))
-        is_described = self._describes_target(pasts[-1] if pasts else label.name)
-        grid = self._guess(label.shape, label.name if is_described else "")
-        if len(grid.axes) == 1 and grid.restoration:
-            raise DataError(
-                f"{grid.names[0]!r} is in another order, but cannot be aligned: the target "
-                f"{label.name!r} may have this axis too, without its coordinate",
-                remedy=f"use the order of the training data, or add {BY_POSITION}",
-            )
-        picks = (spec.plan or OPEN).picks
-        shared = {(pick.dimension, pick.text) for pick in picks if pick.field != label.name}
-        apart = {pick.dimension for pick in picks if (pick.dimension, pick.text) not in shared}
-        return grid.keeping(name for name in grid.coordinates if name not in apart)
-
-    def _with_shared_coordinates(self, grid: FieldGrid) -> FieldGrid:
-        """Add the coordinates that only another field has along the same dimensions."""
-        coordinates = dict(grid.coordinates)
-        for other in self._given.values():
-            for axis, partner in match_axes(grid, other).items():
-                if (found := other.along(partner)) and grid.axes[axis] == other.axes[partner]:
-                    coordinates.setdefault(grid.names[axis], replace(found, axes=(axis,)))
-        return FieldGrid(grid.axes, coordinates)
-
-    def _describes_target(self, name: str) -> bool:
-        """Return whether a field is in data with labels, or has names or coordinates of its own."""
-        given = self._given.get(name, NO_GRID)
-        return self.has_labels or bool(given.coordinates) or not is_unnamed(given)
-
-    def _guess(self, shape: Shape, name: str) -> FieldGrid:
-        """Return the axes of a field whose sizes an array has; the field `name` comes first."""
-        for field in sorted(self._given, key=lambda field: field.removesuffix("_past") != name):
-            grid = self._given[field]
-            grid = grid.keeping(n for n, coordinate in grid.coordinates.items() if coordinate.axes)
-            named = [axis for axis, dimension in enumerate(grid.names) if dimension]
-            for axes in (range(len(grid.axes)), named, named[-2:], named[:2]):
-                part = grid.arranged(axes)
-                count = len(axes)
-                if part.shape == shape or (count > 1 and part.shape == shape[:count]):
-                    return _fit(part, shape)
-                if count > 1 and part.shape == shape[-count:]:
-                    return _fit(part, shape, start=len(shape) - count)
-        return _fit(NO_GRID, shape)
-
-
-def _is_counter(coordinate: GridCoordinate | None) -> bool:
-    """Return whether a coordinate only numbers its positions, and so does not identify an axis."""
-    values = coordinate.values.values if coordinate else np.empty(0)
-    return any(np.array_equal(values, first + np.arange(len(values))) for first in (0, 1))
-
-
-def _without_times(grid: FieldGrid) -> FieldGrid:
-    return grid.keeping(n for n, c in grid.coordinates.items() if c.axes or c.meaning != "time")
-
-
-def _find_named_axis(target: FieldGrid, axis: int, feature: FieldGrid) -> int | None:
-    """Return the axis of an input that has the name or the meaning of a target's axis."""
-    if target.names == feature.names and target.names[axis]:  # also if two axes share a name
-        return axis
-    return match_axes(target, feature).get(axis)
-
-
-def _find_renamed_axis(target: FieldGrid, axis: int, feature: FieldGrid) -> int | None:
-    """Return the only axis of an input that has a target's coordinate under another name."""
-    if (wanted := target.along(axis)) is None:
-        return None
-    numbers = [
-        number
-        for number, name in enumerate(feature.names)
-        if name not in target.names
-        and (coordinate := feature.along(number))
-        and are_same_values(coordinate.values.values, wanted.values.values)
-    ]
-    return numbers[0] if len(numbers) == 1 else None
-
-
-def _are_same_times(first: GridCoordinate, second: GridCoordinate) -> bool:
-    if first.attributes == second.attributes:
-        return are_same_values(first.values.values, second.values.values)
-    ours = decode_times(first)
-    theirs = decode_times(second)
-    return bool(ours and theirs and are_same_values(ours.values, theirs.values))
-
-
-def _are_same_cells(first: GridCoordinate, second: GridCoordinate) -> bool:
-    ours = first.values.values
-    theirs = second.values.values
-    if not (ours.dtype.kind == theirs.dtype.kind == "f" and len(ours) == len(theirs) > 1):
-        return False
-    return bool(np.abs(ours - theirs).max() < CELL_TOLERANCE * np.abs(np.diff(ours)).min())
-
-
-def _is_same_axis(first: _Origin, second: _Origin) -> bool:
-    """Return whether two axes have one length, and the same coordinate or auxiliary ones."""
-    ours, theirs = (
-        grid.keeping(name for name, each in grid.coordinates.items() if axis in each.axes)
-        for grid, axis in (first, second)
-    )
-    own = ours.along(first[1])
-    other = theirs.along(second[1])
-    if own and other:
-        if own.meaning == "time":  # `compare_grids` lets times differ
-            return _are_same_times(own, other)
-        if _are_same_cells(own, other):
-            return True
-        ours = ours.keeping([ours.names[first[1]]])  # each file may have its own land mask
-    result = compare_grids(ours, theirs, aligns=False, transposes=False)
-    return ours.shape[first[1]] == theirs.shape[second[1]] and not result.different
-
-
-def _fit(grid: FieldGrid, shape: Sequence[int], start: int = 0) -> FieldGrid:
-    """Return a grid of this shape, with the axes of `grid` from `start` on as far as they fit."""
-    order: list[int | GridAxis] = [GridAxis("", size) for size in shape]
-    for axis, size in enumerate(grid.shape[: len(shape) - start]):
-        if size != shape[start + axis]:
-            break
-        order[start + axis] = axis
-    return _without_times(grid.arranged(order))

@@ -144,13 +144,15 @@ class SourceColumns:
         grids = {name: self.grids.describe(name, file[name].shape[1:]) for name in present}
         # Up to 0.8.0 the sizes decided, and xarray must still open the files that it could open.
         is_gridded = (
-            any(g.names) or self.grids.has_sizes_of_field(g.shape) for g in grids.values()
+            any(g.names) or self.grids.guessed.has_sizes_of_field(g.shape) for g in grids.values()
         )
         if self.is_netcdf or any(is_gridded):
             taken = {*file, *(name for grid in grids.values() for name in grid.names)}
             names += self._write_times(file, np.asarray(kept, np.int64), taken)
             if self.keeps_axis_names:
-                grids = {name: self.grids.without_new_names(name, g) for name, g in grids.items()}
+                grids = {
+                    name: self.grids.guessed.without_new_names(name, g) for name, g in grids.items()
+                }
             self._attach_dimensions(file, grids, names)
 
     def _write_times(self, file: Any, samples: Indices, taken: Collection[str]) -> list[str]:
@@ -169,6 +171,8 @@ class SourceColumns:
         else:
             return []
         if self.ahead and self.interval:
+            if origins.forecast_times:
+                valid = origins.forecast_times.take(samples)
             valid = self._find_valid_times(initial, valid)
         times = {
             "initial_time": (initial, "forecast_reference_time"),

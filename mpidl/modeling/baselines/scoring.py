@@ -123,14 +123,21 @@ def share_timeline(read: Callable[[], SampleTimeline], context: Context) -> Samp
 class BaselineScorer:
     """Accumulates the metrics of all baselines over this rank's batches.
 
+    Args:
+        inspects: The value of `train.inspect_metrics`.
+
     Attributes:
         problem: The first failure, which only `finish` raises.
     """
 
-    def __init__(self, test: PairedTest, fitted: FittedBaselines) -> None:
-        self._task = task = isolate_metrics(test.task)
+    def __init__(self, test: PairedTest, fitted: FittedBaselines, inspects: bool | None) -> None:
+        self._inspects = inspects
+        self._task = task = isolate_metrics(test.task, inspects)
         if len(task.metrics) < len(test.task.metrics):
-            logger.info("the baselines omit a custom metric that refers to global or class state")
+            logger.info(
+                "the baselines omit a custom metric; if it can be copied, and changes no global "
+                "or class state, declare scores_baselines = True in its class"
+            )
         self._test = test
         self._fitted = fitted
         self._predictors: dict[str, Forecast] = {}
@@ -160,7 +167,7 @@ class BaselineScorer:
             predictors = self._predictors
             if task.spec.tiles:  # the samples may differ in size
                 shapes = {name: array.shape[1:] for name, array in arrays.items()}
-                task = isolate_metrics(regrid(task, shapes))
+                task = isolate_metrics(regrid(task, shapes), self._inspects)
                 predictors = _list_predictors(task, self._fitted)
             targets = task._stored_targets(arrays)
             for sums, (name, terms) in zip(self._sums, self._terms.items(), strict=True):

@@ -45,8 +45,10 @@ from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, Change, decode_state, export_state
 from mpidl.nn.torch.tracking.blueprint import ModuleBlueprint
 from mpidl.nn.torch.tracking.factory import WIDE, flat_tensors, move_module
+from mpidl.nn.torch.tracking.recorded_trial import record_trial
 from mpidl.nn.torch.tracking.undo import ModuleUndo
 from mpidl.nn.torch.trial import ModuleTrial
+from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import Export, PythonState, list_names
 
 PLACEHOLDER_SAMPLES = 2  # dummy samples for a rank without data; batch norm needs more than one
@@ -191,6 +193,7 @@ class TorchModule(Layer, PythonState):
         trial = self._blueprint.trial(shape)
         if is_first:
             self._trial = trial
+            self.recalled = self._blueprint.recalled
             self.takes_ids, self.unused = trial.input.takes_ids, trial.unused
             self.input_dtype = getattr(torch, trial.input.dtype)
             self.field_shapes, dtypes = self.arguments.fields, self.arguments.dtypes
@@ -202,6 +205,12 @@ class TorchModule(Layer, PythonState):
             self.has_batch_statistics |= trial.has_batch_statistics
             self.needs_collective = self._synchronized and self.has_batch_statistics
         return trial
+
+    def describe_call(self) -> ModuleCall | None:
+        if not self.requested_outputs:  # a custom step calls the module itself
+            return None
+        is_converted = self._blueprint.factory.cast == torch.float32
+        return record_trial(self._trial, self.requested_outputs, is_converted=is_converted)
 
     def find_harmless(self) -> frozenset[str]:
         """Return `harmless` as training passes show it, which inference has not run."""

@@ -32,12 +32,6 @@ from mpidl.patches.untraced import untraced
 from mpidl.usercode import generators
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
-BATCHED_ELEMENTS = 1 << 26  # a sample whose pass creates more is too large for batches on a CPU
-REDUCTIONS = {
-    *("sum", "nansum", "cumsum", "mean", "median", "var", "std", "var_mean", "std_mean"),
-    *("max", "min", "amax", "amin", "aminmax", "linalg_vector_norm", "_softmax", "_log_softmax"),
-}
-PAIRWISE = ("aten::mm", "aten::_cdist_forward")  # as in `x @ x.T`
 SETTING = "model.name"
 
 
@@ -48,14 +42,12 @@ class PassSettings:
     Attributes:
         precision: A value of `train.precision`.
         is_sharded: Whether the weights are gathered on demand.
-        only_evaluates: Whether the module will never run in training mode.
     """
 
     device: TorchDevice = PROCESSORS
     precision: str = "float32"
     samples: int = SAMPLES
     is_sharded: bool = False
-    only_evaluates: bool = False
 
 
 class _OtherRanks(TorchFunctionMode):  # type: ignore[misc]
@@ -131,6 +123,8 @@ class ModuleTrial:
         effects: How the passes changed the module's state.
         evaluation_error: The error in evaluation mode, if any. Only runs that evaluate raise it.
         is_repeatable: False if equal passes gave different outputs without a change of state.
+        created: Elements that a pass creates for a sample. It is 0 if evaluation draws random
+            numbers or uses batch statistics, because smaller batches would change the outputs.
     """
 
     input: TrialInput
@@ -144,10 +138,16 @@ class ModuleTrial:
     effects: Effects
     evaluation_error: ConfigError | None
     is_repeatable: bool = True
+    created: int = 0
 
 
 def try_module(
-    module: Any, shape: Shape, arguments: Arguments, where: str, settings: PassSettings
+    module: Any,
+    shape: Shape,
+    arguments: Arguments,
+    where: str,
+    settings: PassSettings,
+    passes: type[TrialPasses],
 ) -> ModuleTrial:
     """Run a module in training and evaluation mode on random samples.
 
@@ -162,7 +162,7 @@ def try_module(
     for candidate in _candidates(module, shape, arguments, settings):
         try:
             with settings.device.seeded(0, exact=True), torch.enable_grad():
-                return _Trial(module, candidate, where).run()
+                return passes(module, candidate, where).run()
         except Exception as error:
             if candidate.arguments.adds_channel and attempts:
                 break  # the first attempts show what is wrong
@@ -199,7 +199,7 @@ def _candidates(
         yield TrialInput(shape, replace(arguments, adds_channel=True), dtypes[0], settings)
 
 
-class _Trial:
+class TrialPasses:
     """Runs the trial passes for one candidate input."""
 
     def __init__(self, module: Any, candidate: TrialInput, where: str) -> None:
@@ -209,14 +209,16 @@ class _Trial:
         self._samples = candidate.settings.samples
         self._where = where
         self._needs_autograd = False
-        self._draws = False  # whether the last pass for inference has drawn random numbers
+        self._draws = False  # whether the last pass has drawn random numbers
 
     def run(self) -> ModuleTrial:
         module = self._module
         if has_lazy_tensors(module):
             materialize(module, self._input.first_pass, self._device.kind)
-        if self._input.settings.only_evaluates:
-            return self._run_for_inference()
+        return self._examine()
+
+    def _examine(self) -> ModuleTrial:
+        module = self._module
         module.train()
         module.zero_grad()
         probe, sizes = EffectProbe(module), _sizes(module)
@@ -233,10 +235,12 @@ class _Trial:
         layers = [buffer_table(norm).get("num_batches_tracked") for norm in batch_norms(module)]
         statistics = {id(buffer) for buffer in (*norms.buffers, *layers) if buffer is not None}
         effects = probe.classify(self._pass_or(y), statistics)
-        evaluation_error = self._evaluate(y.shape)
+        with BatchNormCalls() as evaluation_norms:
+            evaluation_error = self._evaluate(y.shape)
+        depends_on_batch = self._draws or evaluation_norms.count > 0
         trial = ModuleTrial(
             input=self._input,
-            output=_sample_shape(y),
+            output=find_output_shape(y),
             unused=unused,
             has_batch_statistics=norms.count > 0,
             needs_autograd=self._needs_autograd,
@@ -246,44 +250,8 @@ class _Trial:
             effects=effects,
             evaluation_error=evaluation_error,
         )
-        return self._measure(trial, y)
-
-    def _run_for_inference(self) -> ModuleTrial:
-        probe = EffectProbe(self._module.eval())
-        y = self._first_evaluation()
-        self._check_output(y)
-        y = y.detach()
-        run = self._pass_or(y)
-        effects = probe.classify(lambda number, _: run(number, False), ())
-        counter = _make_flop_counter()
-        operators = _OperatorProbe(self._samples)
-        with counting_flops(counter), operators, BatchNormCalls() as norms:
-            again = run(0, False)
-        shape = self._input.shape
-        # With one sample, broadcasting may hide that a module adds the channel axis of a volume.
-        is_volume = len(shape) > 3 and shape[-1] == 1 and operators.created < BATCHED_ELEMENTS
-        if self._samples == 1 and (operators.squeezes or y.dim() == 1 or is_volume):
-            # The caller tries again.
-            raise self._rejected("a single sample does not show its axes", "try two samples")
-        is_random = self._draws or not are_close(y, again, self._tolerance)
-        mixes_samples = operators.reduces_batch and operators.created < BATCHED_ELEMENTS
-        if self._needs_autograd:  # it sums over the batch only to differentiate each sample
-            mixes_samples = False
-        if norms.count or is_random or mixes_samples:
-            # `build_for_inference` then repeats the run's trial, which gives validation's batches.
-            raise self._rejected("its outputs depend on the batch size", "try it in training mode")
-        return ModuleTrial(
-            input=self._input,
-            output=_sample_shape(y),
-            unused=(),
-            has_batch_statistics=False,
-            needs_autograd=self._needs_autograd,
-            draws_in_backward=False,
-            kept=math.ceil(operators.created / self._samples),
-            flops=counter.get_total_flops() / self._samples,
-            effects=effects,
-            evaluation_error=None,
-        )
+        trial = self._measure(trial, y)
+        return replace(trial, created=0) if depends_on_batch else trial
 
     def _first_evaluation(self) -> Any:
         """Run a pass in evaluation mode, with autograd only if it fails without."""
@@ -301,8 +269,6 @@ class _Trial:
         return y
 
     def _list_random_states(self) -> list[bytes]:
-        if not self._input.settings.only_evaluates:
-            return []
         of_torch = map(generators.fingerprint, self._device.generators)
         return [*generators.host_fingerprints().values(), *of_torch]
 
@@ -346,16 +312,18 @@ class _Trial:
                 sizes[tensor.data_ptr()] = tensor.numel()
             return pack_saved(tensor)
 
-        counter = _make_flop_counter()
+        counter = make_flop_counter()
         hooks = torch.autograd.graph.saved_tensors_hooks(pack, unpack_saved)
+        elements = ElementCounter()
         try:
-            with counting_flops(counter), hooks:
+            with counting_flops(counter), elements, hooks:
                 y = self._pass(0, True).detach()
         except Exception:
             return trial
         trial = replace(
             trial,
             kept=math.ceil(sum(sizes.values()) / self._samples),
+            created=math.ceil(elements.created / self._samples),
             flops=counter.get_total_flops() / self._samples,
         )
         tolerance = self._tolerance
@@ -402,48 +370,21 @@ class _Trial:
                 )
 
 
-class _OperatorProbe(EagerDispatchMode):
-    """Observes the operators of a pass.
+class ElementCounter(EagerDispatchMode):
+    """Counts the elements of the tensors that the operators of a pass create."""
 
-    Attributes:
-        created: The elements of the tensors that they create.
-        reduces_batch: Whether one of them may combine the samples of a batch, as `x.mean(0)` does.
-        squeezes: Whether one of them may remove the axis of a single sample, as `x.squeeze()` does.
-    """
-
-    def __init__(self, samples: int) -> None:
-        super().__init__()
-        self._samples = samples
-        self.created = 0
-        self.reduces_batch = False
-        self.squeezes = False
+    created = 0
 
     @untraced
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        schema = operator_schema(func)
-        if not (func.is_view or schema.is_mutable):
+        if not (func.is_view or operator_schema(func).is_mutable):
             tensors = (x for x in tree_leaves(result) if isinstance(x, torch.Tensor))
             self.created += sum(x.numel() for x in tensors)
-        if schema.name.removeprefix("aten::") in REDUCTIONS and self._is_batch(args[0]):
-            names = (argument.name for argument in schema.arguments)
-            given = dict(zip(names, args, strict=False)) | (kwargs or {})
-            dim = given.get("dim")
-            axes = [dim] if isinstance(dim, int) else dim
-            self.reduces_batch |= not axes or any(axis % args[0].ndim == 0 for axis in axes)
-        if schema.name in ("aten::squeeze", "aten::squeeze_", "aten::select"):
-            # Without the batch axis, a single channel would be taken for it.
-            has_one_channel = args[0].shape[:2] == (1, 1)
-            self.squeezes |= len(args) == 1 or (has_one_channel and 0 in np.ravel(args[1]))
-        if schema.name in PAIRWISE and result.shape == (self._samples, self._samples):
-            self.reduces_batch = True
         return result
 
-    def _is_batch(self, x: torch.Tensor) -> bool:
-        return bool(x.is_floating_point() and x.shape[:1] == (self._samples,))
 
-
-def _make_flop_counter() -> FlopCounterMode:
+def make_flop_counter() -> FlopCounterMode:
     counter = FlopCounterMode(display=False)
     counter.mod_tracker = _NoTracker()
     return counter
@@ -455,7 +396,7 @@ class _NoTracker(nullcontext[None]):
     parents = ("Global",)
 
 
-def _sample_shape(batch: torch.Tensor) -> Shape:
+def find_output_shape(batch: torch.Tensor) -> Shape:
     return tuple(to_channels_last(batch).shape[1:])
 
 

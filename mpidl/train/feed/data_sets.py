@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.sections import Split
@@ -132,6 +134,8 @@ class DataSets:
             return reader
         from mpidl.data.aligned import align_reader
 
+        if self.config.aligned_axes is not None:
+            grids = structs.replace(grids, aligned_axes=self.config.aligned_axes)
         with self.context.fail_together(f"comparing the coordinates of {reader.folder}"):
             return align_reader(reader, grids, there, moves_channels=moves_channels)
 

@@ -53,13 +53,14 @@ def settings_to_store(config: Config) -> dict[str, Any]:
     return tree
 
 
-def _flatten(tree: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_settings(tree: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings by their dotted names, with the values that JSON gives them."""
     return dict(full_names(msgspec.json.decode(msgspec.json.encode(tree))))
 
 
 def list_changed_values(meta: Meta, config: Config) -> list[SettingChange]:
     """Return the changes that the user has made to the settings of a checkpoint."""
-    before, now = map(_flatten, (meta.config, settings_to_store(config)))
+    before, now = map(flatten_settings, (meta.config, settings_to_store(config)))
     names = changed_settings(meta.config, config) - {ACCEPT, "train.output"}
     if meta.release != mpidl.__version__:  # it may have had fewer or other settings
         names &= before.keys() & now.keys()
@@ -83,7 +84,7 @@ def record_changes(meta: Meta, config: Config) -> list[SettingChange]:
 
 def changed_settings(stored: Mapping[str, Any], config: Config) -> set[str]:
     """Return the dotted names of the settings that differ from those in a checkpoint."""
-    before, now = map(_flatten, (stored, settings_to_store(config)))
+    before, now = map(flatten_settings, (stored, settings_to_store(config)))
     changed = {name for name in before | now if before.get(name) != now.get(name)}
     accepted = {ACCEPT} if config.checkpoint.accept_changes else set()
     return changed - {"model.weights"} | accepted

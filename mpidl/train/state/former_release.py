@@ -14,6 +14,7 @@ from msgspec.structs import asdict, replace
 
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
+from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.defaults import read_release
@@ -45,7 +46,12 @@ _UNREADABLE = MpidlError, OSError, KeyError, TypeError, msgspec.DecodeError
 
 
 def follow_checkpoint(
-    config: Config, context: Context, *, resumes: bool = False, file: Path | None = None
+    config: Config,
+    context: Context,
+    *,
+    resumes: bool = False,
+    file: Path | None = None,
+    is_automatic: bool = False,
 ) -> Config:
     """Return `config` with the model options stored in the checkpoint that the run starts from.
 
@@ -55,11 +61,16 @@ def follow_checkpoint(
         config: The configuration as the user has written it.
         resumes: Whether the run resumes from a checkpoint in its output directory, if there is one.
         file: The checkpoint to resume from. If None, the newest.
+        is_automatic: Whether the resume is that of --auto-resume.
     """
     if not resumes and file is None and config.data.custom_splits:
         from mpidl.train.feed.custom_data import forget_scan
 
         forget_scan(config, context)
+    if is_automatic:
+        # The settings of a failed attempt would hide the user's corrections.
+        is_attempt = partial(is_only_provisional, Path(config.train.output, "checkpoints"))
+        resumes = not context.on_root(is_attempt, "looking for checkpoints", bool)
     if resumes or file is not None:
         config = follow_seeds(follow_micro_batches(config, context, file), context, file)
         config = follow_defaults(config, context, file)

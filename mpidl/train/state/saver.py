@@ -70,6 +70,7 @@ from mpidl.train.observers.events import Observers, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.optimization.build import Rates
 from mpidl.train.state.changes import list_changed_values, record_changes, settings_to_store
+from mpidl.train.state.facts import record_data_facts, record_module_call
 from mpidl.train.state.former_release import FormerRelease
 from mpidl.train.state.position import Position
 from mpidl.train.state.restorer import Restorer
@@ -172,7 +173,7 @@ class Saver:
     ) -> None:
         self.config = config
         self.context = context
-        self.spec = parts.task.spec
+        self.spec = record_data_facts(parts, context)
         self.model = parts.model
         self.arrays = RunArrays(
             parts.model, parts.step.optimizer, parts.strategy, context, parts.step.division
@@ -669,6 +670,7 @@ class Saver:
             teacher=self.restorer.teacher,
             opened_files=self._opened_files,
             pretrained=self._pretrained,
+            module_call=record_module_call(self._parts),
             uses_chat_template=self._uses_chat_template,
             # The hashes would reveal whether a sample is in a private dataset.
             sample_hashes={} if self.private else self._parts.data.sample_hashes,

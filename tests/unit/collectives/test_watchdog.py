@@ -98,6 +98,11 @@ def test_overlapping_exchanges_leave_no_call_in_progress(watched):
     ]
     for call in calls:
         call.__enter__()
-    for call in calls:
-        call.__exit__(None, None, None)
+    calls.append(activity.during("barrier"))
+    calls[0].__exit__(None, None, None)
+    assert (activity.call.what, activity.peer) == ("recv", 0)
+    calls[2].__enter__()
+    calls[1].__exit__(None, None, None)
+    assert (activity.call.what, activity.peer) == ("barrier", None)
+    calls[2].__exit__(None, None, None)
     assert activity.in_progress is None

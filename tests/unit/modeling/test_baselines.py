@@ -181,18 +181,46 @@ def test_the_fit_reads_a_bounded_sample_from_all_parts(monkeypatch):
     assert found["mean"]["rmse"] == pytest.approx(rmse(y[:3990].mean(), y[3990:]), rel=1e-3)
 
 
+@pytest.mark.parametrize("release", ["0.9", "0.10"])
+def test_a_declaration_decides_whether_a_metric_scores_the_baselines(release, monkeypatch):
+    class Undeclared(Metric):
+        size = 1
+
+        def add(self, sums, scored):
+            sums += scored.count
+
+        def values(self, sums):
+            return {type(self).__name__: float(sums[0])}
+
+    class Willing(Undeclared):
+        scores_baselines = True
+        table = {"a": [1]}  # noqa: RUF012
+
+    class Unwilling(Undeclared):
+        scores_baselines = False
+
+    usual = Regression.make_metrics
+    metrics = Undeclared(), Willing(), Unwilling()
+    monkeypatch.setattr(Regression, "make_metrics", lambda task: [*usual(task), *metrics])
+    x = np.random.default_rng(0).normal(size=(50, 3)).astype("f4")
+    shard_arrays({"x": x, "y": x[:, 0]}, 40)
+    mean = scores(train(defaults=release)[0])["mean"]
+    assert [type(each).__name__ in mean for each in metrics] == [release == "0.9", True, False]
+
+
 def test_custom_metrics_keep_only_the_outputs_of_the_model(monkeypatch):
     class Keeping(Metric):
         size = 1
         mask = None  # constants are no state
         limits = (0.5, 1.0)
+        key = "factor"
 
         def __init__(self):
             self.outputs = []
 
         def add(self, sums, scored):
             self.outputs.extend(scored.outputs)
-            sums += scored.count * settings["factor"] * arguments.factor
+            sums += scored.count * settings["factor"] * settings[self.key] * arguments.factor
 
         def values(self, sums):
             return {type(self).__name__: float(sums[0])}

@@ -14,14 +14,15 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import PAST
 from mpidl.data.schema.description import FieldSlice
-from mpidl.data.schema.field import list_fixed_axes, list_step_shapes
+from mpidl.data.schema.field import list_step_shapes
+from mpidl.data.schema.fixed_axes import list_blocked_axes, list_fixed_axes
 from mpidl.data.schema.grid import NO_GRIDS, FieldGrid, GridAlignment, StoredGrids
 from mpidl.data.schema.grid_comparison import (
     BY_POSITION,
     INDEXED_AXES,
     TRAINING_DATA,
     GridComparison,
-    check_all_follow,
+    JoinedGrid,
     compare_axis_order,
     compare_grids,
     compare_steps,
@@ -49,39 +50,53 @@ def describe_grids(source: Source) -> StoredGrids | None:
     return StoredGrids(step=step, is_dated=is_dated).with_fields(grids)
 
 
-def report_joined(source: Source, where: str) -> Source:
+def report_joined(source: Source) -> Source:
     """Return the source with the warnings on the files that its importer has concatenated."""
-    joined = [known["joined"] for known in source.metadata.values() if "joined" in known]
-    for each in joined:
-        for alignment in set(each.alignments.values()):
-            _check_followers(source, each.first, alignment, where)
-    return source.with_notes(text for each in joined for text in each.warnings)
+    return source.with_notes(text for each in _list_joined(source) for text in each.warnings)
 
 
-def find_moved_fixed_axes(source: Source) -> tuple[str, ...]:
-    """Return the result of `list_fixed_axes` if joining the files has reordered such an axis."""
+def find_moved_fixed_axes(source: Source, declared: Sequence[str] | None) -> tuple[str, ...]:
+    """Return the axes that must keep their order, if joining the files has reordered some.
+
+    Args:
+        declared: A model's value of `data.aligned_axes`.
+    """
     moved = set()
-    for joined in (known["joined"] for known in source.metadata.values() if "joined" in known):
+    for joined in _list_joined(source):
         for alignment in joined.alignments.values():
             moved |= {joined.first.axes[axis].meaning for axis, _ in alignment.picks}
     if moved.isdisjoint(INDEXED_AXES):
         return ()
-    return _list_fixed(source)
+    return _list_fixed(source, declared)
 
 
-def _list_fixed(source: Source, classes: int | None = None) -> tuple[str, ...]:
+def find_moved_blocked_axes(source: Source) -> tuple[str, ...]:
+    """Return the axes that joining the files has reordered, although a field cannot follow."""
+    blocked = set()
+    for joined in _list_joined(source):
+        for alignment in set(joined.alignments.values()):
+            blocked.update(_list_blocked(source, joined.first, alignment))
+    return tuple(sorted(blocked))
+
+
+def _list_joined(source: Source) -> list[JoinedGrid]:
+    return [known["joined"] for known in source.metadata.values() if "joined" in known]
+
+
+def _list_fixed(
+    source: Source, declared: Sequence[str] | None, classes: int | None = None
+) -> tuple[str, ...]:
     grids = {name: source.grid(name) for name in source.fields}
-    return list_fixed_axes(source.fields, grids, classes)
+    return list_fixed_axes(source.fields, grids, declared, classes)
 
 
-def _check_followers(source: Source, grid: FieldGrid, alignment: GridAlignment, where: str) -> None:
-    moved = {grid.names[axis]: positions.length for axis, positions in alignment.picks}
+def _list_blocked(source: Source, grid: FieldGrid, alignment: GridAlignment) -> list[str]:
     shapes = list_step_shapes(source.fields)
     grids = {name: source.grid(name) for name in shapes}
     for name, known in source.metadata.items():
         if "joined" in known and known["joined"].alignments:  # with the coordinates that vary
             grids[name] = known["joined"].first.without(known["joined"].sample_axis)
-    check_all_follow(moved, shapes, grids, where)
+    return list_blocked_axes(grid, alignment, shapes, grids)
 
 
 def align_and_pick(
@@ -169,7 +184,13 @@ def _locate(source: Source, name: str) -> str:
 
 
 def _compare_fields(
-    source: Source, name: str, other: str, picks: Sequence[AxisPick], *, aligns: bool
+    source: Source,
+    name: str,
+    other: str,
+    picks: Sequence[AxisPick],
+    *,
+    aligns: bool,
+    declared: Sequence[str] | None = None,
 ) -> GridComparison:
     """Compare the axes of equal length, unless the user has selected along them in one field."""
     actual = source.grid(name)
@@ -186,7 +207,7 @@ def _compare_fields(
     aligns = aligns and name not in source.sizes
     compare = partial(compare_grids, aligns=aligns, transposes=False, ignored=ignored)
     result = compare(actual, expected)
-    if result.alignment and (fixed := _list_fixed(source)):
+    if result.alignment and (fixed := _list_fixed(source, declared)):
         return compare(actual, expected, fixed=fixed)
     return result
 
@@ -200,6 +221,7 @@ def align_source(
     aligns: bool,
     picks: Sequence[AxisPick] = (),
     classes: int | None = None,
+    declared: Sequence[str] | None = None,
 ) -> Source:
     """Return the source in the order of a dataset's or a model's grids, with warnings.
 
@@ -208,18 +230,24 @@ def align_source(
         there: The owner of these grids, for messages.
         aligns: If false, only warn.
         picks: The user's new selections, whose order stays.
-        classes: See `list_fixed_axes`.
+        classes: See `guess_fixed_axes`.
+        declared: A model's value of `data.aligned_axes`.
     """
-    findings = GridComparison()
-    indexed = _list_fixed(source, classes) if expected else ()
-    for name in filter(expected.__contains__, source.fields):
-        grid = source.grid(name)
+    names = [name for name in source.fields if name in expected]
+    kept = list(_list_fixed(source, declared, classes)) if expected else []
+
+    def compare(name: str) -> GridComparison:
         origin = (source.fields[name].reference or {}).get(PAST, name)
         fixed = [pick.dimension for pick in picks if pick.field in ("", origin)]
-        fixed += indexed
         is_free = aligns and name not in source.sizes
-        result = compare_grids(grid, expected[name], aligns=is_free, fixed=fixed)
-        _check_followers(source, grid.arranged(result.alignment.order), result.alignment, where)
+        return compare_grids(source.grid(name), expected[name], aligns=is_free, fixed=fixed + kept)
+
+    for name in names:
+        alignment = compare(name).alignment
+        kept += _list_blocked(source, source.grid(name).arranged(alignment.order), alignment)
+    findings = GridComparison()
+    for name in names:
+        result = compare(name)
         source = _with_alignment(source, name, result.alignment)
         findings.include(result)
     source = source.with_notes(findings.warnings(where, there))
@@ -251,16 +279,24 @@ def align_with_model(
     classes: int | None = None,
 ) -> Source:
     """Return the samples of new files in the order of a model's training data, with warnings."""
-    expected = (grids or NO_GRIDS).fields
-    source = align_source(source, expected, where, TRAINING_DATA, aligns=aligns, classes=classes)
+    trained = grids or NO_GRIDS
+    source = align_source(
+        source,
+        trained.fields,
+        where,
+        TRAINING_DATA,
+        aligns=aligns,
+        classes=classes,
+        declared=trained.aligned_axes,
+    )
     return report_step(source, grids, plan, where, TRAINING_DATA)
 
 
-def align_others(whole: Source, aligned: Source) -> Source:
+def align_others(whole: Source, aligned: Source, declared: Sequence[str] | None) -> Source:
     """Return `whole` with the fields that `aligned` lacks in the order of those that it has."""
     for name, other in product(whole.fields.keys() - aligned.fields.keys(), aligned.fields):
         if aligned.grid(other).restoration:
-            result = _compare_fields(whole, name, other, (), aligns=True)
+            result = _compare_fields(whole, name, other, (), aligns=True, declared=declared)
             whole = _with_alignment(whole, name, result.alignment)
     return whole
 

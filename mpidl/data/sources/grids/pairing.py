@@ -189,6 +189,10 @@ def _with_rows(source: Source, order: Indices) -> Source:
     places = replace(source.places, blocks=source.places.blocks.reordered(order))
     if (column := places.column) is not None:
         places = replace(places, column=lambda name: column(name)[order])
+    if read_times := places.times:
+        places = replace(
+            places, times=lambda name: (read_times(name)[0][order], read_times(name)[1])
+        )
     metadata: dict[str, FieldMetadata] = {}
     for name, known in source.metadata.items():
         metadata[name] = known.copy()

@@ -33,6 +33,28 @@ class Times(NamedTuple):
     calendar: str
 
 
+def read_clock(source: Source) -> Times | None:
+    """Return the times of arrays by source number, for windows, --sel, --split and predictions.
+
+    The variable of `--read NAME=time` comes first, unless only the dimension has dates.
+    """
+    coordinate = read_coordinate_times(source)
+    named = read_time_variable(source)
+    if named is None or (coordinate and coordinate.calendar and not named.calendar):
+        return coordinate
+    return named
+
+
+def read_time_variable(source: Source) -> Times | None:
+    """Return the variable that orders the steps instead of a dimension's coordinate, if any."""
+    places = source.places
+    series = (source.plan or OPEN).series
+    if places and places.times and series and len(series.order) == 1 and has_time_variable(source):
+        with suppress(KeyError):
+            return Times(*places.times(series.order[0]))
+    return None
+
+
 def read_coordinate_times(source: Source) -> Times | None:
     """Return the time coordinate of a source's files by source number."""
     has_steps = source.places is not None and source.places.blocks.steps is not None

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.plan import SeriesPlan
-from mpidl.data.sources.hdf5_attributes import read_attribute
+from mpidl.data.sources.hdf5_attributes import read_attributes
 from mpidl.data.sources.hdf5_discovery import NO_NUMBERS, ExaminedFile
-from mpidl.data.sources.variables import to_seconds
+from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.arrays.hdf5_values import LibraryRows
 from mpidl.data.storage.hdf5 import (
     is_record,
@@ -51,6 +51,10 @@ class FileColumns:
 
     def read_numbers(self, name: str) -> NDArray[Any]:
         """Return a numeric column unpacked, with dates as seconds since 1970."""
+        return self.read_times(name)[0]
+
+    def read_times(self, name: str) -> tuple[NDArray[Any], str]:
+        """Return the result of `read_numbers`, and its CF calendar if it holds dates."""
         parts = []
         for file in self.files:
             if (path := _find(file, name, file.columns)) is None:
@@ -59,9 +63,9 @@ class FileColumns:
             with reading(file.path), open_file(file.path) as opened:
                 dataset = trusted_dataset(opened, path, file.path)
                 numbers = packing.decode(np.asarray(LibraryRows(dataset)[:], packing.stored))
-                calendar = str(read_attribute(dataset, "calendar") or "")
+                calendar = calendar_of(read_attributes(dataset, ("units", "calendar")))
             parts.append(to_seconds(numbers, file.columns[path].units or "", calendar))
-        return np.concatenate(parts)
+        return np.concatenate(parts), calendar
 
 
 def _read_stored(file: ExaminedFile, name: str) -> NDArray[Any]:

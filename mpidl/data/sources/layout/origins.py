@@ -9,16 +9,19 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 from numpy.typing import NDArray
 
 from mpidl.data.schema.axes import MAP_AXES
 from mpidl.data.schema.description import SampleBlocks, SampleOrigins
-from mpidl.data.schema.plan import ReadingPlan
+from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import LIMIT, IntSequence, PackedColumn, pack_column
-from mpidl.data.sources.layout.dates import read_coordinate_times
+from mpidl.data.sources.layout.dates import read_clock
+from mpidl.data.sources.layout.gaps_up_to_0_9 import guess_gaps
 from mpidl.data.sources.layout.places import SourcePlaces, WindowPlaces, is_id_name
-from mpidl.data.sources.series_order import DAY, read_column
+from mpidl.data.sources.layout.skipped_steps import SKIP, select_missing_rows
+from mpidl.data.sources.series_order import read_column
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import MpidlError
 from mpidl.log import logger
@@ -55,22 +58,36 @@ def _read_as_written(source: Source, name: str) -> NDArray[Any]:
     return read_values(replace(source, values=None) if name in source.fields else source, name)
 
 
-def describe_origins(source: Source) -> SampleOrigins | None:
-    """Return the origins of the samples, or None if they do not come from files."""
+def describe_origins(
+    source: Source, spans_long_steps: bool | UnsetType = UNSET
+) -> SampleOrigins | None:
+    """Return the origins of the samples, or None if they do not come from files.
+
+    Args:
+        spans_long_steps: For a prediction, this attribute of the model's `InputSpec`.
+    """
     places = source.places
     if places is None or not source.samples:
         return None
     numbers = source.numbers
     times = None
     initial = None
+    forecast = None
     calendar = places.calendar
-    if (coordinate := read_coordinate_times(source)) is not None:
+    if (coordinate := read_clock(source)) is not None:
         times, calendar = coordinate
     if (windows := places.windows) is not None and numbers is not None:
         lasts = windows.positions(numbers)
         numbers = windows.numbers[lasts - windows.frames + 1]
         if windows.times is not None:
-            times = _window_times(source, windows, windows.times, lasts)
+            missing = gaps = _find_gaps(source, windows, windows.times, spans_long_steps)
+            if len(gaps) and not (source.plan or OPEN).skips_gaps:
+                missing = select_missing_rows(
+                    windows.times, windows.stops, gaps, is_dated=bool(calendar)
+                )
+            times = _window_times(windows, windows.times, lasts, missing)
+            if windows.ahead and len(missing) < len(gaps):
+                forecast = _pack_times(_window_times(windows, windows.times, lasts, gaps))
             if windows.ahead:
                 initial = _pack_times(windows.times[lasts])
     elif times is not None and numbers is not None:
@@ -86,6 +103,7 @@ def describe_origins(source: Source) -> SampleOrigins | None:
         calendar,
         _name_map_axes(source),
         initial_times=initial,
+        forecast_times=forecast,
     )
 
 
@@ -110,35 +128,31 @@ def _is_short_string(value: object) -> bool:
     return isinstance(value, str | bytes) and len(value) <= MAX_ID_LENGTH
 
 
+def _find_gaps(
+    source: Source, windows: WindowPlaces, times: NDArray[Any], spans_long_steps: bool | UnsetType
+) -> Indices:
+    """Return the steps that follow a long step which a forecast does not span."""
+    if source.labels or windows.skips is None:
+        return np.empty(0, np.int64)
+    if spans_long_steps is UNSET:
+        return guess_gaps(source, windows, times)
+    if not spans_long_steps:
+        return np.flatnonzero(np.diff(times) > SKIP * windows.interval) + 1
+    # With --skip-gaps, the training windows have spanned only days off, which are no skips.
+    return windows.skips if (source.plan or OPEN).skips_gaps else np.empty(0, np.int64)
+
+
 def _window_times(
-    source: Source, windows: WindowPlaces, times: NDArray[Any], lasts: Indices
+    windows: WindowPlaces, times: NDArray[Any], lasts: Indices, gaps: Indices
 ) -> NDArray[Any]:
     """Return the time of each label, or of each step if there are no labels."""
     if windows.ahead is None:
         return np.asarray(times[lasts[:, None] + np.arange(1 - windows.frames, 1)])
-    stops = windows.stops
-    if windows.skips is not None and not source.labels:
-        # A row after a gap does not date a forecast, unless gaps are usual, as nights are.
-        breaks = np.union1d(stops, windows.skips)
-        usual = np.delete(np.diff(times), breaks[breaks < len(times)] - 1)
-        is_spanned = _has_usual_gaps(source, times, windows.skips, windows.interval)
-        if not is_spanned and (usual < 1.5 * windows.interval).all():
-            stops = breaks
+    stops = np.union1d(windows.stops, gaps)  # a row after a gap does not date a forecast
     ends = stops[stops.searchsorted(lasts, "right")] - 1
     known = np.minimum(lasts + windows.ahead, ends)
     beyond = lasts + windows.ahead - known  # a forecast past the end of its steps
     return np.asarray(times[known] + beyond * windows.interval if beyond.any() else times[known])
-
-
-def _has_usual_gaps(source: Source, times: NDArray[Any], skips: Indices, interval: float) -> bool:
-    """Return whether windows span gaps that recur, or begin at a time of day without any step."""
-    if source.plan and source.plan.skips_gaps:
-        return False
-    gaps = np.diff(times)[skips - 1]
-    if len(gaps) > 1 and np.isclose(gaps, np.median(gaps), rtol=0.2).mean() > 0.5:
-        return True
-    is_dated = bool(source.places and source.places.calendar)
-    return is_dated and not np.isin((times[skips - 1] + interval) % DAY, times % DAY).all()
 
 
 def _pack_times(times: NDArray[Any]) -> PackedColumn:

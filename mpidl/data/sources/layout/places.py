@@ -60,6 +60,7 @@ class SourcePlaces:
         ids: The columns that identify samples.
         calendar: The CF calendar, if the time coordinate holds dates.
         has_table: Whether a table lists the samples of HDF5 files.
+        times: Like `column`, but returns dates as seconds since 1970, and their calendar or "".
     """
 
     blocks: SampleBlocks
@@ -69,6 +70,7 @@ class SourcePlaces:
     calendar: str = ""
     windows: WindowPlaces | None = None
     has_table: bool = False
+    times: Callable[[str], tuple[NDArray[Any], str]] | None = None
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""

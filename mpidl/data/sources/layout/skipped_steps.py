@@ -11,6 +11,8 @@ from mpidl.data.schema.ranges import Indices
 
 TOLERANCE = 1.25  # of an interval against the usual one; months and jitter stay within it
 SKIP = 1.5  # times the usual interval
+EQUAL = 0.01  # the fraction by which rounded times may make equal intervals differ
+DAY = 86400
 WEEK = 7
 MIN_WEEKS = 3  # from which days that never occur count as days off
 
@@ -26,6 +28,29 @@ def find_skips(times: NDArray[Any], stops: Indices) -> Indices:
         return np.empty(0, np.int64)
     counted = np.diff(_without_days_off((times - times.min()) / usual))
     return np.flatnonzero(_is_inside(times, stops) & (counted > SKIP)) + 1
+
+
+def select_missing_rows(
+    times: NDArray[Any], stops: Indices, gaps: Indices, *, is_dated: bool
+) -> Indices:
+    """Return the `gaps` that are multiples of the other intervals, if these are all equal.
+
+    Any other long interval may be a single step, as a solver with adaptive steps takes them.
+    """
+    intervals = np.diff(times.astype(np.float64))
+    others = intervals[_is_inside(times, np.union1d(stops, gaps))]
+    if not len(others) or not (usual := others.mean()) > 0:
+        return gaps[:0]
+    tolerance = EQUAL * usual
+    if is_dated and others.min() >= 28 * DAY:
+        tolerance = 3 * DAY  # months differ in length
+    elif (times.astype(np.float32) == times).all():
+        tolerance += np.spacing(np.float32(np.abs(times).max()))
+    if (np.abs(others - usual) > tolerance).any():
+        return gaps[:0]
+    lengths = intervals[gaps - 1]
+    counts = np.rint(lengths / usual)
+    return gaps[np.flatnonzero(np.abs(lengths - counts * usual) <= counts * tolerance)]
 
 
 def find_short_steps(times: NDArray[Any], stops: Indices) -> Indices:

@@ -16,8 +16,10 @@ from mpidl.data.schema.plan import OPEN, SeriesPlan
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import IntSequence
 from mpidl.data.sources.axes import SAID
+from mpidl.data.sources.layout.dates import has_time_variable
 from mpidl.data.sources.source import Source, read_values
 from mpidl.errors import DataError
+from mpidl.log import WarningText
 
 
 def find_time_axes(source: Source) -> dict[str, int]:
@@ -52,6 +54,10 @@ def as_time_steps(source: Source, where: str) -> Source:
     starts = np.append(0, np.cumsum(lengths))
     reader = _StepReader(source, axes, starts)
     plan = source.plan or OPEN
+    if plan.series and has_time_variable(source):
+        option = f"--read {plan.series.order[0]}=time"
+        text = f"{option} has no effect on windows within a sample, which follow its time axis"
+        source = source.with_notes([WarningText(text)])
     return replace(
         source,
         samples=int(starts[-1]),

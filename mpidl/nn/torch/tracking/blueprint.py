@@ -35,8 +35,18 @@ from mpidl.nn.torch.tracking.factory import (
     share_parts,
     shared_paths,
 )
+from mpidl.nn.torch.tracking.recorded_trial import recall_trial
 from mpidl.nn.torch.tracking.undo import ModuleUndo
-from mpidl.nn.torch.trial import SAMPLES, ModuleTrial, PassSettings, TrialInput, try_module
+from mpidl.nn.torch.trial import (
+    SAMPLES,
+    ModuleTrial,
+    PassSettings,
+    TrialInput,
+    TrialPasses,
+    try_module,
+)
+from mpidl.nn.torch.trial_up_to_0_9 import EvaluationPasses
+from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.python_state import list_names
 
 
@@ -64,6 +74,7 @@ class ModuleBlueprint:
         device: The device of the test passes.
         precision: The precision of the test passes, if the module is known to run in PyTorch.
         trials: The results of the test passes, by the shape of a sample.
+        recalled: The checkpoint's record that has replaced the first test passes, if any.
         unstable: Entries that differ between two constructions with the same seed.
         ignores_samples: Whether training passes change the module's state, but only in ways that do
             not depend on the samples, as with a counter.
@@ -90,6 +101,7 @@ class ModuleBlueprint:
         if self.factory.options.only_evaluates and is_double:
             self._samples = SAMPLES
         self.trials: dict[Shape, ModuleTrial] = {}
+        self.recalled: ModuleCall | None = None
         self.unstable: frozenset[Path] = frozenset()
         self.ignores_samples = False
         self._unseeded: list[str] = []
@@ -126,7 +138,7 @@ class ModuleBlueprint:
 
     def training_trial(self, shape: Shape) -> ModuleTrial:
         """Return the results of `trial`, with training passes even for inference."""
-        if self._only_evaluates:
+        if self._only_evaluates and self.recalled is None:
             self._only_evaluates = False
             self.trials[shape] = self._try(shape)
         return self.trial(shape)
@@ -179,9 +191,10 @@ class ModuleBlueprint:
             self.module = self.factory.create(self.seed)
 
     def _try(self, shape: Shape, module: Any = None) -> ModuleTrial:
+        passes = EvaluationPasses if self._only_evaluates else TrialPasses
         try:
             with self.disposable(module) as module, self._trying(module) as settings:
-                return try_module(module, shape, self.arguments, self.title, settings)
+                return try_module(module, shape, self.arguments, self.title, settings, passes)
         except ConfigError:
             if self._samples == SAMPLES:
                 raise
@@ -206,21 +219,17 @@ class ModuleBlueprint:
             with self.factory.trying(module):
                 plain = filter(is_plain_parameter, module.parameters())
                 is_sharded = pager is not None and pager.is_large(plain)
-                yield PassSettings(
-                    device, precision, self._samples, is_sharded, self._only_evaluates
-                )
+                yield PassSettings(device, precision, self._samples, is_sharded)
 
     def _first_trial(self, shape: Shape) -> ModuleTrial:
         factory = self.factory
         with factory.trying(self.module):  # a sharded parameter hides its class otherwise
             self._overlapping = overlapping_tensors(self.module)
-        try:
-            trial = self._try(shape, None if self.is_reused else self._construct_twin())
-        except ConfigError as error:
-            if self._only_evaluates:
-                raise  # the caller repeats the trial of the training run
-            self.is_reused = False  # the failed passes were not undone
-            trial = self._try_in_float32(shape, error)
+        call = factory.options.call
+        if call is not None and call.shape == shape:
+            trial = self._recall(call)
+        else:
+            trial = self._find_call(shape)
         self.arguments = trial.input.arguments
         factory.first_pass = partial(_create_lazy, trial.input)
         if factory.cast or factory.is_lazy or any(map(is_buffer, factory.shared)):
@@ -229,6 +238,41 @@ class ModuleBlueprint:
             return trial
         if trial.effects.advancing and not trial.input.takes_ids:  # made-up ids are all equal
             self.ignores_samples = self._ignores_samples(trial)
+        return trial
+
+    def _find_call(self, shape: Shape) -> ModuleTrial:
+        """Run the first test passes, with the module's own dtypes or else in float32."""
+        try:
+            return self._try(shape, None if self.is_reused else self._construct_twin())
+        except ConfigError as error:
+            if self._only_evaluates:
+                raise  # the caller repeats the trial of the training run
+            self.is_reused = False  # the failed passes were not undone
+            return self._try_in_float32(shape, error)
+
+    def _recall(self, call: ModuleCall) -> ModuleTrial:
+        """Return the trial of the training run.
+
+        Raises:
+            ConfigError: The module fails in another precision, or with sharded weights.
+        """
+        if call.is_converted:
+            self.factory.cast = torch.float32
+            self.is_reused = False
+            self.module = self.factory.create(self.seed)
+        twin = None if self.is_reused else self._construct_twin()
+        self.recalled = call
+        if call.precision == (self.precision or "float32") and self.factory.pager is None:
+            return recall_trial(call, self.arguments, PassSettings(self.device, call.precision, 1))
+        # Training has not shown that the module runs under these conditions.
+        with self.disposable(twin) as module, self._trying(module) as settings:
+            trial = recall_trial(call, self.arguments, settings)
+            try:
+                with self.device.seeded(0), torch.set_grad_enabled(call.needs_autograd):
+                    trial.input.call(module.eval())
+            except Exception as error:  # `build_for_inference` then searches for another call
+                what = f"the module cannot be called as in training: {error}"
+                raise ConfigError(what, where=self.title, remedy="run its trial") from error
         return trial
 
     def _ignores_samples(self, trial: ModuleTrial) -> bool:

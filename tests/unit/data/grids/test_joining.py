@@ -134,9 +134,14 @@ def test_a_label_without_names_cannot_follow(capfd):
         save(f"{name}.h5", t=array)
         with h5py.File(f"{name}.h5", "r+") as file:
             file["q"] = array.values
-    command("index a.h5 b.h5 --feature t --label q --out data", 1)
-    assert "--by-position" in capfd.readouterr().err
-    command("index a.h5 b.h5 --feature t --label q --out data --by-position")
+    command("index a.h5 b.h5 --feature t --label q --out data")
+    assert "only the order of 'lat'" in list_warnings(capfd)[0]
+    command("index a.h5 --feature t --label q --out first")
+    command("index b.h5 --like first --out second")
+    assert "only the order of 'lat'" in list_warnings(capfd)[0]
+    for arrays in map(read, ("data", "second")):
+        np.testing.assert_array_equal(arrays["t"], arrays["q"])
+    command("index a.h5 b.h5 --feature t --label q --sel t:lat=70:0 --out north", 1)
 
 
 def write_plain(path, name, value, rows=2):
@@ -304,8 +309,10 @@ def test_a_label_without_coordinates_cannot_follow(kind, capfd):
             save(f"y{number}.h5", q=array.drop_vars(array.coords))
         else:
             write_plain(f"y{number}.h5", "q", array[:, 0, :, 0], len(array))
-    command("index x0.h5 x1.h5 --label-files 'y?.h5' --feature t --label q --out data", 1)
-    assert "--by-position" in capfd.readouterr().err
+    command("index x0.h5 x1.h5 --label-files 'y?.h5' --feature t --label q --out data")
+    assert "only the order of 'lat'" in list_warnings(capfd)[0]
+    t, q = (read("data")[name] for name in "tq")
+    np.testing.assert_array_equal(q, t if kind == "named" else t[:, 0, :, 0])
 
 
 def test_swapped_axes_of_a_label_are_reported(capfd):

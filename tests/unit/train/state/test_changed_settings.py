@@ -95,7 +95,8 @@ OF_EACH_JOB = (
     *("train.validate_every", "train.baselines", "train.report_samples", "train.skip_nonfinite"),
     "defaults",  # a resumed run keeps the checkpoint's
     *("data.named_axes", "data.share_scales", "data.spatial_weights", "data.tile"),  # of fields
-    *("data.by_position", "data.exact_levels"),  # of fields
+    *("data.by_position", "data.exact_levels", "data.aligned_axes"),  # of fields
+    "train.inspect_metrics",
     "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),
     *("data.weights", "data.collate", "data.ragged", "data.source", "data.code"),

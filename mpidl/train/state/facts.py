@@ -1,0 +1,88 @@
+"""Collects the facts of a training run that its checkpoints store for inference."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+from msgspec.structs import replace
+
+from mpidl.comm.context import Context
+from mpidl.data.admission import readers_of
+from mpidl.data.schema.grid import NO_GRIDS
+from mpidl.data.sources.grids.target_axes import link_target_axes
+from mpidl.data.sources.layout.skipped_steps import SKIP
+from mpidl.data.storage.described.origins_file import find_origins
+from mpidl.log import logger
+from mpidl.modeling.python_state import describe_module_call
+from mpidl.task import InputSpec
+from mpidl.train.assemble import Parts
+from mpidl.usercode.module_call import ModuleCall
+
+BLOCK = 1 << 20  # windows whose times are unpacked at once
+
+
+def record_module_call(parts: Parts) -> ModuleCall | None:
+    """Return how the run calls its PyTorch module; None for other models."""
+    call = describe_module_call(parts.model)
+    if call is None or parts.evaluator is None:
+        return call
+    return replace(call, validation_samples=len(parts.evaluator.reader))
+
+
+def record_data_facts(parts: Parts, context: Context) -> InputSpec:
+    """Return the run's `InputSpec` with the facts about its axes and windows. Collective."""
+    spec = parts.task.spec
+    if spec.grids:
+        features = [field.name for field in spec.features]
+        targets = [field.name for field in spec.target.fields]
+        links = link_target_axes(spec.grids.fields, features, targets)
+        declared = parts.plan.config.data.aligned_axes
+        spec = replace(spec, grids=replace(spec.grids, links=links, aligned_axes=declared))
+    fields = parts.data.train.manifest.fields.values()
+    ahead = max((int((field.reference or {}).get("ahead", 0)) for field in fields), default=0)
+    if ahead and parts.private is None:  # nothing may be reported about private samples
+        find = partial(_spans_long_steps, parts, ahead)
+        spans = context.on_root(find, "reading the times of the samples", bool | None)
+        if spans is not None:
+            spec = replace(spec, spans_long_steps=spans)
+    return spec
+
+
+def _spans_long_steps(parts: Parts, ahead: int) -> bool | None:
+    """Return whether a long step precedes a training label; None if the times are unknown."""
+    for reader in readers_of(parts.data.train):
+        plan = reader.manifest.plan
+        series = plan.series if plan else None
+        interval = (reader.manifest.grids or NO_GRIDS).step or (series.step if series else None)
+        origins = find_origins(reader)
+        if not (interval and origins and origins.times and origins.initial_times):
+            return None
+        for start in range(0, len(reader), BLOCK):
+            samples = np.arange(start, min(start + BLOCK, len(reader)))
+            leads = origins.times.take(samples) - origins.initial_times.take(samples)
+            if (leads > (ahead - 1 + SKIP) * interval).any():
+                return True
+    return False
+
+
+def log_grid_facts(spec: InputSpec, parts: Parts) -> None:
+    """Log which input axes the outputs follow, and warn of unused `data.aligned_axes`."""
+    data = parts.plan.config.data
+    grids = spec.grids or NO_GRIDS
+    followed: dict[str, str] = {}
+    for link in grids.links or ():
+        if link.is_same:
+            name = grids.fields[link.target].names[link.target_axis]
+            partner = grids.fields[link.feature].names[link.feature_axis]
+            followed.setdefault(name, f"{name} follows {partner} of {link.feature}")
+    if followed:
+        logger.status(f"output axes: {', '.join(followed.values())}")
+    if data.aligned_axes and data.by_position:
+        logger.info("data.aligned_axes applies only to predictions, because of data.by_position")
+    names = {name for grid in grids.fields.values() for name in grid.names if name}
+    for name in sorted(set(data.aligned_axes or ()) - names):
+        logger.routed_warning(
+            f"{name!r} in data.aligned_axes has no effect: the dimensions of the training data are "
+            f"{', '.join(sorted(names)) or 'unnamed'}"
+        )
