@@ -119,6 +119,15 @@ def _forget_encrypted_inputs() -> None:
         sealed._inputs.clear()
 
 
+@pytest.fixture(autouse=True)
+def _forget_backend() -> None:
+    """Keep one test's choice of GPUs and backends from deciding those of the next."""
+    from mpidl.accelerator.process import this_process
+
+    this_process.has_gpu = None
+    this_process.selects_gpus = False
+
+
 @pytest.fixture(autouse="MPIDL_TEST_DEVICE" in os.environ)
 def _reject_races() -> Generator[None]:
     """Fail a test in which a real GPU could have reordered two accesses to the same memory."""

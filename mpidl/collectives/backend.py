@@ -134,7 +134,8 @@ def agree(name: str, context: Context, gpu: int, *, pytorch: bool = False) -> st
     joined = join(context.allgather_object(local, ChosenBackend))
     with context.fail_together("choosing a backend"):
         settle(name, joined, speaks=context.is_root)
-    if local.is_lost and local.problem not in joined.problem:  # else rank 0 has reported it
+    # If no rank has a GPU, rank 0's report stands for all.
+    if local.is_lost and joined.backend != "numpy" and not context.is_root:
         settle(name, name_rank(local), speaks=True)
     if local.backend == "cupy":
         _take(joined, gpu)

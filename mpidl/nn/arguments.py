@@ -22,14 +22,14 @@ def accept_input(
 ) -> Array:
     """Return the input of `layers` as a contiguous device array of `dtype`, or as int64 ids."""
     if isinstance(x, FieldBatch):
-        x = FieldBatch({name: place(array, ops) for name, array in x.arrays.items()})
+        x = FieldBatch({name: move_to_backend(array, ops) for name, array in x.arrays.items()})
         return x.write_rows(ops.xp.empty(x.shape, dtype))
     given = ops._as_array(x)
     if takes_ids:
         dtype = np.int64
-        is_valid = given.dtype.kind in "iu" or (given.itemsize == 2 and is_real(given))
+        is_valid = given.dtype.kind in "iu" or (given.itemsize == 2 and has_real_dtype(given))
     else:
-        is_valid = is_real(given)
+        is_valid = has_real_dtype(given)
     if not is_valid:
         raise ShapeError(
             f"the model takes {'integer ids' if takes_ids else 'real numbers'}, but got "
@@ -47,9 +47,9 @@ def accept_gradient(dy: Array, y: Array, ops: Ops, layers: Sequence[Layer]) -> A
     """Return the gradient of the output `y` of `layers` in the form that their kernels need."""
     ops._use_device()
     if not layers or not is_builtin(layers[-1]):  # a custom layer may define its own form
-        return place(dy, ops)
+        return move_to_backend(dy, ops)
     dy = ops._as_array(dy)
-    if not is_real(dy) and y.dtype.kind != "c":
+    if not has_real_dtype(dy) and y.dtype.kind != "c":
         raise _reject_gradient(dy, y)
     if dy.size != y.size:
         try:
@@ -71,7 +71,7 @@ def _reject_gradient(dy: Array, y: Array) -> ShapeError:
     )
 
 
-def place(value: Array, ops: Ops) -> Array:
+def move_to_backend(value: Array, ops: Ops) -> Array:
     """Copy an array between host and device if necessary. Return any other value unchanged."""
     is_array = isinstance(value, np.ndarray) or is_cupy(value)
     if is_array and not isinstance(value, ops.xp.ndarray):
@@ -79,6 +79,6 @@ def place(value: Array, ops: Ops) -> Array:
     return value
 
 
-def is_real(array: Array) -> bool:
+def has_real_dtype(array: Array) -> bool:
     """Return whether an array holds booleans, integers or floats."""
     return array.dtype.kind in "fiub" or array.dtype == BFLOAT16

@@ -16,7 +16,7 @@ from mpidl.backend import Array, Ops
 from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
 from mpidl.errors import BackendError, ConfigError, ShapeError
-from mpidl.nn.arguments import accept_gradient, accept_input, place
+from mpidl.nn.arguments import accept_gradient, accept_input, move_to_backend
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.gradient_modes import GradientModes, Propagate
 from mpidl.nn.gradient_modes import GradientsReady as GradientsReady
@@ -546,7 +546,7 @@ class Model:
         if self.layers and (fields := self.layers[0].field_shapes):
             if isinstance(x, FieldBatch):
                 return cast(Array, x)
-            x = place(self.ops._as_array(x), self.ops)
+            x = move_to_backend(self.ops._as_array(x), self.ops)
             if x.shape[1:] == self.input_shape:
                 return cast(Array, FieldBatch.of_rows(x, fields))
         dtype = self.parameters.compute_dtype

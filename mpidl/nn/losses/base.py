@@ -15,7 +15,7 @@ from mpidl.backend import Array, Ops, accumulator
 from mpidl.backend.array import as_number
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.nn.arguments import is_real, place
+from mpidl.nn.arguments import has_real_dtype, move_to_backend
 from mpidl.nn.layer import Runtime, require_opt_in
 from mpidl.nn.specs import Shape
 from mpidl.options import NotNegativeNumber, Place, Section
@@ -185,9 +185,9 @@ class Loss(ABC):
     def _accept_outputs(self, outputs: Array) -> Array:
         self.ops._use_device()
         if not type(self).compute.__module__.startswith("mpidl.nn.losses."):
-            return place(outputs, self.ops)  # a custom loss may define its own form
+            return move_to_backend(outputs, self.ops)  # a custom loss may define its own form
         outputs = self.ops._as_array(outputs)
-        if not is_real(outputs):
+        if not has_real_dtype(outputs):
             raise ShapeError(
                 f"the outputs must be real numbers, got {outputs.dtype}",
                 where="loss",

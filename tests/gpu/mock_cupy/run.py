@@ -29,6 +29,8 @@ def main(args: list[str]) -> int:
     from mpidl.comm import context
 
     device.forget_contexts()
+    this_process.is_settled = False
+    this_process.has_gpu = None
     if "=" in args[0]:
         settings.read(args.pop(0))
     status = command(args)
