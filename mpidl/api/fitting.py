@@ -29,7 +29,7 @@ from mpidl.api.settings import (
     split_callbacks,
 )
 from mpidl.api.training import Records, StartingPoint, check_output, choose_folder, train
-from mpidl.checkpoint.retention import list_checkpoints
+from mpidl.checkpoint.retention import is_only_provisional, list_checkpoints
 from mpidl.comm import losses
 from mpidl.comm.context import Context, using_ranks
 from mpidl.comm.resources import RunResources
@@ -414,7 +414,11 @@ def _choose_stored(
         data.setdefault("test", data["validation"])  # where programs for 0.3.0 look for the split
     if stored.source is not None:
         data["source"] = stored.source.dataset.name
-    resumes = call.given.get("resume") and list_checkpoints(Path(call.output or "", "checkpoints"))
+    folder = Path(call.output or "", "checkpoints")
+    # A failed attempt is resumed only if it had the settings of a new run.
+    resumes = (
+        call.given.get("resume") and list_checkpoints(folder) and not is_only_provisional(folder)
+    )
     if not (isinstance(call.x, str | Path) or resumes):  # a resumed run follows its checkpoint
         data.setdefault("order", "uniform")
     return tree

@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import mpidl
 from mpidl.cli.main import main
 from mpidl.train.evaluator import Evaluator
 from tests.support.training.callbacks import assert_same_weights, project  # noqa: F401
@@ -84,3 +85,40 @@ def test_an_explicit_resume_continues_with_a_changed_setting(crash):
     crash()
     train("optim.lr=0.003", "--resume")
     assert not Path("run/interrupted-1").exists()
+
+
+@pytest.mark.parametrize("lr", [0.01, 0.003])
+@pytest.mark.parametrize("kind", ["arrays", "stored", "lazy"])
+def test_fit_continues_only_the_same_call(kind, lr, monkeypatch):
+    x = np.random.default_rng(0).normal(size=(40, 3)).astype("f4")
+
+    class Samples:
+        def __len__(self):
+            return len(x)
+
+        def __getitem__(self, index):
+            return x[index], x[index, :1]
+
+    def fit(lr, output):
+        data = (
+            {"x": x, "y": x[:, 0]}
+            if kind == "arrays"
+            else {"x": Samples(), "store": kind == "stored"}
+        )
+        mpidl.fit(
+            **data,
+            model="mlp",
+            epochs=2,
+            batch_size=8,
+            optim={"lr": lr},
+            output=output,
+            resume=True,
+        )
+
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(Evaluator, "run", lambda *_: sys.exit())
+        fit(0.01, "run")
+    fit(lr, "run")
+    assert Path("run/interrupted-1").exists() == (lr != 0.01)
+    fit(lr, "clean")
+    assert_same_weights("run", "clean")
