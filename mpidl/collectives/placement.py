@@ -48,15 +48,17 @@ class BackendSurvey:
     def __init__(self, comm: MPITypes.Intracomm) -> None:
         self.comm = clone(comm)  # the ranks start their rounds between different collectives
         self._rank, self._size = comm.Get_rank(), comm.Get_size()
-        self._lowest = np.full((ROUNDS, 2), self._size)  # rank on a CPU, and on a GPU
+        # Python must never free this memory: a round may still be pending when the program ends.
+        self._memory = mpi.load().Alloc_mem(ROUNDS * 2 * 8)
+        self._lowest = np.ndarray((ROUNDS, 2), np.int64, self._memory)  # rank on a CPU, on a GPU
+        self._lowest[...] = self._size
         self._requests: list[MPITypes.Request] = []
         self._lock = threading.Lock()
         self._follow_backend()
         this_process.backend_listeners.append(self._follow_backend)
-        mpi.before_finalize(self._finish)
 
     def _follow_backend(self) -> None:
-        if this_process.has_gpu is not None:
+        if this_process.has_gpu is not None and not mpi.is_finalized:
             self._start(ROUNDS if this_process.is_settled else 1, has_gpu=this_process.has_gpu)
 
     def _start(self, rounds: int, *, has_gpu: bool) -> None:
@@ -89,7 +91,6 @@ class BackendSurvey:
         self.comm.Revoke()
 
     def _detach(self) -> None:
-        mpi.cancel_hook(self._finish)
         if self._follow_backend in this_process.backend_listeners:
             this_process.backend_listeners.remove(self._follow_backend)
 
@@ -99,4 +100,5 @@ class BackendSurvey:
             self._detach()
             self._finish()
             mpi.load().Request.Waitall(self._requests)
+            mpi.load().Free_mem(self._memory)
             self.comm.Free()
