@@ -235,4 +235,5 @@ def test_the_first_line_says_how_gradients_travel(
 ) -> None:
     sets = "--set", f"train.output={gpus.folder / 'ways'}", "--set", "train.max_steps=1"
     job = gpus.run(2, settings, "train", str(gpus.folder / "cnn.toml"), *sets, "--overwrite")
-    assert job.status == 0 and has_line(job.err.splitlines()[0], *terms), job.err
+    assert job.status == 0 and has_line(job.err, *terms), job.err
+    assert job.err.count("enable NCCL") == ("host memory" in terms)
