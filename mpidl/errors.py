@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from traceback import walk_tb
-from typing import Self
+from typing import Literal, NamedTuple, Self
 
 import msgspec
 
@@ -45,7 +45,7 @@ class MpidlError(Exception):
         location: `where` without the rank.
     """
 
-    _outage: int | None = None  # the `outage_code` of a copy, which lacks the original's causes
+    _errno: int | None = None  # the `find_errno` of a copy, which lacks the original's causes
 
     def __init__(
         self,
@@ -107,7 +107,7 @@ class MpidlError(Exception):
         # The constructor of a custom subclass may accept only the four arguments above.
         copy.setting, copy.file = setting or self.setting, str(file) or self.file
         copy.column, copy.option = column or self.column, option or self.option
-        copy._outage = outage_code(self) or None
+        copy._errno = find_errno(self) or None
         return copy.with_rank(None if where else self.rank)
 
     def with_rank(self, rank: int | None) -> Self:
@@ -197,34 +197,71 @@ _SERVER = (
     "(dmesg, the site's status page), then start again"
 )
 _NETWORK = "the connection to the file server is broken: wait until it is back, then start again"
-# Errors that say nothing about the content of a file: it may be intact.
-_UNREACHABLE = {
-    **dict.fromkeys((errno.EAGAIN, errno.ENOLCK, errno.EDEADLK), _LOCKS),
-    **dict.fromkeys((errno.EOPNOTSUPP, ENOTSUPP), _LOCKS),
-    **dict.fromkeys((errno.EACCES, errno.EPERM, errno.ENOKEY, errno.EKEYEXPIRED), _PERMISSION),
-    **dict.fromkeys((errno.EIO, errno.EREMOTEIO, errno.ENXIO, errno.ENODEV), _SERVER),
-    errno.ESTALE: "the file was replaced, or its server restarted, while it was open: start again",
-    errno.EMFILE: "raise the limit of open files (ulimit -n)",
-    errno.ENFILE: "this machine has too many open files: close programs, "
-    "or ask for a higher fs.file-max",
-    errno.ENOMEM: "this machine is out of memory: use fewer ranks per node",
-    errno.EBUSY: "another program uses it: start again when it is free",
-    errno.EINTR: "start again",
-    errno.ENOSPC: "free space on that file system, or choose another place",
-    errno.EDQUOT: "your quota is used up: delete files, or choose another place",
-    **dict.fromkeys((errno.ETIMEDOUT, errno.ENOTCONN, errno.ESHUTDOWN), _NETWORK),
-    **dict.fromkeys((errno.ECONNREFUSED, errno.ECONNRESET), _NETWORK),
-    **dict.fromkeys((errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETUNREACH), _NETWORK),
+_REPLACED = "the file was replaced, or its server restarted, while it was open: start again"
+
+
+class OsFailure(NamedTuple):
+    """What an error number of the operating system means. None shows that a file is damaged.
+
+    Attributes:
+        kind: "outage" often passes, and is retried. "access" needs a person or a new process.
+            "request" concerns the path or another argument of the call.
+    """
+
+    kind: Literal["outage", "access", "request"]
+    remedy: str
+
+
+# The sources are listed in docs/reference/nodes.md.
+OS_FAILURES = {
+    errno.EIO: OsFailure("outage", _SERVER),  # Lustre, CephFS, and soft mounts of NFS
+    errno.EREMOTEIO: OsFailure("outage", _SERVER),  # BeeGFS
+    errno.ESTALE: OsFailure("outage", _REPLACED),  # NFS; GPFS after a forced unmount
+    errno.ETIMEDOUT: OsFailure("outage", _NETWORK),  # Lustre, BeeGFS, NFS
+    errno.ESHUTDOWN: OsFailure("outage", _NETWORK),  # an evicted client of Lustre or CephFS
+    errno.ECOMM: OsFailure("outage", _NETWORK),  # BeeGFS
+    errno.ENOTCONN: OsFailure("outage", _NETWORK),  # FUSE without its daemon
+    errno.EHOSTDOWN: OsFailure("outage", _NETWORK),
+    errno.EHOSTUNREACH: OsFailure("outage", _NETWORK),
+    errno.ENOSPC: OsFailure("outage", "free space on that file system, or choose another place"),
+    errno.EDQUOT: OsFailure(
+        "outage", "your quota is used up: delete files, or choose another place"
+    ),
+    errno.EACCES: OsFailure("access", _PERMISSION),  # also an evicted client of CephFS
+    errno.EPERM: OsFailure("access", _PERMISSION),
+    errno.ENOKEY: OsFailure("access", _PERMISSION),
+    errno.EKEYEXPIRED: OsFailure("access", _PERMISSION),
+    errno.EAGAIN: OsFailure("access", _LOCKS),
+    errno.ENOLCK: OsFailure("access", _LOCKS),
+    errno.EDEADLK: OsFailure("access", _LOCKS),
+    errno.EOPNOTSUPP: OsFailure("access", _LOCKS),
+    ENOTSUPP: OsFailure("access", _LOCKS),
+    errno.ENXIO: OsFailure("access", _SERVER),
+    errno.ENODEV: OsFailure("access", _SERVER),
+    errno.ECONNREFUSED: OsFailure("access", _NETWORK),
+    errno.ECONNRESET: OsFailure("access", _NETWORK),
+    errno.ENETUNREACH: OsFailure("access", _NETWORK),
+    errno.EMFILE: OsFailure("access", "raise the limit of open files (ulimit -n)"),
+    errno.ENFILE: OsFailure(
+        "access",
+        "this machine has too many open files: close programs, or ask for a higher fs.file-max",
+    ),
+    errno.ENOMEM: OsFailure("access", "this machine is out of memory: use fewer ranks per node"),
+    errno.EBUSY: OsFailure("access", "another program uses it: start again when it is free"),
+    errno.EINTR: OsFailure("access", "start again"),
+    errno.EFBIG: OsFailure("access", "the file-size limit of this session is reached (ulimit -f)"),
+    errno.EROFS: OsFailure("access", "that file system is read-only: choose another place"),
+    errno.ENOENT: OsFailure("request", "check the path"),  # also GPFS after a forced unmount
+    errno.ENOTDIR: OsFailure(
+        "request", "a part of that path is a file, not a folder: check the path"
+    ),
+    errno.EISDIR: OsFailure("request", "that path is a folder: name a file"),
+    errno.ENAMETOOLONG: OsFailure("request", "choose a shorter path"),
+    errno.ELOOP: OsFailure("request", "the path has a symbolic link loop: check the path"),
+    errno.EINVAL: OsFailure("request", "check the path and the file system"),
 }
-_REMEDIES = _UNREACHABLE | {
-    errno.EFBIG: "the file-size limit of this session is reached (ulimit -f)",
-    errno.EROFS: "that file system is read-only: choose another place",
-    errno.ENOENT: "check the path",
-    errno.ENOTDIR: "a part of that path is a file, not a folder: check the path",
-    errno.EISDIR: "that path is a folder: name a file",
-    errno.ENAMETOOLONG: "choose a shorter path",
-    errno.ELOOP: "the path has a symbolic link loop: check the path",
-}
+_UNLISTED = OsFailure("access", "check the path and the file system")
+OUTAGE_CODES = tuple(code for code, failure in OS_FAILURES.items() if failure.kind == "outage")
 
 
 def as_unicode(text: str) -> str:
@@ -302,7 +339,7 @@ def wrap(error: Exception, activity: str) -> MpidlError:
         )
     else:
         wrapped = MpidlError(f"{type(error).__name__}: {error} (while {activity})")
-    wrapped._outage = outage_code(error) or None
+    wrapped._errno = find_errno(error) or None
     return wrapped
 
 
@@ -317,14 +354,13 @@ def errno_of(error: BaseException) -> int:
     return int(match[1] or match[2]) if match else 0
 
 
-OUTAGE_CODES = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOSPC, errno.EDQUOT)
 _OUTAGE_TEXTS = {  # of MPI-IO and `torch.save`, which report no error number
     "MPI_ERR_IO": errno.EIO,
     "MPI_ERR_NO_SPACE": errno.ENOSPC,
     "MPI_ERR_QUOTA": errno.EDQUOT,
     "PytorchStreamWriter failed writing file": errno.EIO,
 }
-_NETWORK_PACKAGES = ("socket", "ssl", "urllib3", "asyncio")  # their ETIMEDOUT is of a connection
+_NETWORK_PACKAGES = ("socket", "ssl", "urllib3", "asyncio")  # their errors concern no file
 # A DataLoader passes the error of a worker on as the text of its traceback.
 _WORKER_ERRNO = re.compile(r"\ACaught \w+ in DataLoader worker.*\[Errno (\d+)\]", re.DOTALL)
 _WORKER_NETWORK = re.compile(r'<urlopen error|File "[^"]*/(socket\.py|ssl\.py|urllib3/)')
@@ -347,28 +383,45 @@ def outage_code(error: BaseException | None) -> int:
 
     If the error was raised on all ranks, they all get the same result.
     """
+    return next((code for code in _walk_errnos(error) if code in OUTAGE_CODES), 0)
+
+
+def find_errno(error: BaseException | None) -> int:
+    """Return the operating system's error number that has caused an error, or 0."""
+    return outage_code(error) or next(_walk_errnos(error), 0)
+
+
+def is_access_failure(code: int) -> bool:
+    """Return whether an error number is independent of the path and of the file's contents."""
+    return code > 0 and OS_FAILURES.get(code, _UNLISTED).kind != "request"
+
+
+def _walk_errnos(error: BaseException | None) -> Iterator[int]:
     for cause in walk_causes(error):
         text = str(cause)
         codes = [int(number) for number in _WORKER_ERRNO.findall(text)]
         if not isinstance(cause, MpidlError):
             codes.append(errno_of(cause))
             codes += [code for name, code in _OUTAGE_TEXTS.items() if name in text]
-        elif cause._outage is not None:
-            return cause._outage
-        for code in codes:
-            if code == errno.ETIMEDOUT and _is_from_network(cause):
-                return 0
-            if code in OUTAGE_CODES:
-                return code
-    return 0
+        elif cause._errno is not None:
+            yield cause._errno
+            return
+        for code in filter(None, codes):
+            if code in OUTAGE_CODES and os_remedy(code) is _NETWORK and _is_from_network(cause):
+                return
+            yield code
 
 
 def _is_from_network(error: BaseException) -> bool:
-    """Return whether a network library has raised an error, here or in a DataLoader worker."""
+    """Return whether a socket has raised an error, here or in a DataLoader worker."""
     if _WORKER_NETWORK.search(str(error)):
         return True
-    modules = [frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)]
-    return bool(modules) and str(modules[-1]).partition(".")[0] in _NETWORK_PACKAGES
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    if not frames or getattr(error, "filename", None):
+        return False
+    package = str(frames[-1].f_globals.get("__name__")).partition(".")[0]
+    has_socket = any(type(value).__name__ == "socket" for value in frames[-1].f_locals.values())
+    return has_socket or package in _NETWORK_PACKAGES
 
 
 def os_words(error: Exception) -> str:
@@ -386,7 +439,7 @@ def strerror(code: int) -> str:
 
 def os_remedy(code: int) -> str:
     """Return the remedy for an OS error number."""
-    return _REMEDIES.get(code, "check the path and the file system")
+    return OS_FAILURES.get(code, _UNLISTED).remedy
 
 
 def unreadable(code: int, where: str) -> UnreadableError | None:
@@ -396,16 +449,15 @@ def unreadable(code: int, where: str) -> UnreadableError | None:
         code: Error number of the operating system.
         where: Path of the file.
     """
-    if code not in _UNREACHABLE:
+    if not is_access_failure(code):
         return None
-    locked = " (a lock)" if _UNREACHABLE[code] is _LOCKS else ""
+    locked = " (a lock)" if os_remedy(code) is _LOCKS else ""
     error = UnreadableError(
         f"cannot be read now: {strerror(code)}{locked}; the file may be intact",
         file=where,
-        remedy=_UNREACHABLE[code],
+        remedy=os_remedy(code),
     )
-    if code in OUTAGE_CODES:
-        error._outage = code
+    error._errno = code
     return error
 
 

@@ -26,7 +26,13 @@ stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its ti
     [ $status != 0 ] || return 0
     # The warning kills a program that is still starting. Every stage can be repeated.
     [ $status = 75 ] || [ -n "$warned" ] || exit $status
-    scontrol requeue "$SLURM_JOB_ID"
+    echo "requeueing; if the job does not return, continue it with: sbatch plume.sbatch"
+    until reply=$(scontrol requeue "$SLURM_JOB_ID" 2>&1); do
+        echo "$reply"
+        # A busy controller is asked again, until the time limit ends this script.
+        [[ $reply =~ "Unable to contact"|"timed out"|"Zero Bytes"|standby|"try " ]] || exit 75
+        sleep 3
+    done
     exit
 }
 

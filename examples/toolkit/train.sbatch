@@ -25,4 +25,10 @@ status=$?
 
 # 75 is fleet.STOPPED: train.py has saved, and is not finished.
 [ $status = 75 ] || exit $status
-scontrol requeue "$SLURM_JOB_ID"
+echo "requeueing; if the job does not return, continue it with: sbatch train.sbatch"
+until reply=$(scontrol requeue "$SLURM_JOB_ID" 2>&1); do
+    echo "$reply"
+    # A busy controller is asked again, until the time limit ends this script.
+    [[ $reply =~ "Unable to contact"|"timed out"|"Zero Bytes"|standby|"try " ]] || exit 75
+    sleep 3
+done

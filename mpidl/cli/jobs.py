@@ -40,6 +40,8 @@ class JobsCommand(Command, frozen=True):
         from mpidl.cluster.records import load_records
 
         check_alone("mpidl jobs")
+        if self.job is not None:  # the ID may be that of a job whose submission had no answer
+            list(find_statuses(record for record in load_records() if record.is_unconfirmed))
         records = [
             record for record in load_records() if self.job is None or is_meant(self.job, record)
         ]
@@ -87,9 +89,12 @@ def _resume(statuses: list[Status], job: str | None) -> list[str]:
     Raises:
         ConfigError: No job was specified, or the job has not stopped early.
     """
-    from mpidl.cluster.jobs import resubmit
+    from mpidl.cluster.jobs import SILENT, resubmit
 
     stopped = [status for status in statuses if status.stopped]
+    if job and not stopped and any(status.state is SILENT for status in statuses):
+        what = f"the state of the job is unknown: {SILENT.detail}"
+        raise ConfigError(what, option="--continue", remedy="try again later; it may still run")
     if job is None or not stopped:
         what = "a job ID or name is required" if job is None else "the job has not stopped early"
         raise ConfigError(what, option="--continue", remedy="see 'mpidl jobs'")

@@ -217,7 +217,7 @@ def _load_profile(args: SubmitCommand) -> ClusterProfile:
     from mpidl.cluster.profile import load_profile
     from mpidl.cluster.schedulers import find_scheduler
 
-    profile = load_profile(args.cluster).with_container(args.container)
+    profile = load_profile(args.cluster, args.scheduler_option).with_container(args.container)
     cluster = structs.replace(
         profile.cluster,
         scheduler=find_scheduler(profile.cluster.scheduler).NAME,  # an image cannot detect it
@@ -297,7 +297,21 @@ def _job_options(args: SubmitCommand) -> JobOptions:
         args.passed or (),
         args.read_data,
         args.notice,
+        given=_list_given(args),
     )
+
+
+def _list_given(args: SubmitCommand) -> list[str]:
+    """Return the typed options that the scheduler's variables must not override."""
+    options = {
+        "--account": args.account,
+        "--partition": args.partition,
+        "--time": args.time,
+        "--signal": args.notice,
+        "--cpus-per-task": args.cores_per_rank,
+        "--gpus-per-node": args.gpus_per_node is not None,
+    }
+    return [name for name, value in options.items() if value] + list(args.scheduler_option)
 
 
 def _describe_limit(args: SubmitCommand, plan: PlannedJob) -> str:

@@ -51,6 +51,10 @@ NOT_REQUEUED = (
     "it looked for at its start. If it can resume, submit it with --checkpoints PATTERN, and with "
     "--restart-args if it needs any"
 )
+UNEXPLAINED_END = (
+    "the job is being ended, and the batch system does not say why. Unless you have canceled it, "
+    "submit it again, or run: mpidl jobs {job} --continue"
+)
 CAUSE_DESCRIPTOR = 3
 _LOST_STATUSES = (14, 16, 17, LOST)  # the first three: MPI has lost a rank on another node
 _BAD_ARGUMENTS = 2
@@ -146,6 +150,7 @@ class AllocationClock:
         deadline: The value of `now` at which the ranks must end; infinite before any notice.
         reserve: Seconds that remain after the deadline.
         slack: Seconds by which the deadline is earlier than the time limit requires.
+        is_silent: Whether the scheduler has not answered the last query.
     """
 
     def __init__(self, options: AllocationOptions, signals: deque[int]) -> None:
@@ -155,6 +160,7 @@ class AllocationClock:
         self.slack = 0.0
         self.is_preempted = False
         self.is_canceled = False
+        self.is_silent = False
         self._options = options
         self._signals = signals
         self._scheduler = SCHEDULERS[options.scheduler]()
@@ -172,6 +178,13 @@ class AllocationClock:
     def has_notice(self) -> bool:
         """Whether the allocation is about to end."""
         return self.deadline < math.inf
+
+    @property
+    def seconds_left(self) -> int:
+        """The time until the limit; the length of the notice if the limit is unknown."""
+        if self._end == math.inf:
+            return round(self._options.notice)
+        return max(0, round(self._end - self.now))
 
     def tick(self) -> None:
         """Advance the time, and act on the signals and notes that have arrived."""
@@ -219,6 +232,7 @@ class AllocationClock:
         state = self._scheduler.inspect_allocation(timeout)
         self._advance()
         self._queried = self.now
+        self.is_silent = state.is_silent
         if state.remaining and self._options.rank_command:
             # SLURM's answer depends on this node's clock, so it cannot extend a known limit.
             self._end = min(self.now + state.remaining, self._options.seconds)
@@ -231,6 +245,8 @@ class AllocationClock:
         elif is_over:
             self.is_canceled = True
             self.deadline = self.now + CANCEL_SECONDS
+            if state.is_silent:
+                logger.notice(UNEXPLAINED_END.format(job=job_id()))
         elif (
             0 < (slack := self.now + state.remaining - self.reserve - self.deadline) < EARLY_SECONDS
         ):
@@ -250,6 +266,7 @@ class SubmittedJob:
     Attributes:
         can_resume: After `run`, whether a new job would continue the work.
         excluded: After `run`, the nodes that the next allocation must not have, or "".
+        seconds_left: After `run`, the time in which the job can ask to be requeued.
     """
 
     def __init__(self, options: AllocationOptions, signals: deque[int]) -> None:
@@ -265,6 +282,7 @@ class SubmittedJob:
         self._scheduler = SCHEDULERS[options.scheduler]()
         self.can_resume = False
         self.excluded = ""
+        self.seconds_left = 0
 
     def run(self) -> tuple[int, str]:
         """Run the job. Return its exit status, and the cause if it must be requeued."""
@@ -305,6 +323,7 @@ class SubmittedJob:
             if decision.excluded:
                 logger.warning(f"the hardware of node {decision.excluded} seems faulty: leaving it")
                 self.excluded = self._scheduler.exclude_node(decision.excluded)
+            self.seconds_left = self._clock.seconds_left
             return STOPPED, result.cause
         return self._end(result, decision.reason), ""
 
@@ -324,7 +343,7 @@ class SubmittedJob:
             else:
                 logger.error(f"{result.cause}; the job is not started again: {reason}")
         self._notes.remove("attempts", "end", "ending", "limit", "progress", "resumes", "sigterm")
-        self._notes.remove("final", "hardware", "must-load", "outage")
+        self._notes.remove("final", "hardware", "must-load", "outage", "errno")
         self._notes.remove("request", "leader", "split", "warning")
         if not self._options.run:
             self._notes.remove("saved")
@@ -353,7 +372,7 @@ class SubmittedJob:
     def run_attempt(self, history: AttemptHistory) -> AttemptResult:
         """Start the ranks, and wait until they have ended or the deadline has come."""
         self._notes.remove("end", "ending", "sigterm", "final", "hardware", "leader", "split")
-        self._notes.remove("outage")
+        self._notes.remove("outage", "errno")
         self._write_request()
         self._before = self._work.read_progress()
         self._could_resume |= bool(history.attempts)
@@ -384,11 +403,13 @@ class SubmittedJob:
         launcher = options.command[: -options.rank_words]
         rank = options.command[-options.rank_words :]
         status = self._run_launcher(carry_as_arguments(launcher, rank), history)
-        has_started = any(self._notes.read(kind) is not None for kind in ("leader", "ending"))
-        if status == _BAD_ARGUMENTS and not has_started:
+        if status == _BAD_ARGUMENTS and not self._have_ranks_started():
             logger.notice("the ranks may have an earlier mpidl: starting them through /usr/bin/env")
             status = self._run_launcher(carry_through_env(launcher, rank), history)
         return status
+
+    def _have_ranks_started(self) -> bool:
+        return any(self._notes.read(kind) is not None for kind in ("leader", "ending"))
 
     def _run_launcher(self, command: list[str], history: AttemptHistory) -> int:
         self._printed = 0
@@ -528,6 +549,8 @@ class SubmittedJob:
             return AttemptResult(
                 "exception", 1, outage or HEADLINE, is_final=is_final, is_outage=True
             )
+        if clock.is_silent and not self._have_ranks_started():  # srun needs the controller
+            return AttemptResult("evicted", status, "the batch system does not answer")
         if is_lost:
             return AttemptResult("killed", status, f"a rank was lost (exit status {status})")
         node = self._notes.read("hardware") or ""
@@ -620,7 +643,7 @@ def _main() -> int:
             logger.error(str(error))
             return 1
         if cause:
-            lines = cause, "yes" if job.can_resume else "", job.excluded
+            lines = cause, "yes" if job.can_resume else "", job.excluded, job.seconds_left
             os.write(CAUSE_DESCRIPTOR, "".join(f"{line}\n" for line in lines).encode())
     return status
 

@@ -5,7 +5,8 @@ notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
 @CLEAR@
 @OVER@
-[ -z "$task" ] || set -- "${@//%a/$task}"
+index=${task:-${parent_task:-}} # of this task, or of the one that has submitted this job
+[ -z "$index" ] || set -- "${@//%a/$index}"
 
 @LAUNCHER@
 
@@ -55,6 +56,6 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
-{ read -r can_resume; read -r excluded; } <&4
+{ read -r can_resume; read -r excluded; read -r seconds_left || :; } <&4
 @AGAIN@
 exit 75

@@ -13,15 +13,19 @@ from typing import Any
 from mpidl.checkpoint.restarts import read_saved
 from mpidl.cluster.records import Submission, load_records
 from mpidl.cluster.schedulers import SCHEDULERS
-from mpidl.cluster.schedulers.base import JobState, Scheduler
+from mpidl.cluster.schedulers.base import TRY_LATER, JobState, NoAnswerError, Scheduler
 from mpidl.cluster.submit import submit_script
 from mpidl.errors import ConfigError, PlatformError
 from mpidl.fault import flight
+from mpidl.launch.supervisor.notes import JobNotes
 
 TAIL = 1 << 16  # bytes at the end of a log or of metrics
 ERROR = re.compile(r"mpidl: error[^:]*: (.*)")
 EXCEPTION = re.compile(r"^(\w[\w.]*(?:Error|Exception|Interrupt)(?:: .*)?)$", re.MULTILINE)
-KILLS = re.compile(r"slurmstepd: error: (.*)|(.*oom.kill.*)", re.IGNORECASE)
+# Since SLURM 25.05, the lines of slurmstepd begin with a time instead of its name.
+KILLS = re.compile(
+    r"(?:slurmstepd[\w.-]*:|\[\d{4}-[\dT:.+-]+\]) error: (.*)|(.*oom.kill.*)", re.IGNORECASE
+)
 UNKNOWN = JobState("unknown", "the batch system no longer knows it")
 SILENT = JobState("unknown", "the batch system does not answer here")
 
@@ -82,12 +86,12 @@ class Status:
 
 
 def find_statuses(submissions: Iterable[Submission]) -> Iterator[Status]:
-    """Yield the status of each submitted job, querying each scheduler once."""
+    """Yield the status of each submitted job, querying each cluster once."""
     listed = list(submissions)
-    states = {name: _query_states(name, listed) for name in {record.scheduler for record in listed}}
+    states = _query_states(listed)
     newest = cache(_newest)  # read only where a job has stopped
     for submission in listed:
-        for status in _statuses(submission, states[submission.scheduler]):
+        for status in _statuses(submission, states[submission.script]):
             script, job = newest().get(status.folder, ("", "")) if status.stopped else ("", "")
             continued = script not in ("", submission.script)
             yield replace(status, stopped=False, later=job) if continued else status
@@ -112,6 +116,7 @@ def check_alone(submission: Submission, after: str = "") -> None:
     Raises:
         ConfigError: Another job for one of these folders is running or queued.
     """
+    _check_unconfirmed(submission, after)
     wanted = submission.run_folders()
     others = [record for record in load_records() if wanted & record.run_folders()]
     split = SCHEDULERS[submission.scheduler]().split
@@ -129,41 +134,69 @@ def check_alone(submission: Submission, after: str = "") -> None:
             )
 
 
+def _check_unconfirmed(submission: Submission, after: str) -> None:
+    """Refuse to repeat a command that seemed to fail, if the scheduler may have accepted it."""
+    earlier = [
+        other
+        for other in _list_twins(submission)
+        if JobNotes(other.script).read("unconfirmed") is not None
+    ]
+    for status in find_statuses(earlier):
+        if status.state is SILENT:
+            what = f"an earlier submission of {submission.config} may have succeeded"
+            raise NoAnswerError(what, remedy=TRY_LATER)
+        if status.state.phase in ("running", "waiting") and status.last != after:
+            what = f"an earlier submission has succeeded: job {status.job} is {status.state.phase}"
+            raise ConfigError(what, file=submission.config, remedy="wait for it, or cancel it")
+
+
 def resubmit(status: Status) -> str:
     """Resubmit a stopped job, which resumes from its latest checkpoint. Return the new job ID."""
-    for submission in (record for record in load_records() if record.script == status.script):
-        submission.notes(status.task).remove("status", "attempts")
-        submission.collect_numbers()
+    submission = next(record for record in load_records() if record.script == status.script)
+    submission.notes(status.task).remove("status", "attempts")
+    submission.collect_numbers()
     tasks = [int(status.task)] if status.task else []
     scheduler, folder = SCHEDULERS[status.scheduler](), Path(status.log).parent
-    return submit_script(scheduler, status.script, tasks, task=status.task, folder=folder)
+    return submit_script(scheduler, submission, tasks, task=status.task, folder=folder)
+
+
+def _list_twins(submission: Submission) -> list[Submission]:
+    """Return the submissions with the same file, arguments and folders."""
+
+    def key(other: Submission) -> tuple[object, ...]:
+        return other.folder, other.config, other.arguments, other.tasks, other.outputs
+
+    return [other for other in load_records() if key(other) == key(submission)]
 
 
 def find_twin(submission: Submission) -> str:
     """Return the ID of an active job with the same script, arguments and folder, or ""."""
-
-    def key(other: Submission) -> tuple[object, ...]:
-        return other.folder, other.config, other.arguments, other.tasks
-
-    others = [
-        other for other in load_records() if other.is_program and key(other) == key(submission)
-    ]
-    alive = (
-        other.job for other in find_statuses(others) if other.state.phase in ("running", "waiting")
-    )
-    return next(alive, "")
+    others = find_statuses(_list_twins(submission))
+    return next((other.job for other in others if other.state.phase in ("running", "waiting")), "")
 
 
-def _query_states(name: str, submissions: Iterable[Submission]) -> dict[str, JobState] | None:
-    """Query one scheduler for the states of its jobs. Return None if it does not respond."""
-    jobs = [
-        job
-        for submission in submissions
-        if submission.scheduler == name
-        for job, _ in submission.numbers()
-    ]
+def _query_states(submissions: Iterable[Submission]) -> dict[str, dict[str, JobState] | None]:
+    """Map each script to the states of its cluster's jobs; to None if they are unknown."""
+    clusters: dict[tuple[str, str], tuple[Scheduler, list[Submission]]] = {}
+    for submission in submissions:
+        scheduler = SCHEDULERS[submission.scheduler]()
+        scheduler.recall_cluster(submission.script)
+        _, members = clusters.setdefault((scheduler.NAME, scheduler.cluster), (scheduler, []))
+        members.append(submission)
+    states: dict[str, dict[str, JobState] | None] = {}
+    for scheduler, members in clusters.values():
+        scripts = [member.script for member in members]
+        states |= dict.fromkeys(scripts, _query_cluster(scheduler, members))
+    return states
+
+
+def _query_cluster(scheduler: Scheduler, members: list[Submission]) -> dict[str, JobState] | None:
     try:
-        return SCHEDULERS[name]().states(jobs) if jobs else {}
+        for member in members:
+            if member.is_unconfirmed:
+                member.adopt_jobs(scheduler)
+        jobs = [job for member in members for job, _ in member.numbers()]
+        return scheduler.states(jobs) if jobs else {}
     except PlatformError:
         return None
 
@@ -176,6 +209,8 @@ def _statuses(submission: Submission, states: Mapping[str, JobState] | None) -> 
         if chain:
             job, state = _current(chain)
             yield _status(submission, scheduler, task, job, state)
+        elif states is None and submission.is_unconfirmed:
+            yield _status(submission, scheduler, task, "?", SILENT)
 
 
 def _state(states: Mapping[str, JobState] | None, job: str, task: str) -> JobState:
@@ -201,6 +236,7 @@ def _status(
     has_succeeded = submission.notes(task).read("status") == "0\n"
     if has_ended and has_succeeded:
         state = JobState("done", "exit status 0")
+    is_silent = state is SILENT
     if submission.is_program:
         folder, progress, state, finished = _inspect_script_job(submission, task, state)
     else:
@@ -209,7 +245,7 @@ def _status(
         finished = progress.finished
     array = task if scheduler.ARRAYS else ""
     log = scheduler.find_log(Path(submission.folder), submission.name, job, array)
-    alive = state.phase in ("running", "waiting") or state is SILENT
+    alive = state.phase in ("running", "waiting") or is_silent
     stopped = not alive and not finished
     return Status(
         f"{job}_{task}" if array else job,
@@ -223,7 +259,7 @@ def _status(
         stopped,
         submission.script,
         task,
-        submission.jobs(task)[-1],
+        [job, *submission.jobs(task)][-1],
     )
 
 

@@ -102,8 +102,13 @@ forward_environment() {
 
 # srun_plugin: print the PMI plugin with which srun connects the ranks of this MPI library.
 srun_plugin() {
-    local default='' pattern='MpiDefault *= *([a-z0-9_]+)'
-    if [[ $(scontrol show config 2>/dev/null) =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
+    local config default='' pattern='MpiDefault *= *([a-z0-9_]+)'
+    for _ in {1..12}; do # the controller may be busy
+        config=$(scontrol show config 2>&1) && break
+        [[ $config =~ "Unable to contact"|"timed out"|"Zero Bytes"|standby ]] || break
+        sleep 3
+    done
+    if [[ $config =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
     case $(mpi_library):$default in
     *CRAY*) echo cray_shasta ;;
     "Open MPI"*) echo pmix ;;

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,6 +15,7 @@ from msgspec import Meta
 
 from mpidl.cluster.schedulers import SCHEDULERS, find_scheduler
 from mpidl.cluster.schedulers.base import Partition
+from mpidl.cluster.schedulers.slurm_options import option_value
 from mpidl.environment import CLUSTER
 from mpidl.errors import ConfigError, PlatformError, nearest
 from mpidl.files import read_toml, write_comment, write_file, write_value
@@ -99,11 +101,12 @@ def profile_path() -> Path:
     return Path(CLUSTER.value or f"{config}/mpidl/cluster.toml").expanduser()
 
 
-def load_profile(path: Path | None = None) -> ClusterProfile:
+def load_profile(path: Path | None = None, given: Sequence[str] = ()) -> ClusterProfile:
     """Load a cluster.toml.
 
     Args:
         path: File to load. None loads the user's file, or queries the scheduler if that is missing.
+        given: Typed scheduler options. If they name a cluster, its partitions are queried.
 
     Raises:
         ConfigError: The file cannot be read, or has an unknown or invalid value.
@@ -112,14 +115,19 @@ def load_profile(path: Path | None = None) -> ClusterProfile:
     file = path or profile_path()
     if path is None and not file.exists():
         try:
-            return detect_profile(file)
+            return detect_profile(file, given)
         except PlatformError as error:
             away = f"to use --dry-run without a batch system, create {file} with {EXAMPLE}"
             raise error.replace(remedy="; ".join(filter(None, (error.remedy, away)))) from error
-    return read_profile(read_toml(file), str(file))
+    profile = read_profile(read_toml(file), str(file))
+    is_slurm = profile.cluster.scheduler in ("", "slurm")
+    if is_slurm and profile.partitions and option_value(given, "--clusters"):
+        with suppress(PlatformError):  # --dry-run needs no batch system
+            return detect_profile(file, given)
+    return profile
 
 
-def detect_profile(path: Path) -> ClusterProfile:
+def detect_profile(path: Path, given: Sequence[str] = ()) -> ClusterProfile:
     """Query the scheduler for its partitions, keeping the [cluster] section of `path` if any.
 
     Raises:
@@ -128,9 +136,10 @@ def detect_profile(path: Path) -> ClusterProfile:
     """
     if path.exists():
         cluster = load_profile(path).cluster
-        return ClusterProfile(cluster, find_scheduler(cluster.scheduler).partitions())
-    scheduler = find_scheduler()
-    cluster = ClusterConfig(scheduler=scheduler.NAME, setup=current_setup())
+    else:
+        cluster = ClusterConfig(scheduler=find_scheduler().NAME, setup=current_setup())
+    scheduler = find_scheduler(cluster.scheduler)
+    scheduler.select_cluster([*cluster.options, *given], given)
     return ClusterProfile(cluster, scheduler.partitions())
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,6 +16,9 @@ from mpidl.files.decoding import decode_json
 from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.migrations.stamps import FormatStamp, add_version, check_version
+
+if TYPE_CHECKING:
+    from mpidl.cluster.schedulers import Scheduler
 
 LONGEST = 1 << 20  # bytes of a record
 SERVE = "serve"
@@ -87,6 +91,26 @@ class Submission(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             add_number(self.script, line)
         notes.remove("jobs")
 
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the scheduler may have accepted a job without returning its ID."""
+        prefixes = self.script, self.state
+        return any(JobNotes(prefix).read("unconfirmed") is not None for prefix in prefixes)
+
+    def adopt_jobs(self, scheduler: Scheduler) -> list[str]:
+        """Record the jobs of this script that only the scheduler knows, and return their IDs.
+
+        Raises:
+            PlatformError: The scheduler does not list its jobs.
+        """
+        listed = [scheduler.split(job) for job in scheduler.find_jobs(self.script)]
+        known = {job for job, _ in self.numbers()}
+        new = [(job, task) for job, task in listed if job not in known]
+        last_list = self.state if JobNotes(self.state).read("jobs") else self.script
+        for job, task in new:
+            add_number(last_list, job, task)
+        return [job for job, _ in new]
+
     def jobs(self, task: str) -> list[str]:
         """Return the IDs of the scheduler jobs that run the array task `task`."""
         return [job for job, only in self.numbers() if only in ("", task)]
@@ -133,6 +157,7 @@ def forget(submission: Submission) -> None:
     script = Path(submission.script)
     for path in (script, script.with_suffix(".json"), jobs_file(submission.script)):
         path.unlink(missing_ok=True)
+    JobNotes(submission.script).remove("cluster")
 
 
 def load_records() -> Iterator[Submission]:

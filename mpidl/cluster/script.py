@@ -6,7 +6,6 @@ import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Literal
 
 from mpidl.cluster.schedulers import JobRequest, Scheduler
@@ -36,7 +35,7 @@ COMMANDS = {
     "train": """\
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
 options+=(--rank-command=train)
-set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json""",
+set -- mpidl train "$@" ${index:+--subfolder "task-$index"} --auto-resume --json""",
     "batch": """\
 options+=(--rank-command="$1")
 set -- mpidl "$@" --json""",
@@ -46,13 +45,13 @@ options+=(--rank-command=serve)
 options+=(--service)
 set -- mpidl serve --http-port 0 --grpc-port 0 "$@\"""",
     "program": """\
-[ -z "$task" ] || launch_options=("${launch_options[@]//%a/$task}")
+[ -z "$index" ] || launch_options=("${launch_options[@]//%a/$index}")
 run=mpidl-runs/$(basename "$state" .sh)
 for option in "${launch_options[@]}"; do
     options+=(--option="$option")
     [[ $option != --run-dir=* ]] || run=${option#*=}
 done
-run+=${task:+/task-$task}
+run+=${index:+/task-$index}
 options+=(--rank-command=launch --run="$run")
 set -- python -m mpidl launch "${launch_options[@]}" --run-dir="$run" --job-notes="$notes" -- "$@"
 [ "$launcher" != pals ] || export WORLD_SIZE=${launch[2]} # which HPE's launcher omits""",
@@ -146,10 +145,8 @@ def render(scheduler: Scheduler, request: JobRequest, script: Script) -> str:
 
 def _render_requeue(scheduler: Scheduler, request: JobRequest, path: str) -> str:
     """Return the shell lines that follow when the supervisor needs a new allocation."""
-    again = scheduler.again(shlex.quote(path))
+    again = scheduler.again(shlex.quote(path), request)
     if request.resubmits:
-        if Path(path).is_absolute():  # the sample script gets its request from sbatch
-            again += scheduler.replace_job(shlex.quote(path))
         return again
     if not scheduler.KEEPS_JOB_ID:
         return CHAINED

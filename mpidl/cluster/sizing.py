@@ -99,6 +99,7 @@ class JobOptions:
         notice: Seconds from the warning signal to the time limit.
         has_software: Whether this process has the job's packages and sees its files. If not, as
             outside its image, the checks import and open nothing.
+        given: See `JobRequest`.
     """
 
     config: str
@@ -118,6 +119,7 @@ class JobOptions:
     reads_data: bool = True
     notice: int = 0
     has_software: bool = True
+    given: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

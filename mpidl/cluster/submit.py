@@ -6,6 +6,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -32,7 +33,7 @@ from mpidl.cluster.records import (
     save_script,
 )
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
-from mpidl.cluster.schedulers.base import ask
+from mpidl.cluster.schedulers.base import NoAnswerError
 from mpidl.cluster.script import JobKind, Script, rank_program, render, set_arguments
 from mpidl.cluster.sizing import JobOptions, JobWorkload, choose_nodes, overrides, size_job
 from mpidl.config import Config, load_config
@@ -46,12 +47,14 @@ from mpidl.files import read_toml
 from mpidl.files.paths import expand_settings
 from mpidl.launch.identity import note_submitted_code
 from mpidl.launch.settings import RUNS
+from mpidl.launch.supervisor.notes import JobNotes
 from mpidl.log import logger
 from mpidl.storage.settings import check_job_lifetime, site_security
 
 STATE = ".jobs"  # in the run directory, since the nodes may be unable to write to the home
 NOTICE = 120  # seconds before the time limit in which the run saves
 WRITE_RATE = 100e6  # bytes/s of a checkpoint, at least
+LOOKUP_PAUSES = (0, 2, 8, 15)  # seconds before each look for a job whose submission had no answer
 OUTLINE_SECTIONS = ("defaults", "train", "backend", "fault", "security")
 REFUSED = "correct what it names; 'mpidl submit ... --dry-run' shows the script"
 # A variable, not a setting: checkpoints store the settings, and must stay usable on CPUs.
@@ -178,7 +181,11 @@ def new_submission(
 ) -> Submission:
     """Create the record of a job that is submitted from the working directory."""
     name = job_name(wish.config)
-    script = new_script_path(name)
+    parent = "" if wish.sweep else scheduler.parent_task()
+    script = new_script_path(f"{name}-task-{parent}" if parent else name)
+    if parent:  # the other tasks may submit the same command
+        outputs = tuple(f"{_with_index(output, parent, wish)}/task-{parent}" for output in outputs)
+        run_dir = run_dir.replace("%a", parent)
     run = outputs[0] if outputs else run_dir or f"{RUNS}/{script.stem}"
     if wish.sweep:  # programs expect only the folders of tasks in the folder of a sweep
         run += "/task-0"
@@ -194,6 +201,13 @@ def new_submission(
         tuple(wish.arguments),
         str(Path(run, STATE, script.name).absolute()),
     )
+
+
+def _with_index(output: str, index: str, wish: JobOptions) -> str:
+    """Replace %a in an output folder that is from --set, as the job script does."""
+    if any(output in assignment for assignment in wish.overrides):
+        return output.replace("%a", index)
+    return output
 
 
 def write_job(
@@ -212,6 +226,11 @@ def write_job(
     submission = new_submission(wish, scheduler, draft.outputs, draft.run_dir)
     if environment.can_enter:
         check_image_sees(cluster, [submission.state, *{*draft.outputs, *draft.results}])
+    request = replace(draft.request, given=tuple(wish.given))
+    scheduler.warn_of_overrides(request)
+    prologue = [f"cd {shlex.quote(submission.folder)} || exit"]
+    if not wish.sweep and (parent := scheduler.parent_task()):
+        prologue.append(f"parent_task={parent}; export MPIDL_TASK={parent}")
     script = Script(
         submission.script,
         [f"{submission.config!r}, by mpidl submit; the same script continues what has stopped"],
@@ -223,10 +242,10 @@ def write_job(
         shlex.quote(submission.state),
         container=cluster.container,
         expected_python=environment.expected_python,
-        prologue=[f"cd {shlex.quote(submission.folder)} || exit"],
+        prologue=prologue,
     )
-    text = render(scheduler, draft.request, script)
-    return PlannedJob(scheduler, draft.request, submission, text, launcher, draft.code)
+    text = render(scheduler, request, script)
+    return PlannedJob(scheduler, request, submission, text, launcher, draft.code)
 
 
 def _in_task_folder(task: int, config: Config) -> Config:
@@ -302,7 +321,7 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
             before = _submit_once(plan, before, wish.after)
             numbers += before
     except PlatformError:
-        if not numbers:
+        if not (plan.submission.numbers() or plan.submission.is_unconfirmed):
             forget(plan.submission)
         raise
     if plan.code:
@@ -313,7 +332,7 @@ def submit(plan: PlannedJob, wish: JobOptions) -> list[str]:
 
 def _submit_once(plan: PlannedJob, before: Sequence[str], after: str) -> list[str]:
     """Submit the next job of a dependency chain, or one job per task if arrays are unsupported."""
-    scheduler, script = plan.scheduler, plan.submission.script
+    scheduler = plan.scheduler
     tasks = range(plan.submission.tasks)
     groups: list[Sequence[int]] = [[task] for task in tasks] or [()]
     if scheduler.ARRAYS:
@@ -321,13 +340,13 @@ def _submit_once(plan: PlannedJob, before: Sequence[str], after: str) -> list[st
     numbers = []
     for group, previous in zip(groups, before or [after] * len(groups), strict=True):
         task = "" if scheduler.ARRAYS or not group else str(group[0])
-        numbers.append(submit_script(scheduler, script, group, previous, task))
+        numbers.append(submit_script(scheduler, plan.submission, group, previous, task))
     return numbers
 
 
 def submit_script(
     scheduler: Scheduler,
-    script: str,
+    submission: Submission,
     tasks: Sequence[int],
     after: str = "",
     task: str = "",
@@ -342,13 +361,40 @@ def submit_script(
         folder: Folder for the log file; None for the working directory.
 
     Raises:
+        NoAnswerError: It is unknown whether the job exists. Later commands look for it.
         PlatformError: The scheduler rejects the job.
     """
-    command = scheduler.submit(script, tasks, after)
-    output = ask(command, script if scheduler.READS else "", folder, remedy=REFUSED)
-    number = scheduler.job_number(output)
-    if not number:
-        what = f"{command[0]} gives no job number: {output.strip() or 'it says nothing'}"
-        raise PlatformError(what, remedy="look for the job with the batch system's own commands")
-    add_number(script, number, task)
+    notes = JobNotes(submission.script)
+    was_unconfirmed = notes.read("unconfirmed") is not None
+    notes.write("unconfirmed")  # first, since the user may interrupt a slow request
+    try:
+        output = scheduler.send(submission.script, tasks, after, folder, remedy=REFUSED)
+    except NoAnswerError as error:
+        number = _await_job(scheduler, submission, error)
+    except PlatformError:
+        if not was_unconfirmed:
+            notes.remove("unconfirmed")
+        raise
+    else:
+        number = scheduler.job_number(output)
+        if not number:
+            what = f"{scheduler.COMMAND} gives no job number: {output.strip() or 'it says nothing'}"
+            raise PlatformError(
+                what, remedy="look for the job with the batch system's own commands"
+            )
+        add_number(submission.script, number, task)
+    if not was_unconfirmed:
+        notes.remove("unconfirmed")
     return number
+
+
+def _await_job(scheduler: Scheduler, submission: Submission, error: NoAnswerError) -> str:
+    """Return the job of an unanswered request. It may still succeed, so it is not repeated."""
+    logger.notice(f"{error.what}; looking for the job")
+    for pause in LOOKUP_PAUSES:
+        time.sleep(pause)
+        with suppress(PlatformError):
+            if jobs := submission.adopt_jobs(scheduler):
+                return jobs[-1]
+    remedy = "the job may still appear; if it is not in the queue later, repeat this command"
+    raise error.replace(remedy=remedy)

@@ -11,6 +11,8 @@ from itertools import count
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+from mpidl.cluster.schedulers.base import parse_count
+from mpidl.errors import is_access_failure
 from mpidl.files import sharedfs
 from mpidl.files.outages import (
     ignoring_outages,
@@ -165,10 +167,11 @@ class SavedWork:
 
     @_during_outage(False)
     def can_fall_back(self) -> bool:
-        """Return whether there is a checkpoint before the newest."""
-        if (tracker := self._find_tracker()) is not None:
-            return tracker.has_previous()
-        return len(self._list_own()) > 1
+        """Return whether there is a checkpoint before the newest, which may be at fault."""
+        code = parse_count(self._notes.read("errno"))
+        if (tracker := self._find_tracker()) is not None:  # this renames nothing
+            return not is_access_failure(code) and tracker.has_previous()
+        return not code and len(self._list_own()) > 1
 
     @_during_outage(None)
     def fall_back(self) -> None:

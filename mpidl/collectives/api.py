@@ -158,6 +158,7 @@ class Window:
         self.win.Lock_all()
         self._synchronize()
         self._open = True
+        self._closing = comm.Dup()
         mpi.before_finalize(self.free)
 
     def _synchronize(self) -> None:
@@ -228,6 +229,8 @@ class Window:
             self._open = False
             mpi.cancel_hook(self.free)
             self.win.Unlock_all()
+            mpi.wait_in_hook([self._closing.Ibarrier()])  # in `Free`, it could not answer others
+            self._closing.Free()
             self.win.Free()
 
 

@@ -99,6 +99,6 @@ class BackendSurvey:
         if self._follow_backend in this_process.backend_listeners:  # else it was revoked
             self._detach()
             self._finish()
-            mpi.load().Request.Waitall(self._requests)
+            mpi.wait_in_hook(self._requests)
             mpi.load().Free_mem(self._memory)
             self.comm.Free()

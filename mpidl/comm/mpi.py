@@ -198,6 +198,8 @@ def neighbors() -> dict[int, bool]:
 _failure: Exception | None = None
 _hooks: list[Callable[[], None]] = []
 _last_hooks: list[Callable[[], None]] = []
+_thread_hooks: list[Callable[[], None]] = []
+adopted_polls: list[Callable[[], None]] = []  # of threads that `stop_in_finalize` has ended
 after_finalize: list[Callable[[], None]] = []  # these make no MPI call
 _finalizes = True
 _initialized = False  # `initialize` was called
@@ -297,6 +299,8 @@ def require_running() -> None:
 def _on_finalize(*attribute: object) -> None:
     global is_finalized
     try:
+        while _thread_hooks:  # MPICH takes no locks from here on
+            _thread_hooks.pop()()
         _run_hooks()
     finally:
         is_finalized = True
@@ -315,9 +319,23 @@ def before_finalize(hook: Callable[[], None], *, last: bool = False) -> None:
         _hooks.append(hook)
 
 
+def stop_in_finalize(hook: Callable[[], None]) -> None:
+    """Run `hook`, which ends a thread that polls MPI, first if the program calls MPI_Finalize."""
+    _thread_hooks.append(hook)
+
+
+def wait_in_hook(requests: list[MPITypes.Request]) -> None:
+    """Complete requests. Within MPI_Finalize, also do the work of the stopped threads."""
+    while adopted_polls and not load().Request.Testall(requests):
+        for poll in adopted_polls:
+            poll()
+        time.sleep(0.001)
+    load().Request.Waitall(requests)
+
+
 def cancel_hook(hook: Callable[[], None]) -> None:
     """Remove a hook of `before_finalize`, if it is still registered."""
-    for hooks in (_hooks, _last_hooks):
+    for hooks in (_hooks, _last_hooks, _thread_hooks):
         with suppress(ValueError):
             hooks.remove(hook)
 

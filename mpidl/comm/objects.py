@@ -17,7 +17,7 @@ from mpidl.comm import mpi
 from mpidl.comm.activity import recorded
 from mpidl.comm.codec import pack as pack
 from mpidl.comm.codec import unpack as unpack
-from mpidl.errors import CollectiveError, MpidlError, as_unicode, outage_code
+from mpidl.errors import CollectiveError, MpidlError, as_unicode, find_errno
 from mpidl.messages import MessageText, Parts, text_from_parts
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
     column: str = ""
     option: str = ""
     rank: int | None = None
-    outage: int = 0
+    errno: int = 0
 
     @classmethod
     def of(cls, error: MpidlError) -> ErrorRecord:
@@ -181,7 +181,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
             column=as_unicode(error.column),
             option=as_unicode(error.option),
             rank=error.rank,
-            outage=outage_code(error),
+            errno=find_errno(error),
         )
 
     def error(self) -> MpidlError:
@@ -196,7 +196,7 @@ class ErrorRecord(msgspec.Struct, frozen=True):
         # The constructor of a custom subclass may accept only the four arguments above.
         error.setting, error.file = self.setting, self.file
         error.column, error.option = self.column, self.option
-        error._outage = self.outage
+        error._errno = self.errno
         return error.with_rank(self.rank)
 
 

@@ -23,7 +23,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -137,7 +137,16 @@ def _add(new: Watchdog) -> None:
     # Last, because other hooks may wait for ranks.
     mpi.cancel_hook(_leave)
     mpi.before_finalize(_leave, last=True)
+    mpi.cancel_hook(_adopt_threads)
+    mpi.stop_in_finalize(_adopt_threads)
     new.start()
+
+
+def _adopt_threads() -> None:
+    """End the threads, and leave their checks to the thread that finalizes MPI."""
+    for thread in _watchdogs:
+        thread.end_thread()
+        mpi.adopted_polls.append(thread.check_if_due)
 
 
 def _direct_timeout() -> float:
@@ -159,6 +168,8 @@ def _leave() -> None:
                 if has_pending_destructors():
                     wait_after_destructors(barriers)
                     break
+            for poll in mpi.adopted_polls:
+                poll()
             time.sleep(0.001)
     except MPI.Exception as error:
         if not losses.is_loss(error):
@@ -226,6 +237,11 @@ def bounded() -> Iterator[None]:
         return
     with ends_process(2 * _limit()):
         yield
+
+
+def bounded_in_finalize() -> AbstractContextManager[None]:
+    """Limit the wait for pending operations within MPI_Finalize, where no thread watches them."""
+    return bounded() if mpi.adopted_polls else nullcontext()
 
 
 def await_helper(is_ready: Callable[[float], object], describe: Callable[[], str]) -> float:
@@ -296,6 +312,8 @@ class Watchdog:
         self.world = set(self._ranks)
         self.main = threading.main_thread().ident
         self._stopped = threading.Event()
+        self._must_end = threading.Event()  # the thread, but not necessarily the checks
+        self._next_check = 0.0  # without the thread
         self._finished = threading.Event()
         self._process = os.getpid()
         self._since: dict[bytes, tuple[int, float]] = {}  # group -> its collective, and since when
@@ -371,25 +389,34 @@ class Watchdog:
         mpi.never_finalize()
         waiting = [(group, group.awaited()) for group in activities()]
         losses.end_waits()
-        self._stopped.wait(ABORT_LIMIT)
+        self._must_end.wait(ABORT_LIMIT)
         if any(call is not None and group.awaited()[0] == now for group, (now, call) in waiting):
             self._abort()
 
     def _poll(self) -> None:
-        while not self._stopped.wait(_tick):
-            if self.may_talk:
-                self._sends = [send for send in self._sends if not send[0].Test()]
-                self._send_progress()
-                self._answer()
-                self._announce_end()
-            for group in activities():
-                count, call = group.awaited()
-                if call is not None and not self._is_responsible(group):
-                    continue
-                if self._stalled(group, count, call) and self._acquire(group, is_ending=False):
-                    self._report(group, count, str(call))
-                elif self._knows_of_end:
-                    self._check_abandoned(group)
+        while not self._must_end.wait(_tick):
+            self._check()
+
+    def check_if_due(self) -> None:
+        """Do the work of the thread after `end_thread`."""
+        if time.monotonic() > self._next_check and not self._stopped.is_set():
+            self._check()
+            self._next_check = time.monotonic() + _tick
+
+    def _check(self) -> None:
+        if self.may_talk:
+            self._sends = [send for send in self._sends if not send[0].Test()]
+            self._send_progress()
+            self._answer()
+            self._announce_end()
+        for group in activities():
+            count, call = group.awaited()
+            if call is not None and not self._is_responsible(group):
+                continue
+            if self._stalled(group, count, call) and self._acquire(group, is_ending=False):
+                self._report(group, count, str(call))
+            elif self._knows_of_end:
+                self._check_abandoned(group)
 
     def _is_responsible(self, group: Activity) -> bool:
         """Return whether this is the newest watchdog that covers the group, or none does."""
@@ -398,6 +425,11 @@ class Watchdog:
 
     def stop(self) -> None:
         self._stopped.set()
+        self.end_thread()
+
+    def end_thread(self) -> None:
+        """Return when the thread has made its last call of MPI."""
+        self._must_end.set()
         if os.getpid() == self._process:  # a forked process has no such thread
             self._finished.wait()
 

@@ -29,6 +29,7 @@ from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.reduction import FLOAT16, NUMBERS, OP_CODES
 from mpidl.comm import mpi
 from mpidl.comm.transport import SideStream, ThreadDevice, follow, is_device
+from mpidl.comm.watchdog import bounded_in_finalize
 from mpidl.distributed.arrays import FlatBuffer, split_into
 from mpidl.errors import CollectiveError, MpidlError, wrap
 from mpidl.log import logger
@@ -242,7 +243,8 @@ class Channel:
 
     def _at_exit(self) -> None:
         """Abort the job if an operation failed and its error was never raised."""
-        self.close()
+        with bounded_in_finalize():
+            self.close()
         if not self.failed:
             return
         errors = [_unseen(handle) for handle in self.failed]

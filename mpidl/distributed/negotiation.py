@@ -27,6 +27,7 @@ import numpy as np
 from mpidl.collectives import Group
 from mpidl.comm import mpi, objects
 from mpidl.comm.transport import ThreadDevice
+from mpidl.comm.watchdog import bounded_in_finalize
 from mpidl.distributed.channel import Handle
 from mpidl.distributed.groups import ProcessGroup
 from mpidl.errors import CollectiveError
@@ -253,7 +254,8 @@ class Negotiator:
 
     def _at_exit(self) -> None:
         """Abort the job if a call failed and its error was never raised."""
-        self._stop()
+        with bounded_in_finalize():
+            self._stop()
         for call in self.failed:
             text = f"an asynchronous operation that was never waited for has failed: {call._error}"
             logger.error(text, rank=self.group.rank)

@@ -22,6 +22,7 @@ from typing import Any
 from mpidl.errors import (
     ConfigError,
     DataError,
+    UnreadableError,
     errno_of,
     os_remedy,
     os_words,
@@ -31,6 +32,7 @@ from mpidl.errors import (
 )
 from mpidl.installed import locate_pages
 from mpidl.log import logger
+from mpidl.messages import MessageText
 
 COLUMNS = 100
 
@@ -358,6 +360,10 @@ def read_error(error: Exception, path: Path | str, remedy: str = COPY) -> DataEr
         return DataError("the file does not exist", file=where, remedy=remedy)
     if code in WRONG_PATH:
         return DataError(f"cannot be opened: {strerror(code)}", file=where, remedy=os_remedy(code))
+    if code == errno.EINVAL:  # of the file system, or of a seek to an offset that the file gives
+        what = f"cannot be read: {os_words(error)}"
+        remedy = MessageText("try again; if that fails, ", remedy)
+        return UnreadableError(what, file=where, remedy=remedy)
     return unreadable(code, where) or DataError(
         f"is damaged: {os_words(error)}", file=where, remedy=remedy
     )

@@ -1,4 +1,4 @@
-"""The rule for outages of a file system: EIO, ESTALE, ETIMEDOUT, ENOSPC and EDQUOT.
+"""The rule for outages of a file system, whose error numbers are `mpidl.errors.OUTAGE_CODES`.
 
 Such an error says nothing about the program, its data or its checkpoints, and often passes within a
 minute. The operation is therefore repeated from the start, with newly opened files, after pauses

@@ -40,6 +40,7 @@ class JobEnding(msgspec.Struct, frozen=True):
         text: The message of that rank; empty for a stop at the time limit.
         is_final: Whether a restart could only do harm.
         is_outage: Whether a file system has caused the error.
+        errno: The error number of the operating system, if it has caused the error.
     """
 
     status: int
@@ -47,6 +48,7 @@ class JobEnding(msgspec.Struct, frozen=True):
     text: str = ""
     is_final: bool = False
     is_outage: bool = False
+    errno: int = 0
 
 
 def claim(path: Path, ending: JobEnding) -> bool:

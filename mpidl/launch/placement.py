@@ -16,7 +16,14 @@ import msgspec
 from mpidl.comm import binding, launcher
 from mpidl.comm.nodes import software
 from mpidl.environment import BIND, SAVED
-from mpidl.errors import UNDECODABLE, ConfigError, MpidlError, PlatformError, outage_code
+from mpidl.errors import (
+    UNDECODABLE,
+    ConfigError,
+    MpidlError,
+    PlatformError,
+    find_errno,
+    outage_code,
+)
 from mpidl.fault.flight import NodeSlot
 from mpidl.files.decoding import decode_json
 from mpidl.launch.checkpoints import CheckpointTracker, fill_arguments
@@ -144,7 +151,7 @@ def _decide(
         return msgspec.json.encode(_plan_job(settings, hosts))
     except MpidlError as error:
         logger.error(str(error))
-        JobNotes(settings.notes).write_ending(1, str(error))
+        JobNotes(settings.notes).write_ending(1, str(error), find_errno(error))
         if outage_code(error):
             note_outage(error)
         return msgspec.json.encode(JobPlan(has_failed=True))

@@ -27,7 +27,16 @@ from msgspec.structs import replace
 from mpidl.comm import launcher, phases
 from mpidl.compat import differences
 from mpidl.environment import DECRYPTED
-from mpidl.errors import LOST, OUTAGE, STOPPED, ConfigError, MpidlError, os_words, outage_code
+from mpidl.errors import (
+    LOST,
+    OUTAGE,
+    STOPPED,
+    ConfigError,
+    MpidlError,
+    find_errno,
+    os_words,
+    outage_code,
+)
 from mpidl.files.outages import (
     describe_outage,
 )
@@ -240,7 +249,7 @@ def _open_logs(settings: ScriptLaunch, rank: int, plan: JobPlan) -> RankLogs:
 
 def _announce(logs: RankLogs, notes: JobNotes, reason: JobEnding) -> None:
     """Pass the reason for which this rank ends the job to the supervisor and the console."""
-    notes.write_ending(reason.status, reason.text)
+    notes.write_ending(reason.status, reason.text, reason.errno)
     if reason.is_final:
         notes.write("final")
     logs.flush(reason.text and f"mpidl: error on rank {reason.rank}: {reason.text}")
@@ -352,7 +361,7 @@ def _fail(
     failure = JobEnding(status, observer.rank, text)
     if redacted:
         failure = JobEnding(status, observer.rank, f"{redacted} (exit status {status})")
-    failure = replace(failure, is_outage=is_outage)
+    failure = replace(failure, is_outage=is_outage, errno=find_errno(cause))
     if not ending.claim(observer.job / ending.NAME, failure):
         observer.follow(ending.read_job_ending(observer.job) or failure)
     logger.error(text, rank=observer.rank)

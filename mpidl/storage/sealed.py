@@ -21,6 +21,7 @@ from mpidl.errors import (
     RankLostError,
     SecurityError,
     UnreadableError,
+    is_access_failure,
     outage_code,
 )
 from mpidl.files import read_error
@@ -47,6 +48,9 @@ def is_sealed(path: Path | str) -> bool:
     except OSError as error:
         if outage_code(error):  # False would make an intact file look damaged
             raise read_error(error, path) from error
+        if is_access_failure(error.errno or 0):  # if it lasts, the caller's own read reports it
+            with suppress(OSError):
+                return _read_magic(path) == MAGIC
         return False
 
 

@@ -76,6 +76,13 @@ $(node_lines "${nodes[@]}")
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 CONF
     export SLURM_CONF="$folder/slurm.conf"
+    # SLURM listens either on all addresses, or on that of the host's name.
+    if [[ $(getent ahostsv4 "$(hostname)") = "127.0.0.1 "* ]]; then
+        echo CommunicationParameters=NoCtldInAddrAny,NoInAddrAny >>"$SLURM_CONF"
+    else
+        cc -shared -fPIC -o "$folder/loopback.so" "$(dirname "$0")/loopback.c" || { stop; exit 1; }
+        export LD_PRELOAD=$folder/loopback.so
+    fi
     slurmctld -i
     local node
     for node in "${nodes[@]}"; do

@@ -31,7 +31,15 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm import transport
 from mpidl.comm.context import Context
 from mpidl.data.storage import hdf5
-from mpidl.errors import UNDECODABLE, CheckpointError, DataError, UnreadableError, outage_code
+from mpidl.errors import (
+    UNDECODABLE,
+    CheckpointError,
+    DataError,
+    UnreadableError,
+    find_errno,
+    outage_code,
+    strerror,
+)
 from mpidl.files import reading
 from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.files.outages import (
@@ -209,6 +217,9 @@ def reporting_damage(path: Path) -> Iterator[None]:
         remedy = MessageText(error.remedy, earlier)
         raise CheckpointError(error.what, file=path, remedy=remedy) from error
     except (DataError, msgspec.MsgspecError, ValueError, TypeError) as error:
+        if (code := find_errno(error)) and path.is_file():  # GPFS returns ENOENT in an outage
+            what = f"cannot be read now: {strerror(code)}; the file may be intact"
+            raise CheckpointError(what, file=path, remedy="try again") from error
         raise damaged(path, getattr(error, "what", str(error))) from error
 
 

@@ -21,7 +21,7 @@ from mpidl.cluster.probe.facts import Report, look_at_folders
 from mpidl.cluster.profile import ClusterProfile
 from mpidl.cluster.records import new_script_path
 from mpidl.cluster.schedulers import JobRequest, Scheduler, find_scheduler
-from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, ask, clock
+from mpidl.cluster.schedulers.base import MINUTE, Partition, answer, clock
 from mpidl.cluster.script import Script, render_head, render_launcher
 from mpidl.cluster.shell import write_launch
 from mpidl.doctor.finding import Finding
@@ -197,6 +197,7 @@ def _run_job(
     report, log = script.with_suffix(".report"), script.with_suffix(".log")
     name, limits = profile.partition(order.partition)
     limits = scheduler.usable(limits, profile.cluster.options).suited(order.nodes, 1, None)
+    typed = {"--partition": order.partition, "--account": order.account}
     request = JobRequest(
         "mpidl-doctor",
         nodes=order.nodes,
@@ -208,6 +209,7 @@ def _run_job(
         partition=name,
         account=order.account or profile.cluster.account,
         options=profile.cluster.options,
+        given=tuple(option for option, value in typed.items() if value),
     )
     mark = Path(order.data) / f".{script.stem}"
     prologue = [f"exec >{shlex.quote(str(log))} 2>&1"]
@@ -224,9 +226,8 @@ def _run_job(
     launch = write_launch(cluster.launcher, cluster.container)
     script.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     script.write_text(f"{render_head(scheduler, request, head)}{choice}\n{launch} {command}\n")
-    source = str(script) if scheduler.READS else ""
     try:
-        output = ask(scheduler.submit(str(script)), source, script.parent, remedy=REFUSED)
+        output = scheduler.send(str(script), folder=script.parent, remedy=REFUSED)
         job = scheduler.job_number(output)
         logger.status(
             f"job {job} examines {order.nodes} node(s); waiting for at most {order.wait:.0f} s"
@@ -234,7 +235,7 @@ def _run_job(
         _wait(scheduler, job, report, order.wait)
         result = _read(report, log, job), _find_failed_setup(log)
     finally:
-        for path in (mark, script):
+        for path in (mark, script, Path(f"{script}.cluster")):
             path.unlink(missing_ok=True)
     for path in (report, log, scheduler.find_log(script.parent, request.name, job)):
         path.unlink(missing_ok=True)
@@ -258,7 +259,7 @@ def _wait(scheduler: Scheduler, job: str, report: Path, seconds: float) -> None:
     """Wait until the report exists or the job has ended."""
     end, before = time.monotonic() + seconds, None
     while not sharedfs.exists(report):
-        state = None
+        state = before
         with suppress(PlatformError):  # it may be busy, or too old to say
             state = scheduler.states([job]).get(job)
         forgotten = before is not None and state is None  # PBS without a history of jobs

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -26,8 +24,21 @@ BY_HAND = (
     "write a job script that runs mpirun -n N mpidl train RUN.toml --auto-resume; only "
     "'mpidl submit', 'jobs' and 'doctor --cluster' need a supported batch system"
 )
+TRY_LATER = "the batch system is busy or down: try again later"
 INSTALL_OUTSIDE = "install mpidl outside the image too, and set cluster.container"
 Phase = Literal["waiting", "running", "done", "failed", "canceled", "time limit", "unknown"]
+# In the lowercase errors of a client that has not heard from its server, or must ask again. Those
+# of SLURM are from its slurm_errno.c. Bash uses this too.
+NO_ANSWER = (
+    "unable to contact|unable to connect|timed out|zero bytes were|standby mode|rate limit"
+    "|communication [a-z]+ failure|message (send|receive) failure|unexpected message"
+    "|socket error|connection (refused|reset|rejected|forced)|not connected|broken pipe"
+    "|temporarily un|try again later|protocol authentication error|configuration source"
+)
+
+
+class NoAnswerError(PlatformError):
+    """The scheduler has neither confirmed nor refused a request, and may have carried it out."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +61,7 @@ class JobRequest:
         survives: Whether the job continues after rank failures.
         spares: Number of spare ranks. They get separate nodes.
         gpu_vendor: Vendor of the partition's GPUs, if it is known not to be NVIDIA.
+        given: The options that the user has typed, in SLURM's terms; their values may be omitted.
     """
 
     name: str
@@ -68,6 +80,7 @@ class JobRequest:
     survives: bool = False
     spares: int = 0
     gpu_vendor: str = ""
+    given: tuple[str, ...] = ()
 
     @property
     def training(self) -> int:
@@ -194,12 +207,14 @@ class AllocationState:
         grace: Seconds of grace time that remain if the job is being preempted; otherwise None.
         kill_wait: Seconds until the processes of a job without grace time are killed; 0 if unknown.
         remaining: Seconds until the time limit; 0 if unknown.
+        is_silent: Whether the scheduler did not answer.
     """
 
     has_ended: bool = False
     grace: float | None = None
     kill_wait: float = 0
     remaining: float = 0
+    is_silent: bool = False
 
 
 @dataclass(frozen=True)
@@ -220,6 +235,9 @@ class Scheduler(ABC):
 
     `NODES`, `HOSTFILE`, `PREPARE`, `TASK` and `SIGNAL` are Bash fragments for the job
     script (`mpidl/cluster/job.sh`).
+
+    Attributes:
+        cluster: The cluster that all commands address, at a site with several; "" for the local.
     """
 
     NAME: ClassVar[str]
@@ -236,6 +254,21 @@ class Scheduler(ABC):
     READS: ClassVar[bool] = False  # whether its command reads the script from standard input
     VERSION: ClassVar[tuple[str, ...]]  # the command that tells the version
     GAPS: ClassVar[tuple[Gap, ...]] = ()  # the oldest first
+
+    cluster = ""
+
+    def select_cluster(self, options: Sequence[str], given: Sequence[str] = ()) -> None:
+        """Address the cluster that a job would get, if the user has typed the options `given`."""
+
+    def recall_cluster(self, script: str) -> None:
+        """Address the cluster to which a stored script was submitted."""
+
+    def parent_task(self) -> str:
+        """Return the index of the array task that is submitting a job, or ""."""
+        return ""
+
+    def warn_of_overrides(self, request: JobRequest) -> None:
+        """Report the parts of a request that will not take effect."""
 
     def version(self) -> str:
         """Return the scheduler's version, such as "22.05.8", or "" if unknown."""
@@ -304,7 +337,7 @@ class Scheduler(ABC):
         """
 
     @abstractmethod
-    def again(self, script: str) -> str:
+    def again(self, script: str, request: JobRequest) -> str:
         """Return shell lines that log `$cause`, requeue the job and exit with 0 on success."""
 
     @abstractmethod
@@ -320,9 +353,23 @@ class Scheduler(ABC):
         """Return this job's excluded nodes with `node`; "" if the job cannot run without it."""
         return ""
 
-    def replace_job(self, script: str) -> str:
-        """Return shell lines that submit a new job and exit, for when `again` is refused."""
-        return ""
+    def send(
+        self,
+        script: str,
+        tasks: Sequence[int] = (),
+        after: str = "",
+        folder: Path | None = None,
+        *,
+        remedy: str,
+    ) -> str:
+        """Run the command of `submit` in `folder`, and return its output. Raises as `ask` does."""
+        return ask(
+            self.submit(script, tasks, after), script if self.READS else "", folder, remedy=remedy
+        )
+
+    def find_jobs(self, script: str) -> list[str]:
+        """Return the known jobs and array tasks that run `script`, if the scheduler can tell."""
+        return []
 
     def job_number(self, output: str) -> str:
         """Extract the job ID from the submit command's output; "" if there is none."""
@@ -353,6 +400,9 @@ def ask(
     folder: Path | None = None,
     absent: str = "",
     remedy: str = "fix the reported problem",
+    *,
+    variables: Mapping[str, str] | None = None,
+    timeout: float = 0,
 ) -> str:
     """Run a scheduler command and return its standard output.
 
@@ -360,26 +410,35 @@ def ask(
         script: File to pass as standard input.
         folder: Working directory; None for the current directory.
         absent: Regular expression for "no such job" errors, which are ignored.
-        remedy: Remedy to show if the command fails.
+        remedy: Remedy to show if the scheduler refuses.
+        variables: The command's environment; None for that of this process.
 
     Raises:
-        PlatformError: The command is missing, fails or times out.
+        NoAnswerError: The scheduler is busy or down.
+        PlatformError: The command is missing, or the scheduler refuses.
     """
-    done = answer(command, script, folder)
+    done = answer(command, script, folder, variables, timeout)
     if done.returncode and not (absent and re.search(absent, done.stderr + done.stdout)):
         words = (done.stderr or done.stdout).strip() or f"exit status {done.returncode}"
+        if done.returncode < 0 or re.search(NO_ANSWER, words[:2000].lower()):
+            raise NoAnswerError(f"{command[0]} got no answer: {words}", remedy=TRY_LATER)
         raise PlatformError(f"{command[0]} failed: {words}", remedy=remedy)
     return done.stdout
 
 
 def answer(
-    command: Sequence[str], script: str = "", folder: Path | None = None
+    command: Sequence[str],
+    script: str = "",
+    folder: Path | None = None,
+    variables: Mapping[str, str] | None = None,
+    timeout: float = 0,
 ) -> subprocess.CompletedProcess[str]:
     """Run a command with a timeout, and return the completed process whatever its exit status.
 
     Raises:
         PlatformError: The command is missing or times out.
     """
+    timeout = timeout or ANSWER_SECONDS
     try:
         return subprocess.run(
             command,
@@ -387,7 +446,8 @@ def answer(
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=ANSWER_SECONDS,
+            timeout=timeout,
+            env=variables,
             cwd=folder,
             check=False,
         )
@@ -395,21 +455,8 @@ def answer(
         remedy = "run this on a login node of the cluster"
         raise PlatformError(f"{command[0]}: {error.strerror}", remedy=remedy) from error
     except subprocess.TimeoutExpired as error:
-        raise PlatformError(
-            f"{command[0]} does not answer within {ANSWER_SECONDS} s",
-            remedy="the batch system is busy or down: try again later",
-        ) from error
-
-
-def query_scheduler(command: list[str], timeout: float) -> str:
-    """Return the output of a command within a job, or "" if it fails."""
-    environment = os.environ | {"SLURM_TIME_FORMAT": "%s"}
-    with suppress(OSError, subprocess.TimeoutExpired):
-        done = subprocess.run(
-            command, env=environment, capture_output=True, timeout=max(timeout, 2), check=False
-        )
-        return done.stdout.decode(errors="replace")
-    return ""
+        what = f"{command[0]} does not answer within {timeout:g} s"
+        raise NoAnswerError(what, remedy=TRY_LATER) from error
 
 
 def parse_count(value: object) -> int:

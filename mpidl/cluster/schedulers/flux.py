@@ -22,7 +22,6 @@ from mpidl.cluster.schedulers.base import (
     Scheduler,
     ask,
     parse_count,
-    query_scheduler,
 )
 from mpidl.errors import PlatformError
 from mpidl.files.decoding import decode_json
@@ -97,7 +96,9 @@ class Flux(Scheduler):
         """Query the remaining time, which has been running since before the batch script began."""
         if "FLUX_URI" not in os.environ:
             return AllocationState()
-        seconds = query_scheduler(["flux", "job", "timeleft"], timeout)
+        seconds = ""
+        with suppress(PlatformError):
+            seconds = ask(["flux", "job", "timeleft"], timeout=max(timeout, 2))
         return AllocationState(remaining=parse_count(seconds))
 
     def split(self, job: str) -> tuple[str, str]:
@@ -128,7 +129,7 @@ class Flux(Scheduler):
     def log(self, name: str, job: str = "", task: str = "") -> str:
         return f"{name}-{job or '{{id}}'}.out"
 
-    def again(self, script: str) -> str:
+    def again(self, script: str, request: JobRequest) -> str:
         """Return shell lines that resubmit the job to the parent Flux instance."""
         return (
             'echo "$cause: submitting a job that continues"\n'

@@ -92,7 +92,7 @@ class Lsf(Scheduler):
             index = str(int(task) + 1) if task else ""
         return f"{name}-{job}{f'_{index}' if task else ''}.out"
 
-    def again(self, script: str) -> str:
+    def again(self, script: str, request: JobRequest) -> str:
         """Return a shell line that only logs: LSF itself requeues on exit status 75 (`-Q`)."""
         return 'echo "$cause: LSF runs this job again (exit status 75)"'
 

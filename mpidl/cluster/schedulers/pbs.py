@@ -100,7 +100,7 @@ class Pbs(Scheduler):
         number = job.partition(".")[0]
         return f"{name}.o{number.removesuffix('[]')}{f'.{task}' if '[]' in number else ''}"
 
-    def again(self, script: str) -> str:
+    def again(self, script: str, request: JobRequest) -> str:
         """Return shell lines that submit a new job, since only PBS operators can requeue a job."""
         return (
             'echo "$cause: submitting a job that continues"\n'

@@ -62,6 +62,7 @@ class Staging:
         if self._spread is None:
             return
         mpi.before_finalize(self.close)
+        mpi.stop_in_finalize(self.close)
         COLLECTOR.pause()
         if background:
             self._thread.start()

@@ -30,7 +30,6 @@ from mpidl.errors import (
     SecurityError,
     errno_of,
     os_remedy,
-    outage_code,
     strerror,
     unreadable,
 )
@@ -470,7 +469,7 @@ def follow_hard_links(file: Any, name: str, path: Path | str) -> Any:
         try:
             place = place[step]
         except KeyError as error:  # HDF5 2.0 rejects a damaged object header here
-            if outage_code(error):
+            if errno_of(error):
                 raise read_error(error, path) from error
             raise _refused(path, name, f"{name!r} is damaged: {error}", COPY) from None
     return place

@@ -29,7 +29,13 @@ from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root
 from mpidl.data.storage import hdf5
 from mpidl.data.storage.hdf5 import h5py
-from mpidl.errors import UNDECODABLE, DataError, UnreadableError, outage_code
+from mpidl.errors import (
+    UNDECODABLE,
+    DataError,
+    UnreadableError,
+    find_errno,
+    is_access_failure,
+)
 from mpidl.files import partial_path, reading, reserve, sharedfs, sync, write_atomically, writing
 from mpidl.files.decoding import decode_msgpack
 from mpidl.files.outages import (
@@ -248,7 +254,7 @@ class PredictionFile:
         except UnreadableError:
             raise
         except (DataError, OSError, ValueError, RecursionError) as error:
-            if outage_code(error):
+            if is_access_failure(find_errno(error)):
                 raise
             known = None
         if not isinstance(known, dict):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from mpidl.compat import differences
 from mpidl.environment import outside_job
-from mpidl.errors import LOST, STOPPED
+from mpidl.errors import LOST, STOPPED, is_access_failure
 from mpidl.fault import flight
 from mpidl.fault.diagnosis import diagnose
 from mpidl.launch.checkpoints import CheckpointTracker
@@ -135,10 +135,13 @@ class _LocalJob:
             result = replace(result, outcome="exception", cause=ending.text.partition("\n")[0])
         tracker = CheckpointTracker(nodes.run)
         tracker.catch_up()
+        may_be_checkpoint = ending is None or not is_access_failure(ending.errno)
         return replace(
             result,
             has_progressed=tracker.latest.progress != before,
-            can_fall_back=PLACEHOLDER in settings.restart_args and tracker.has_previous(),
+            can_fall_back=may_be_checkpoint
+            and PLACEHOLDER in settings.restart_args
+            and tracker.has_previous(),
         )
 
     def fall_back(self) -> None:

@@ -15,6 +15,7 @@ They share a path prefix, which the ranks derive from MPIDL_SAVED. Their suffixe
   there are several (`mpidl.launch.supervisor.request`)
 * `attempts`: the supervisor's own state, which a requeued job reads
 * `outage`: the file system error that has ended the attempt; `probe` tests for one
+* `errno`: the error number of the operating system that has ended the attempt
 * `final`: the attempt has ended with an error after which a restart could only do harm
 * `hardware`: the node whose hardware has caused the attempt's error
 * `must-load`: the script is restarted only because it seems to resume itself
@@ -34,7 +35,7 @@ from functools import cache
 from pathlib import Path
 
 from mpidl.environment import SAVED
-from mpidl.errors import LOST, OUTAGE, MpidlError, RankLostError, outage_code
+from mpidl.errors import LOST, OUTAGE, MpidlError, RankLostError, find_errno, outage_code
 from mpidl.files import sharedfs
 from mpidl.files.outages import (
     describe_outage,
@@ -121,8 +122,10 @@ class JobNotes:
                 sharedfs.refresh(self.path(kind))
                 try_twice(self.path(kind).unlink)
 
-    def write_ending(self, status: int, text: str = "") -> None:
+    def write_ending(self, status: int, text: str = "", errno: int = 0) -> None:
         """Record why a rank ends the attempt. srun reports only the highest status of all ranks."""
+        if errno:
+            self.write("errno", str(errno))
         self.write("ending", f"{status} {text}".partition("\n")[0])
 
     def note_hardware(self, error: BaseException) -> None:
@@ -168,4 +171,4 @@ def note_failure(error: BaseException) -> None:
     functions = [frame.f_code.co_qualname for frame, _ in traceback.walk_tb(cause.__traceback__)]
     text = " in ".join([type(cause).__name__, *functions[-1:]])
     JobNotes.of_this_job().note_hardware(error)
-    JobNotes.of_this_job().write_ending(LOST if is_lost else 1, text)
+    JobNotes.of_this_job().write_ending(LOST if is_lost else 1, text, find_errno(error))

@@ -269,6 +269,7 @@ def _open_engines() -> set[ProgressEngine]:
             engine.close()
 
     mpi.before_finalize(close_all)
+    mpi.stop_in_finalize(close_all)
     return engines
 
 

@@ -18,6 +18,7 @@ from mpidl.accelerator.gpus import accelerator_kind, device_module
 from mpidl.autoload import BACKEND
 from mpidl.collectives import Group
 from mpidl.comm import mpi
+from mpidl.comm.watchdog import bounded_in_finalize
 from mpidl.distributed import devices
 from mpidl.log import logger
 from mpidl.patches import private
@@ -235,7 +236,8 @@ class MessageGroup(c10d.ProcessGroup):  # type: ignore[misc]
         """Complete the pending operations, and free the communicators."""
         if self._group is None or mpi.load().Is_finalized():
             return
-        self._queue.close()
+        with bounded_in_finalize():
+            self._queue.close()
         group, self._group = self._group, None
         group.free()
 

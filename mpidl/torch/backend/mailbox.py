@@ -104,6 +104,7 @@ class Mailbox:
         self._closed = False
         self._groups: Counter[str] = Counter()
         mpi.before_finalize(self.close)
+        mpi.stop_in_finalize(self.close)
 
     def open_port(self, name: str, members: Sequence[int]) -> Port:
         """Return the `Port` through which a new process group sends and receives."""

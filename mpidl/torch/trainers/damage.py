@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import zipfile
 from pathlib import Path
 
 import numpy as np
 
-from mpidl.errors import UNDECODABLE, CheckpointError
+from mpidl.errors import UNDECODABLE, CheckpointError, errno_of
 from mpidl.files import sharedfs
 from mpidl.nn.torch.snapshot import codec
+
+ZIP_END = b"PK\x05\x06"  # begins the last record of a ZIP file
+ZIP_END_BYTES = 18  # follow it, and then a comment of less than 64 KiB
+ZIP_TAIL = len(ZIP_END) + ZIP_END_BYTES + (1 << 16)
 
 
 def is_library_file_damaged(file: Path) -> bool:
@@ -19,12 +22,18 @@ def is_library_file_damaged(file: Path) -> bool:
 
         try:
             safe_open(file, "pt")
-        except SafetensorError:
+        except SafetensorError as error:
+            if errno_of(error):
+                raise
             return True
     if file.suffix not in (".ckpt", ".pt", ".pth", ".bin") or not file.is_file():
         return False
     with file.open("rb") as stream:  # a plugin may write another format than ZIP
-        return b"PK".startswith(stream.read(2).rstrip(b"\0")) and not zipfile.is_zipfile(stream)
+        if not b"PK".startswith(stream.read(2).rstrip(b"\0")):
+            return False
+        # `zipfile.is_zipfile` would take a failed read for a missing end record.
+        stream.seek(max(0, file.stat().st_size - ZIP_TAIL))
+        return len(stream.read().partition(ZIP_END)[2]) < ZIP_END_BYTES
 
 
 def is_rank_file_damaged(file: Path) -> bool:

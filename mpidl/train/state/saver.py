@@ -46,6 +46,7 @@ from mpidl.errors import (
     NumericsError,
     PlatformError,
     UnreadableError,
+    find_errno,
     outage_code,
 )
 from mpidl.files import sync, write_file
@@ -453,9 +454,10 @@ class Saver:
             raise
 
     def excuse(self, error: BaseException) -> None:
-        """If an outage ends this job, count it neither against the checkpoint nor as a crash."""
-        if outage_code(error):
+        """Count no error number against the checkpoint, and no outage as a crash."""
+        if find_errno(error):
             self.proven()
+        if outage_code(error):
             self._reset_crash_count()
 
     def load_weights(self, snapshots: Sequence[ckpt.Snapshot]) -> None:
@@ -610,6 +612,9 @@ class Saver:
             self.excuse(error)
             if isinstance(error, (ConfigError, PlatformError, UnreadableError)):
                 self.proven()  # it is not the checkpoint that is bad
+            raise
+        except OSError as error:
+            self.excuse(error)
             raise
         self.files.finish()
         self.proven()

@@ -53,6 +53,8 @@ ENDINGS = {
     "without init": "for _ in range(3 - (world.rank == 1)): ring(world)",
     "long step": "ring(world)\nif world.rank != 1: time.sleep(1.5); ring(world)",
     "no batch": "mpidl.init()\nif world.rank != 1: ring(world)\nMPI.Finalize()",
+    "window": "ring(world)\ncollectives.api.Window(world, 4, np.float32)\n"
+    "if world.rank != 1: ring(world)\nMPI.Finalize()",
     "freed part": "part = world.Split(world.rank // 2)\n"
     "for _ in range(3 - world.rank): ring(part)\npart.Free()",
     "recv": "ring(world)\nif world.rank == 0: collectives.recv(x, 1, comm=world)",
@@ -63,6 +65,25 @@ ENDINGS = {
 def test_a_rank_that_has_ended_is_named(ending):
     ended = run(3, ENDINGS[ending], MPIDL_WATCHDOG="0")
     assert ended.status != 0 and has_line(ended.err, "of rank 1 has ended"), ended.err
+
+
+def test_only_the_finalizing_thread_calls_mpi():
+    code = """
+import threading
+from mpidl.comm import mpi
+ring(world)
+callers, answer = set(), watchdog.Watchdog._answer
+def record(self):
+    if mpi.is_ending():
+        callers.add(threading.get_ident())
+    answer(self)
+watchdog.Watchdog._answer = record
+time.sleep(world.rank)
+MPI.Finalize()
+assert callers <= {threading.get_ident()}
+"""
+    ended = run(2, code)
+    assert ended.status == 0, ended.err
 
 
 def test_ranks_may_wait_for_each_other_after_a_third_has_ended():

@@ -21,6 +21,7 @@ from collections import Counter
 from importlib import import_module
 from pathlib import Path
 
+from mpidl.errors import OS_FAILURES, OUTAGE_CODES, is_access_failure
 from tests.jobs.outages.injector import PLAN, call_with_injector, set_plan
 
 JOBS = ("train", "state", "predict")
@@ -159,9 +160,11 @@ def draw(number, kinds):
     cycle, index = divmod(number, len(kinds))
     call, pattern = random.Random(0).sample(sorted(kinds), len(kinds))[index]
     rng = random.Random(number)
-    codes = [errno.EIO, errno.ESTALE, errno.ETIMEDOUT]
-    if call in NEEDS_SPACE:
-        codes += [errno.ENOSPC, errno.EDQUOT]
+    codes = list(OUTAGE_CODES)
+    if rng.random() < 0.4:  # also those that mpidl does not retry. Python repeats after EINTR.
+        codes = [code for code in OS_FAILURES if is_access_failure(code) and code != errno.EINTR]
+    if call not in NEEDS_SPACE:
+        codes = [code for code in codes if code not in (errno.ENOSPC, errno.EDQUOT)]
     plan = {"call": call, "pattern": pattern, "countdown": rng.randint(1, kinds[call, pattern])}
     return plan | {"code": rng.choice(codes), "is_lasting": (index + cycle) % 2}
 
@@ -177,6 +180,10 @@ def judge(job, plan, expected):
     if not PLAN.failures:
         outcome = "not reached"
     assert ".bad" not in log and "damaged" not in log and "passing over" not in log
+    if plan["code"] not in OUTAGE_CODES:
+        assert not status or run(job) == 0
+        assert read_result(job, with_metrics=False) == expected[False]
+        return "not retried, then resumed" if status else outcome
     assert job == "state" or "Traceback" not in log
     if status:
         # Before its first step, a script is not known to resume.

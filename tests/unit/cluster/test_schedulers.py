@@ -14,7 +14,8 @@ from mpidl.cluster.profile import ClusterConfig, ClusterProfile
 from mpidl.cluster.schedulers import SCHEDULERS, find_scheduler
 from mpidl.cluster.schedulers.base import JobState, Partition, Scheduler, clock, parse_clock
 from mpidl.cluster.schedulers.flux import duration
-from mpidl.cluster.schedulers.slurm import gpus_of, ranges
+from mpidl.cluster.schedulers.slurm import ranges
+from mpidl.cluster.schedulers.slurm_options import gpus_of
 from mpidl.cluster.sizing import JobOptions, JobWorkload
 from mpidl.cluster.submit import plan_request
 from mpidl.errors import PlatformError

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -13,7 +14,13 @@ import pytest
 
 from mpidl.checkpoint import list_checkpoints, read_checkpoint
 from tests.paths import ROOT
-from tests.support.cluster.slurm import PAUSING, signal_when_paused, wait_until_dequeued
+from tests.support.cluster.slurm import (
+    PAUSING,
+    signal_when_paused,
+    state,
+    until,
+    wait_until_dequeued,
+)
 from tests.support.cluster.submission import follow, mpidl
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 
@@ -179,3 +186,55 @@ def test_an_unchanged_script_survives_two_time_limits(
     expected = subprocess.check_output(straight, env=slurm, cwd=tmp_path, text=True, timeout=200)
     assert expected.split()[2] in log  # the digest of the weights
     assert mpidl(slurm, tmp_path, "why", job)["what"] == "finished"
+
+
+def daemon_ids(slurm, pattern):
+    return [int(path.read_text()) for path in Path(slurm["SLURM_CONF"]).parent.glob(pattern)]
+
+
+def test_the_local_cluster_listens_only_on_loopback(slurm):
+    daemons = daemon_ids(slurm, "slurm*.pid")
+    opened = {path.resolve().name for pid in daemons for path in Path(f"/proc/{pid}/fd").iterdir()}
+    tables = "".join(path.read_text() for path in Path("/proc/net").glob("tcp*"))
+    rows = [line.split() for line in tables.splitlines()]
+    listening = [row[1] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in opened]
+    assert len(listening) >= len(daemons) >= 2
+    assert all(address.startswith("0100007F:") for address in listening), listening
+
+
+def test_a_job_outlasts_a_paused_controller(slurm, tmp_path):
+    (controller,) = daemon_ids(slurm, "slurmctld.pid")
+    pause = f"import os; os.kill({controller}, signal.SIGSTOP)\nsaved.touch()"
+    (tmp_path / "mine.py").write_text(SCRIPT.replace("saved.touch()", pause))
+    words = ("--ranks-per-node=1", "--time=30", "mine.py", "--", "--saved", "saved")
+    (job,) = mpidl(slurm, tmp_path, "submit", *words)["jobs"]
+    try:
+        signal_when_paused(slurm, job, tmp_path)
+        until((tmp_path / "saved").exists, "the job saves")
+        until(lambda: "asking SLURM" in (tmp_path / f"mine-{job}.out").read_text(), "it asks")
+        time.sleep(30)
+    finally:
+        os.kill(controller, signal.SIGCONT)
+    (status,) = follow(slurm, tmp_path, job)
+    (log,) = [path.read_text() for path in tmp_path.glob("mine-*.out")]
+    assert status["state"]["phase"] == "done" and state(slurm, job)["Restarts"] == "1", log
+    assert "does not answer" in log and log.count("resumed on") == 1
+
+
+def test_an_array_task_submits_what_it_asks_for(slurm, tmp_path):
+    (tmp_path / "mine.py").write_text(SCRIPT)
+    command = (
+        "SBATCH_TIMELIMIT=5 SBATCH_PARTITION=absent SBATCH_ACCOUNT=usual mpidl submit mine.py "
+        "--time=30 --partition=all --ranks-per-node=1 --run-dir=run -- --saved saved-%a"
+    )
+    env = slurm | {"MPIDL_JOBS": "jobs", "MPIDL_CLUSTER": "c.toml"}
+    words = ["sbatch", "--parsable", "--array=3", f"--wrap={command}"]
+    parent = int(subprocess.check_output(words, env=env, cwd=tmp_path))
+    wait_until_dequeued(slurm, parent)
+    job = mpidl(slurm, tmp_path, "jobs")["jobs"][0]["job"]
+    signal_when_paused(slurm, job, tmp_path)
+    (status,) = follow(slurm, tmp_path, job)
+    found = [state(slurm, job)[key] for key in ("TimeLimit", "Account", "Restarts")]
+    assert found == ["00:30:00", "usual", "1"] and state(slurm, parent)["Restarts"] == "0"
+    assert status["state"]["phase"] == "done" and status["folder"].endswith("run/task-3")
+    assert (tmp_path / "saved-3").exists()

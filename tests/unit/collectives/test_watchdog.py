@@ -33,7 +33,7 @@ def test_a_collective_that_ends_at_its_deadline_is_not_reported(watched, monkeyp
 
     def limit():  # evaluated just after the watchdog has seen the first collective
         activity.count = 2
-        thread._stopped.set()
+        thread._must_end.set()
         return 0.0
 
     monkeypatch.setattr(thread, "limit", limit)

@@ -5,17 +5,29 @@ from __future__ import annotations
 import errno
 import os
 import pickle
+import socket
 import weakref
 from types import FunctionType, SimpleNamespace
 from urllib.error import URLError
 
 import pytest
 
+from mpidl.checkpoint.file.reader import reporting_damage
+from mpidl.cluster.work import SavedWork
 from mpidl.comm import phases
 from mpidl.comm.objects import ErrorRecord
-from mpidl.errors import OUTAGE_CODES, ConfigError, DataError, outage_code, wrap
+from mpidl.errors import (
+    OUTAGE_CODES,
+    CheckpointError,
+    ConfigError,
+    DataError,
+    find_errno,
+    outage_code,
+    wrap,
+)
 from mpidl.files import outages, read_error
 from mpidl.files.outages import failing_quickly, retry_io, running_job
+from mpidl.launch.supervisor.notes import JobNotes, note_failure
 
 
 @pytest.fixture
@@ -105,3 +117,28 @@ def test_the_timeout_of_a_connection_is_no_outage(module):
     assert bool(outage_code(caught.value)) == (module == "pathlib")
     of_worker = f"Caught URLError in DataLoader worker 0.\n{URLError(caught.value)}"
     assert not outage_code(RuntimeError(of_worker))
+
+
+def test_no_error_number_means_damage(tmp_path):
+    (tmp_path / "step.h5").touch()
+    for code in [*errno.errorcode, 666]:
+        with pytest.raises(CheckpointError) as caught, reporting_damage(tmp_path / "step.h5"):
+            fail(code)
+        assert type(caught.value) is CheckpointError and "damaged" not in caught.value.what
+        assert find_errno(ErrorRecord.of(caught.value).error()) == code
+
+
+def test_an_error_of_a_socket_is_no_outage():
+    with socket.socket() as unconnected, pytest.raises(OSError, match="connected") as caught:
+        unconnected.recv(1)
+    assert caught.value.errno in OUTAGE_CODES and not outage_code(caught.value)
+
+
+def test_no_error_number_sets_a_checkpoint_aside(tmp_path, monkeypatch):
+    notes = JobNotes(str(tmp_path / "job"))
+    monkeypatch.setenv("MPIDL_SAVED", str(notes.path("saved")))
+    monkeypatch.setattr(SavedWork, "_list_own", lambda self: [tmp_path, tmp_path])
+    for error in [ValueError(), *(OSError(code, "") for code in errno.errorcode)]:
+        notes.remove("errno")
+        note_failure(wrap(error, "reading"))
+        assert SavedWork(notes, None, []).can_fall_back() == isinstance(error, ValueError)

@@ -22,7 +22,7 @@ from xml.etree import ElementTree
 import pyarrow as arrow
 
 from mpidl.data.tables.text.sheet_area import check_area, check_ods, excel_extents
-from mpidl.errors import DataError
+from mpidl.errors import DataError, errno_of, unreadable
 from mpidl.extras import load_extra
 from mpidl.files import reading
 from mpidl.storage import decrypted_path
@@ -223,6 +223,8 @@ class TextBytes:
 
 
 def _damaged(path: Path, error: Exception) -> DataError:
+    if failure := unreadable(errno_of(error), str(path)):
+        return failure
     remedy = "the file is damaged, password-protected or of another kind: copy or save it again"
     return DataError(f"cannot be read as a table: {error}", file=path, remedy=remedy)
 

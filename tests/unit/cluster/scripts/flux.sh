@@ -69,7 +69,8 @@ esac
 state=/home/me/job.sh
 notes=$state${task:+.$task}
 export MPIDL_SAVED=$notes.saved
-[ -z "$task" ] || set -- "${@//%a/$task}"
+index=${task:-${parent_task:-}} # of this task, or of the one that has submitted this job
+[ -z "$index" ] || set -- "${@//%a/$index}"
 
 # mpi_library: print the version string of the MPI library that mpi4py loads, without starting MPI.
 mpi_library() {
@@ -175,8 +176,13 @@ forward_environment() {
 
 # srun_plugin: print the PMI plugin with which srun connects the ranks of this MPI library.
 srun_plugin() {
-    local default='' pattern='MpiDefault *= *([a-z0-9_]+)'
-    if [[ $(scontrol show config 2>/dev/null) =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
+    local config default='' pattern='MpiDefault *= *([a-z0-9_]+)'
+    for _ in {1..12}; do # the controller may be busy
+        config=$(scontrol show config 2>&1) && break
+        [[ $config =~ "Unable to contact"|"timed out"|"Zero Bytes"|standby ]] || break
+        sleep 3
+    done
+    if [[ $config =~ $pattern ]]; then default=${BASH_REMATCH[1]}; fi
     case $(mpi_library):$default in
     *CRAY*) echo cray_shasta ;;
     "Open MPI"*) echo pmix ;;
@@ -273,7 +279,7 @@ options+=(--ranks="$ranks" --nodes="${nodes:-1}" --notice=120
 [ "$nodes" = 1 ] || options+=(--probes "$(probe "$nodes")" "$(probe 1)")
 # --auto-resume: the first start finds no checkpoint; later ones continue from the latest.
 options+=(--rank-command=train)
-set -- mpidl train "$@" ${task:+--subfolder "task-$task"} --auto-resume --json
+set -- mpidl train "$@" ${index:+--subfolder "task-$index"} --auto-resume --json
 
 # The supervisor starts and restarts the ranks. They start unbound, because mpidl partitions each
 # node's cores among them. If the job needs a new allocation, the cause is written to descriptor 3.
@@ -292,7 +298,7 @@ while kill -0 $supervisor 2>/dev/null; do wait $supervisor; done # a signal ends
 wait $supervisor; status=$?
 trap - TERM INT
 read -r cause <&4 || exit "$status"
-{ read -r can_resume; read -r excluded; } <&4
+{ read -r can_resume; read -r excluded; read -r seconds_left || :; } <&4
 echo "$cause: submitting a job that continues"
 number=$(flux --parent batch --env=MPIDL_TASK="$task" /home/me/job.sh) &&
     echo "$number $task" >>"$state.jobs" && exit 0
