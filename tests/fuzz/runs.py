@@ -166,6 +166,21 @@ def _run_record(folder: Path) -> Target:
     return Target([seed], by_file(folder / NAME, read_run_record))
 
 
+@target("record of a writer", "mpidl.data.prepare.growing.records")
+def _writer_record(folder: Path) -> Target:
+    from mpidl.data.prepare.growing.records import (
+        WriterState,
+        load_writer_record,
+        save_writer_record,
+    )
+
+    path = folder / "writer.bin"
+    save_writer_record(path, WriterState(3, values=(b"a",)), None)
+    return Target(
+        [path.read_bytes()], by_file(path, lambda _: load_writer_record(path, WriterState))
+    )
+
+
 @target("state of a supervisor", "mpidl.cluster.allocation")
 def _supervisor_state(folder: Path) -> Target:
     from mpidl.cluster.allocation import read_supervisor_state

@@ -23,7 +23,7 @@ from mpidl.data.prepare.growing.fields import (
     read_given_coordinate,
     require_same_types,
     to_host_array,
-    to_stored_dtype,
+    to_stored_values,
     warn_of_leading_channels,
 )
 from mpidl.data.prepare.growing.meeting import LEAVING, WriterRanks
@@ -256,7 +256,7 @@ class ShardWriter:
         if not count:
             return
         schema = self._check_fields(arrays)
-        arrays = {name: to_stored_dtype(array) for name, array in arrays.items()}
+        arrays = {name: to_stored_values(array) for name, array in arrays.items()}
         for name, array in arrays.items():
             check_appended(name, array, schema, self._samples)
         self._accept(schema)
@@ -351,7 +351,7 @@ class ShardWriter:
     def _check_fields(self, arrays: Arrays) -> SampleSchema:
         """Return the schema, after checking that a batch has its fields."""
         if self._schema is not None:
-            empty = {name: to_stored_dtype(array[:0]) for name, array in arrays.items()}
+            empty = {name: to_stored_values(array[:0]) for name, array in arrays.items()}
             types = {name: (array.dtype.name, array.shape[1:]) for name, array in empty.items()}
             expected = list_field_types(self._schema.fields)
             require_same_types(expected, types, "the first batch", f"sample {self._samples}")

@@ -89,7 +89,7 @@ def test_no_single_error_ends_a_writer():
 
 
 COMMITS = """
-import sys, numpy as np, mpidl
+import sys, mpidl.data
 from tests.jobs.outages.injector import PLAN, arm, set_plan
 context, calls = mpidl.init(), []
 with mpidl.data.ShardWriter(f"{sys.argv[1]}/set", append=True) as writer:
@@ -114,3 +114,16 @@ def test_a_thousand_commits_leave_few_files(tmp_path):
     files = len(list((tmp_path / "set").rglob("*")))
     print(job.out, files, "files")
     assert files <= 50
+
+
+def test_a_hanging_call_of_mpi_io_is_reported():
+    code = """
+import ctypes, os, mpidl
+from mpidl.data.storage.mpi_io import mpi_io_deadline
+context = mpidl.init()
+os.environ["MPIDL_WATCHDOG"] = "0.5"
+with mpi_io_deadline(context, "opening x.h5"):
+    ctypes.PyDLL(None).sleep(600)  # holds the GIL, as h5py does
+"""
+    job = launch_locally(2, "python", "-c", code)
+    assert job.status != 0 and "opening x.h5 through MPI-IO" in job.err

@@ -5,8 +5,8 @@ request() { # request ACTION...
     local fate rest
     read -r fate rest <fates
     echo "${rest:-$fate}" >fates # the last fate lasts
+    [ "$fate" != succeed ] || { "$@"; return; }
     case $fate in
-    succeed) "$@"; return ;;
     refuse) echo "error: Access/permission denied" ;;
     before) echo "error: Socket timed out on send/recv operation" ;;
     after) "$@" &>/dev/null; echo "error: Socket timed out on send/recv operation" ;;

@@ -33,7 +33,7 @@ CHANNEL_NAMES = ("channel", "component", "feature", "variable")
 
 
 def to_host_array(value: object) -> np.ndarray:
-    """Return any array or number as a NumPy array with a dtype that `to_stored_dtype` accepts."""
+    """Return any array or number as a NumPy array with a dtype that `to_stored_values` accepts."""
     if is_device(value):
         value = array_module(value).asarray(value).get()
     elif isinstance(value, list | tuple) and any(map(is_device, value)):
@@ -44,7 +44,7 @@ def to_host_array(value: object) -> np.ndarray:
     return np.asarray(value)
 
 
-def to_stored_dtype(array: np.ndarray) -> np.ndarray:
+def to_stored_values(array: np.ndarray) -> np.ndarray:
     """Return the values to store; real and imaginary parts become a last axis, as in `index`."""
     if array.dtype.kind == "c":
         array = array[..., None].view(array.real.dtype)
@@ -147,7 +147,7 @@ class FieldDeclaration:
     def build_schema(self, arrays: Arrays) -> SampleSchema:
         """Return the schema of samples like `arrays`, whose values are not read."""
         self._check_names(arrays)
-        empty = {name: to_stored_dtype(array[:0]) for name, array in arrays.items()}
+        empty = {name: to_stored_values(array[:0]) for name, array in arrays.items()}
         metadata: dict[str, FieldMetadata] = {
             name: {"role": self._find_role(name), "units": self.units.get(name)} for name in arrays
         }

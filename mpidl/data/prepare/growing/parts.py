@@ -16,7 +16,7 @@ from mpidl.data.prepare.growing.fields import (
     check_appended,
     require_same_types,
     to_host_array,
-    to_stored_dtype,
+    to_stored_values,
 )
 from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.prepare.writer import list_boxes
@@ -170,7 +170,7 @@ class DecomposedSample:
                     what = f"field {name!r} must hold numbers, got {type(given).__name__}"
                     raise DataError(what, column=name, remedy="pass numbers, or a FieldPart")
                 shares[name] = [share for share, _ in parts]
-                self._values[name] = [to_stored_dtype(values) for _, values in parts]
+                self._values[name] = [to_stored_values(values) for _, values in parts]
         everywhere = context.allgather_object(shares, dict[str, list[_Share]])
         self._tilings = {}
         with context.fail_together("joining the parts of a sample"):
