@@ -183,6 +183,8 @@ class Loss(ABC):
         return self._run(outputs, targets, global_count)
 
     def _accept_outputs(self, outputs: Array) -> Array:
+        if type(outputs) is np.ndarray and outputs.dtype == np.float32 and outputs.flags.carray:
+            return self.ops._accept(outputs)
         self.ops._use_device()
         if not type(self).compute.__module__.startswith("mpidl.nn.losses."):
             return move_to_backend(outputs, self.ops)  # a custom loss may define its own form
@@ -201,9 +203,10 @@ class Loss(ABC):
 
     def _view_targets(self, targets: Array) -> Array:
         """Return the targets as an array that a GPU can hold, still on the host or the device."""
-        targets = self.ops._as_array(targets)
-        if isinstance(targets, np.ndarray):
-            targets = np.asarray(targets)  # without a mask, or the rules of a matrix
+        if type(targets) is not np.ndarray:
+            targets = self.ops._as_array(targets)
+            if isinstance(targets, np.ndarray):
+                targets = np.asarray(targets)  # without a mask, or the rules of a matrix
         if targets.dtype.kind in "OSU":
             return targets.astype(self.target_dtype(np.float64))
         return targets if targets.ndim else targets.reshape(1)

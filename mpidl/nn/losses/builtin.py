@@ -144,7 +144,11 @@ class CrossEntropy(Loss):
             return LossResult(gradient.reshape(outputs.shape), samples, losses, positions, correct)
         self.ops.softmax_cross_entropy(logits, targets.reshape(-1), *arrays, *numbers)
         if self.weights is not None:
-            factors = self.weights[self.ops.xp.clip(targets.reshape(-1), -1, logits.shape[1])]
+            xp, labels = self.ops.xp, targets.reshape(-1)
+            if self.ops.name == "cupy":  # its kernel reports a label that is too large only later
+                factors = self.weights[xp.clip(labels, -1, logits.shape[1])]
+            else:
+                factors = self.weights[xp.maximum(labels, -1)]
             losses *= factors.astype(losses.dtype)
             gradient *= factors.astype(gradient.dtype)[:, None]
         known = self.find_known(targets)
