@@ -86,12 +86,13 @@ replace_job() {
     echo "$this_job" >"$notes.closed"
 }
 
-set +e
+set +eu
 unset "${!SQUEUE_@}" # filters, which would hide jobs
 [ -z "${SLURM_CLUSTER_NAME:-}" ] || unset SLURM_CLUSTERS
 # One task of an array shares its SLURM_JOB_ID with the array, and would requeue all tasks.
 name=$SLURM_JOB_ID
 [ -z "$task" ] || name=${SLURM_ARRAY_JOB_ID}_$task
+@OWN_ID@
 advice=@ADVICE@
 has_advised=''
 deadline=$((SECONDS + ${seconds_left:-0} + 60)) # SLURM kills a job up to a minute after its limit

@@ -76,6 +76,10 @@ VENDORS = {"AMD": r"gpu:(amd|instinct|radeon|mi\d)", "Intel": r"gpu:(intel|pvc|m
 SHORT = 600  # seconds
 QUERY_SECONDS = 10
 QUERY_ATTEMPTS = 6
+OWN_ID = """\
+# If a task of another array has called sbatch, these variables describe that task.
+[ "$SLURM_JOB_ID" = "$SLURM_ARRAY_JOB_ID" ] || name=$SLURM_JOB_ID
+"""
 
 
 class Slurm(Scheduler):
@@ -225,10 +229,12 @@ class Slurm(Scheduler):
             "@NO_ANSWER@": NO_ANSWER,
             "@INHERITED@": INHERITED,
             "@ADVICE@": '"mpidl jobs $name --continue"',
+            "@OWN_ID@\n": "",
             "    @REPLACE@\n": "",
         }
         if not script.lstrip("'").startswith("/"):  # a sample script gets its request from sbatch
             pieces["@ADVICE@"] = '"scontrol requeue $name (or the same sbatch command again)"'
+            pieces["@OWN_ID@\n"] = OWN_ID
         elif request.resubmits:
             given = select_options(self._list_options(request), parse_options(request.given))
             words = " ".join([script, *map(shlex.quote, given)])

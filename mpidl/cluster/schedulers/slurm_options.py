@@ -105,6 +105,7 @@ def warn_of_variables(lines: Sequence[str], given: Collection[str]) -> None:
 def submission_environment(given: Collection[str]) -> dict[str, str]:
     """Return the variables for sbatch, without those that describe the job that calls it."""
     variables = dict(os.environ)
+    variables.pop("SLURM_ARRAY_TASK_ID", None)  # the script has it, as `parent_task`
     if job := variables.get("SLURM_JOB_ID"):
         names = [name for name in variables if re.fullmatch(INHERITED, name)]
         if {"SLURM_JOB_GPUS", "SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE"} & set(names):

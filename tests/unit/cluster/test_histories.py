@@ -136,3 +136,12 @@ def test_the_examples_ask_until_they_get_an_answer(name, last, result, tmp_path,
     script = (ROOT / f"examples/toolkit/{name}.sbatch").read_text()
     ended = run_in_model(f"SLURM_JOB_ID=11; mpirun() {{ return 75; }}\n{script}")
     assert read_queue() == [result] and f"sbatch {name}.sbatch" in ended.stdout
+
+
+def test_a_sample_script_never_requeues_the_task_that_has_submitted_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("queue").write_text("11 RUNNING\n")
+    Path("fates").write_text("succeed")
+    again = Slurm().again("train.sbatch", JobRequest("job"))
+    run_in_model(f"SLURM_JOB_ID=11 SLURM_ARRAY_JOB_ID=7 task=3\n{again}")
+    assert Path("queue").read_text() == "11 PENDING\n"

@@ -396,7 +396,7 @@ replace_job() {
     echo "$this_job" >"$notes.closed"
 }
 
-set +e
+set +eu
 unset "${!SQUEUE_@}" # filters, which would hide jobs
 [ -z "${SLURM_CLUSTER_NAME:-}" ] || unset SLURM_CLUSTERS
 # One task of an array shares its SLURM_JOB_ID with the array, and would requeue all tasks.
