@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -287,7 +287,7 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
     """
     try:
         if decode_json(encoded, _Version).version in COMPATIBLE_VERSIONS:
-            return _completed(decode_json(encoded, Meta))
+            return _completed(_decode_current(encoded))
         from mpidl.migrations.opening import open_tree
 
         tree = decode_json(encoded, dict[str, Any])
@@ -296,6 +296,17 @@ def decode_meta(encoded: bytes, path: Path) -> Meta:
         return _completed(decode_tree(migrated, Meta))
     except UNDECODABLE as error:
         raise damaged(path, f"has metadata that cannot be read: {error}") from error
+
+
+def _decode_current(encoded: bytes) -> Meta:
+    """Decode metadata that need no migration. JSON has null for a metric that is not finite."""
+    with suppress(msgspec.ValidationError):
+        return decode_json(encoded, Meta)
+    parts = decode_json(encoded, dict[str, msgspec.Raw])
+    stored = decode_json(bytes(parts.get("metrics", b"null")), dict[str, float | None])
+    meta = decode_json(msgspec.json.encode({**parts, "metrics": {}}), Meta)
+    metrics = {name: math.nan if value is None else value for name, value in stored.items()}
+    return msgspec.structs.replace(meta, metrics=metrics)
 
 
 def _completed(meta: Meta) -> Meta:

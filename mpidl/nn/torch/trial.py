@@ -26,9 +26,9 @@ from mpidl.nn.torch.tensors import Arguments, to_channels_last
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.effects import EffectProbe, Effects, are_close
 from mpidl.nn.torch.tracking.factory import WIDE, has_lazy_tensors, materialize
-from mpidl.patches.dispatch import EagerDispatchMode, counting_flops
-from mpidl.patches.private import buffer_table, operator_schema, tree_leaves
-from mpidl.patches.untraced import untraced
+from mpidl.nn.torch.tracking.operators_up_to_0_9 import BATCHED_ELEMENTS, OperatorProbe
+from mpidl.patches.dispatch import counting_flops
+from mpidl.patches.private import buffer_table
 from mpidl.usercode import generators
 
 SAMPLES = 2  # of a test pass, unless a micro-batch has fewer
@@ -124,7 +124,7 @@ class ModuleTrial:
         evaluation_error: The error in evaluation mode, if any. Only runs that evaluate raise it.
         is_repeatable: False if equal passes gave different outputs without a change of state.
         created: Elements that a pass creates for a sample. It is 0 if evaluation draws random
-            numbers or uses batch statistics, because smaller batches would change the outputs.
+            numbers or combines samples, because smaller batches would change the outputs.
     """
 
     input: TrialInput
@@ -314,16 +314,19 @@ class TrialPasses:
 
         counter = make_flop_counter()
         hooks = torch.autograd.graph.saved_tensors_hooks(pack, unpack_saved)
-        elements = ElementCounter()
+        operators = OperatorProbe(self._samples)
         try:
-            with counting_flops(counter), elements, hooks:
+            with counting_flops(counter), operators, hooks:
                 y = self._pass(0, True).detach()
         except Exception:
             return trial
+        created = math.ceil(operators.created / self._samples)
+        if operators.reduces_batch and created < BATCHED_ELEMENTS and not self._needs_autograd:
+            created = 0
         trial = replace(
             trial,
             kept=math.ceil(sum(sizes.values()) / self._samples),
-            created=math.ceil(elements.created / self._samples),
+            created=created,
             flops=counter.get_total_flops() / self._samples,
         )
         tolerance = self._tolerance
@@ -368,20 +371,6 @@ class TrialPasses:
                     f"was {old} before the pass and is {new} after it",
                     "create all parameters in __init__, or use lazy layers such as nn.LazyLinear",
                 )
-
-
-class ElementCounter(EagerDispatchMode):
-    """Counts the elements of the tensors that the operators of a pass create."""
-
-    created = 0
-
-    @untraced
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        if not (func.is_view or operator_schema(func).is_mutable):
-            tensors = (x for x in tree_leaves(result) if isinstance(x, torch.Tensor))
-            self.created += sum(x.numel() for x in tensors)
-        return result
 
 
 def make_flop_counter() -> FlopCounterMode:

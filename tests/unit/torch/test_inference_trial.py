@@ -117,6 +117,14 @@ def test_any_operator_may_mix_the_samples_of_a_recorded_module(train, monkeypatc
     test_a_module_that_samples_gets_the_batches_of_its_validation("sorts", train, monkeypatch)
 
 
+def test_a_module_that_mixes_samples_keeps_its_batches_without_validation(train, monkeypatch):
+    monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
+    without = train("centers", None)
+    sys.passes.clear()
+    without.predict(X)
+    assert max(samples for samples, *_ in sys.passes) > 1
+
+
 def test_activations_that_autograd_does_not_keep_limit_the_batch(train, monkeypatch):
     monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
     train("wide", None).predict(X)
