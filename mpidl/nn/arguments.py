@@ -45,8 +45,8 @@ def accept_input(
 
 def accept_gradient(dy: Array, y: Array, ops: Ops, layers: Sequence[Layer]) -> Array:
     """Return the gradient of the output `y` of `layers` in the form that their kernels need."""
-    is_like_output = type(dy) is type(y) is np.ndarray and dy.dtype == y.dtype
-    if is_like_output and dy.shape == y.shape and dy.flags.c_contiguous:
+    on_host = ops.name == "numpy" and type(dy) is type(y) is ops.xp.ndarray
+    if on_host and dy.dtype == y.dtype and dy.shape == y.shape and dy.flags.c_contiguous:
         return dy
     ops._use_device()
     if not layers or not is_builtin(layers[-1]):  # a custom layer may define its own form

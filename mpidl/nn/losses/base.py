@@ -183,7 +183,7 @@ class Loss(ABC):
         return self._run(outputs, targets, global_count)
 
     def _accept_outputs(self, outputs: Array) -> Array:
-        if type(outputs) is np.ndarray and outputs.dtype == np.float32 and outputs.flags.carray:
+        if isinstance(outputs, np.ndarray) and outputs.dtype == np.float32 and outputs.flags.carray:
             return self.ops._accept(outputs)
         self.ops._use_device()
         if not type(self).compute.__module__.startswith("mpidl.nn.losses."):
@@ -203,7 +203,7 @@ class Loss(ABC):
 
     def _view_targets(self, targets: Array) -> Array:
         """Return the targets as an array that a GPU can hold, still on the host or the device."""
-        if type(targets) is not np.ndarray:
+        if type(targets) is not self.ops.xp.ndarray:
             targets = self.ops._as_array(targets)
             if isinstance(targets, np.ndarray):
                 targets = np.asarray(targets)  # without a mask, or the rules of a matrix
