@@ -1,8 +1,10 @@
 # Bash needs no shared file system for the following, so a job can be requeued during an outage.
+no_answer=@NO_ANSWER@
+inherited=@INHERITED@
 
 # ask_slurm COMMAND...: set $reply to the output. Return 1 for a refusal, and 2 for no answer.
 ask_slurm() {
-    local limit=() no_answer='@NO_ANSWER@'
+    local limit=()
     [[ $(type -t timeout) != file || $(type -t "$1") != file ]] || limit=(timeout -k 5 60)
     reply=$("${limit[@]}" "$@" 2>&1) && return 0
     local status=$?
@@ -57,7 +59,7 @@ find_successor() {
 
 # replace_job SCRIPT [OPTION...]: submit a job that follows this one, and record its ID.
 replace_job() {
-    local script=$1 variable cluster='' number='' inherited='^(@INHERITED@)$'
+    local script=$1 variable cluster='' number=''
     local job_id=$'(^|\n)([0-9]+)(;|\n|$)' this_job=$SLURM_JOB_ID
     shift
     # A job that is no longer running was canceled, or SLURM has requeued it already.
@@ -65,7 +67,7 @@ replace_job() {
     [ -n "${!SBATCH_*}" ] || set --
     read -r cluster 2>/dev/null <"$script.cluster"
     for variable in $(compgen -e); do
-        if [[ $variable =~ $inherited ]]; then unset "$variable"; fi
+        if [[ $variable =~ ^($inherited)$ ]]; then unset "$variable"; fi
     done
     : 2>/dev/null >"$state.unconfirmed" # `mpidl jobs` then looks for a job whose ID is lost
     until [ -n "$number" ]; do

@@ -226,8 +226,8 @@ class Slurm(Scheduler):
     def again(self, script: str, request: JobRequest) -> str:
         """Return requeue.sh, which submits a new job if SLURM refuses to requeue this one."""
         pieces = {
-            "@NO_ANSWER@": NO_ANSWER,
-            "@INHERITED@": INHERITED,
+            "@NO_ANSWER@": _quote_in_lines(NO_ANSWER),
+            "@INHERITED@": _quote_in_lines(INHERITED),
             "@ADVICE@": '"mpidl jobs $name --continue"',
             "@OWN_ID@\n": "",
             "    @REPLACE@\n": "",
@@ -344,6 +344,11 @@ class Slurm(Scheduler):
             raise
         except PlatformError:  # some sites hide the nodes
             return ""
+
+
+def _quote_in_lines(pattern: str) -> str:
+    """Return a regular expression as one shell word that continues over several lines."""
+    return "\\\n".join(map(shlex.quote, re.findall(r".{1,84}(?:\||$)", pattern)))
 
 
 def _request_gpus(request: JobRequest) -> list[str]:

@@ -119,9 +119,7 @@ def test_any_operator_may_mix_the_samples_of_a_recorded_module(train, monkeypatc
 
 def test_a_module_that_mixes_samples_keeps_its_batches_without_validation(train, monkeypatch):
     monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
-    without = train("centers", None)
-    sys.passes.clear()
-    without.predict(X)
+    train("centers", None).predict(X)
     assert max(samples for samples, *_ in sys.passes) > 1
 
 

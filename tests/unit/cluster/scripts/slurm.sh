@@ -309,10 +309,22 @@ trap - TERM INT
 read -r cause <&4 || exit "$status"
 { read -r can_resume; read -r excluded; read -r seconds_left || :; } <&4
 # Bash needs no shared file system for the following, so a job can be requeued during an outage.
+no_answer='unable to contact|unable to connect|timed out|zero bytes were|standby mode|'\
+'rate limit|communication [a-z]+ failure|message (send|receive) failure|'\
+'unexpected message|socket error|connection (refused|reset|rejected|forced)|'\
+'not connected|broken pipe|temporarily un|try again later|'\
+'protocol authentication error|configuration source'
+inherited='SLURM_(ARRAY|JOB|STEP|MEM|CPU|GPU|NTASKS|TRES|TOPOLOGY|SUBMIT|SRUN_COMM|PTY|HET|'\
+'DIST).*|SLURM_(NNODES|NODE.*|NPROCS|PROCID|LOCALID|GTIDS|TASK_PID|TASKS_PER_NODE|'\
+'RESTART_COUNT)|SLURM_(THREADS_PER_CORE|OVERCOMMIT|CONTAINER.*|SHARDS_ON_NODE|'\
+'LAUNCH_NODE_IPADDR|EXPORT_ENV)|SLURM_(CLUSTER_NAME|WORKING_CLUSTER|PMIX_MAPPING_SERV|'\
+'PMIXP_.*|.*_HET_GROUP_.*)|SLURMD_NODENAME|SRUN_CPUS_PER_TASK|MPIDL_(TASK|SAVED)|'\
+'OMPI_COMM_WORLD_.*|PMI_(FD|PORT|RANK|SIZE|JOBID)|PMIX_(RANK|NAMESPACE|HOSTNAME|'\
+'SERVER_.*)'
 
 # ask_slurm COMMAND...: set $reply to the output. Return 1 for a refusal, and 2 for no answer.
 ask_slurm() {
-    local limit=() no_answer='unable to contact|unable to connect|timed out|zero bytes were|standby mode|rate limit|communication [a-z]+ failure|message (send|receive) failure|unexpected message|socket error|connection (refused|reset|rejected|forced)|not connected|broken pipe|temporarily un|try again later|protocol authentication error|configuration source'
+    local limit=()
     [[ $(type -t timeout) != file || $(type -t "$1") != file ]] || limit=(timeout -k 5 60)
     reply=$("${limit[@]}" "$@" 2>&1) && return 0
     local status=$?
@@ -367,7 +379,7 @@ find_successor() {
 
 # replace_job SCRIPT [OPTION...]: submit a job that follows this one, and record its ID.
 replace_job() {
-    local script=$1 variable cluster='' number='' inherited='^(SLURM_(ARRAY|JOB|STEP|MEM|CPU|GPU|NTASKS|TRES|TOPOLOGY|SUBMIT|SRUN_COMM|PTY|HET|DIST).*|SLURM_(NNODES|NODE.*|NPROCS|PROCID|LOCALID|GTIDS|TASK_PID|TASKS_PER_NODE|RESTART_COUNT)|SLURM_(THREADS_PER_CORE|OVERCOMMIT|CONTAINER.*|SHARDS_ON_NODE|LAUNCH_NODE_IPADDR|EXPORT_ENV)|SLURM_(CLUSTER_NAME|WORKING_CLUSTER|PMIX_MAPPING_SERV|PMIXP_.*|.*_HET_GROUP_.*)|SLURMD_NODENAME|SRUN_CPUS_PER_TASK|MPIDL_(TASK|SAVED)|OMPI_COMM_WORLD_.*|PMI_(FD|PORT|RANK|SIZE|JOBID)|PMIX_(RANK|NAMESPACE|HOSTNAME|SERVER_.*))$'
+    local script=$1 variable cluster='' number=''
     local job_id=$'(^|\n)([0-9]+)(;|\n|$)' this_job=$SLURM_JOB_ID
     shift
     # A job that is no longer running was canceled, or SLURM has requeued it already.
@@ -375,7 +387,7 @@ replace_job() {
     [ -n "${!SBATCH_*}" ] || set --
     read -r cluster 2>/dev/null <"$script.cluster"
     for variable in $(compgen -e); do
-        if [[ $variable =~ $inherited ]]; then unset "$variable"; fi
+        if [[ $variable =~ ^($inherited)$ ]]; then unset "$variable"; fi
     done
     : 2>/dev/null >"$state.unconfirmed" # `mpidl jobs` then looks for a job whose ID is lost
     until [ -n "$number" ]; do
