@@ -214,8 +214,17 @@ class Group(Activity):
         self._may_become_mixed = self.size > 1 and any(able) and not (self.mixed or all(settled))
         self._backends: BackendSurvey | None = None
         if self._may_become_mixed and not self.protected:
-            self._backends = BackendSurvey(self.comm)
+            self._backends = BackendSurvey(self.comm, self._expect_mismatch)
             self.comms.append(self._backends)
+
+    def _expect_mismatch(self) -> None:
+        """Warn and limit the waits. An error would also end programs that send only host arrays."""
+        self.may_mismatch = True
+        logger.warning(
+            f"rank {self.world[self.rank]} computes on its CPU, but its group has already "
+            "connected the GPUs, so a collective that mixes host and device arrays will time out\n"
+            "  what to do: create the backend before the first collective on CuPy arrays"
+        )
 
     def _must_stage(self, buffer: object) -> bool:
         """Return whether a device array must take the path of host arrays, to match CPU ranks.

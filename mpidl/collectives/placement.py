@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
@@ -43,9 +44,15 @@ def _has_cupy_and_gpus() -> bool:
 
 
 class BackendSurvey:
-    """Compares the backends of the ranks. Creating and freeing it are collective."""
+    """Compares the backends of the ranks. Creating and freeing it are collective.
 
-    def __init__(self, comm: MPITypes.Intracomm) -> None:
+    Args:
+        on_late_loss: Called if this rank falls back to its CPU after the GPUs were connected.
+    """
+
+    def __init__(self, comm: MPITypes.Intracomm, on_late_loss: Callable[[], None]) -> None:
+        self._on_late_loss = on_late_loss
+        self._has_only_gpus = False  # the result of `wait`
         self.comm = clone(comm)  # the ranks start their rounds between different collectives
         self._rank, self._size = comm.Get_rank(), comm.Get_size()
         # Python must never free this memory: a round may still be pending when the program ends.
@@ -58,6 +65,9 @@ class BackendSurvey:
         this_process.backend_listeners.append(self._follow_backend)
 
     def _follow_backend(self) -> None:
+        if self._has_only_gpus and this_process.is_settled and not this_process.has_gpu:
+            self._has_only_gpus = False
+            self._on_late_loss()
         if this_process.has_gpu is not None and not mpi.is_finalized:
             self._start(ROUNDS if this_process.is_settled else 1, has_gpu=this_process.has_gpu)
 
@@ -82,7 +92,8 @@ class BackendSurvey:
             request.Wait()
             on_cpu, on_gpu = lowest.tolist()
             if on_gpu < self._size:
-                return (on_cpu, on_gpu) if on_cpu < self._size else None
+                self._has_only_gpus = on_cpu == self._size
+                return None if self._has_only_gpus else (on_cpu, on_gpu)
         return None
 
     def Revoke(self) -> None:

@@ -169,6 +169,7 @@ class Activity:
         pairwise: How many of the `count` operations have involved only some of the ranks.
         peer: The rank that such an operation in progress waits for, or `ANY_PEER`; else None.
         is_direct: Whether it records the collectives that a program runs on its own communicator.
+        may_mismatch: Whether its ranks may choose different transports, so that it needs a timeout.
     """
 
     queue: DeviceQueue | None = None
@@ -177,6 +178,7 @@ class Activity:
     pairwise = 0
     peer: int | None = None
     is_direct = False
+    may_mismatch = False
 
     def __init__(self, comm: MPITypes.Comm, name: str) -> None:
         self.name = name

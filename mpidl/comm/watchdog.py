@@ -492,6 +492,8 @@ class Watchdog:
             return group.timeout or self.limit()
         if group.is_direct and (timeout := _direct_timeout()):
             return timeout
+        if group.may_mismatch:
+            return set_limit(None) or math.inf
         return self.limit()
 
     def _stalled(self, group: Activity, count: int, call: CollectiveCall | None) -> bool:

@@ -134,6 +134,14 @@ def test_a_rank_on_the_cpu_joins_earlier_and_later_groups(
     assert context.comm.allreduce(output.count("through host memory")) == 1
 
 
+def test_a_loss_after_the_gpus_are_connected_limits_the_waits(group, cupy, capsys):
+    with cupy.cuda.Device(group.rank):
+        all_reduce(cupy.ones(3), comm=group)
+    with configured("full=4"):
+        mpidl.create_ops("auto", group.rank + 4)
+    assert group.may_mismatch == ("time out" in capsys.readouterr().err) == (group.rank == 0)
+
+
 def test_a_helper_on_the_cpu_keeps_nccl(group):
     mpidl.create_ops("numpy")
     all_reduce(mpidl.create_ops("auto", group.rank + 1).xp.ones(3), comm=group)
