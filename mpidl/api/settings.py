@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import shlex
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -391,7 +392,7 @@ def write_settings(tree: Tree, path: Path) -> str:
     blocks.append(Block(WRITER, (Setting("output", tree["train"]["output"], why),)))
     header = (
         "The settings of this run, which began in Python.",
-        f"Go on with more ranks: mpirun -n 4 mpidl train {path} --resume",
+        f"Go on with more ranks: mpirun -n 4 mpidl train {shlex.quote(str(path))} --resume",
     )
     return write_toml(blocks, header)
 

@@ -23,6 +23,7 @@ from mpidl.files.outages import (
     ignoring_outages,
 )
 from mpidl.log import current_writer, logger
+from mpidl.modeling.preprocessing_notes import log_preprocessing
 from mpidl.observe.metrics import read_metrics
 from mpidl.train.observers.defaults import default_observers
 from mpidl.train.observers.events import RunResult
@@ -97,6 +98,7 @@ def train(
         if ops.memory:
             gradients = f"; gradients: {transport}" if transport else ""
             logger.info(f"computing with {ops.describe()}{gradients}")
+        log_preprocessing(trainer.parts.task, trainer.config)
         folder = trainer.output
         write = partial(_write_settings, tree, folder)
         trainer.context.on_root(write, f"writing {folder / SETTINGS}")

@@ -10,6 +10,7 @@ the supervisor (`mpidl.cluster.allocation`) sees the job's progress.
 from __future__ import annotations
 
 import re
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -183,7 +184,8 @@ def note_attempt(folder: Path, step: int) -> None:
         raise CheckpointError(
             f"the last {MAX_JOBS} jobs have all ended without {reached}",
             file=folder.parent,
-            remedy=f"'mpidl why {folder.parent}' says why; fix the cause, then delete "
+            remedy=f"'mpidl why {shlex.quote(str(folder.parent))}' says why; "
+            "fix the cause, then delete "
             f"{folder / ATTEMPTS}",
         )
     with ignoring_outages():

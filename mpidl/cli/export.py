@@ -61,6 +61,7 @@ class ExportCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
+        from mpidl.inference.export.preprocessing import warn_of_private_names
         from mpidl.storage import current_operation
 
         context = init()
@@ -79,6 +80,7 @@ class ExportCommand(Command, frozen=True):
             with exporter.open(self.checkpoint, context.alone(), ema=ema) as predictor:
                 self.audit.add_model(predictor.loaded.files)
                 written = exporter.write(predictor)
+                warn_of_private_names(predictor)
                 return written, exporter.parameters or predictor.model.parameters.count
 
         written, parameters = context.on_root(export, f"writing {self.output}", tuple[str, int])

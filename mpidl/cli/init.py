@@ -264,6 +264,8 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
     """Inspect the data, and choose a built-in model with its transforms."""
     from mpidl.config import build_config
     from mpidl.config.suggest import NEWEST_DEFAULTS, refine, suggest, write_toml
+    from mpidl.data.schema.axes import may_have_channels_first
+    from mpidl.modeling.preprocessing_notes import describe_series_order
     from mpidl.modeling.transforms.advice import advise_transforms
     from mpidl.models import MODELS
 
@@ -275,6 +277,9 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
             f"samples of shape {facts.shape[:2]} are taken for {kind}; if they are not, add "
             f"--model {other}"
         )
+    for name, field in facts.features.items():
+        if facts.layout == "series" and may_have_channels_first(field):
+            notes.append(describe_series_order(name, field, is_module=False))
     model = args.model or refine.refine_model(facts)
     suggestion = suggest(facts, run_name(args.data[0], args.out), model)
     tree = tomllib.loads(write_toml((NEWEST_DEFAULTS, *suggestion.blocks), ()))

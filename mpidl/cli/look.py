@@ -15,7 +15,7 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm import launcher
 from mpidl.data.sources.source import name_files
 from mpidl.errors import ConfigError, MpidlError
-from mpidl.log import logger, route_notes
+from mpidl.log import logger, route_notes, to_printable
 from mpidl.options import NotNegative
 
 if TYPE_CHECKING:
@@ -236,7 +236,8 @@ def print_report(report: dict[str, Any]) -> None:
         print(f"values of {report['scanned']:,} evenly spaced samples (--samples 0 looks at all):")
     for name, field in report["fields"].items():
         shape = str(field["shape"]) if field["shape"] else ""
-        print(f"  {printable(name)}: {field['type'] or field['dtype'] + shape}, {field['role']}")
+        kind = field["type"] or field["dtype"] + shape
+        print(f"  {printable(name, 1000)}: {kind}, {field['role']}")
         for line in describe_columns(field["columns"]) or [describe_values(field)]:
             print(f"    {line}")
         if field["layout"]:
@@ -314,5 +315,5 @@ def bars(classes: dict[str, dict[str, Any]]) -> list[str]:
 
 def printable(text: str, most: int = TEXT) -> str:
     """Replace control characters in untrusted text and truncate it to `most` characters."""
-    shown = "".join(letter if letter.isprintable() or letter == "\n" else "?" for letter in text)
+    shown = to_printable(text)
     return shown if len(shown) <= most else shown[: most - 3] + "..."

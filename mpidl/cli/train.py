@@ -148,9 +148,11 @@ class _Run:
         parts = trainer.parts
         if parts.task.spec.task != "custom":
             from mpidl.modeling.matching import describe_shapes
+            from mpidl.modeling.preprocessing_notes import log_preprocessing
 
             if shapes := describe_shapes(parts.task, parts.model, parts.data.train.manifest.fields):
                 logger.status(shapes)
+            log_preprocessing(parts.task, trainer.config)
         logger.status(parts.plan.describe(has_schedule=parts.has_schedule))
 
 

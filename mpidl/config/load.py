@@ -46,7 +46,7 @@ from mpidl.parallel.section import ParallelConfig
 from mpidl.privacy.section import PrivacyConfig
 from mpidl.storage import Access, SecurityConfig, open_channel, site_security
 from mpidl.sync import RunInfo
-from mpidl.task import AUTO, check_loss
+from mpidl.task import AUTO, TASKS, check_loss
 from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.allowed import agreed, distrust, guarded
 from mpidl.usercode.code import Code
@@ -110,7 +110,16 @@ class Config(Section, frozen=True):
         """Convert the sections, after checking `defaults`, which may explain unknown settings."""
         if tree.get("defaults") is not None:
             tree = {**tree, "defaults": read_release(tree["defaults"], place.origin("defaults"))}
-        return super().read_values(tree, place)
+        task = tree.get("task")
+        is_open = isinstance(task, Mapping) and task.get("name", AUTO) == AUTO
+        has_defaults = tree.get("defaults") not in (None, "0.8", "0.9")
+        if not (has_defaults and is_open and tree["task"].get("normalize") is False):
+            return super().read_values(tree, place)
+        # This option of regression also applies if the labels select that task.
+        others = {key: value for key, value in tree["task"].items() if key != "normalize"}
+        values = super().read_values({**tree, "task": others}, place)
+        options = TASKS.options("regression").read({"normalize": False}, place)
+        return values | {"task": replace(values["task"], options=options)}
 
     def to_tree(self) -> dict[str, Any]:
         """Return the settings as a nested dictionary of plain values; the inverse of `read`."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 
@@ -20,6 +21,9 @@ from mpidl.distributed.devices import public_array
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
 from mpidl.distributed.joining import announce, reduce_among_active
 from mpidl.errors import CollectiveError
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
 
 
 @on_its_gpu
@@ -175,6 +179,19 @@ def broadcast(
     return launch(operate, resolve_group(group), async_op, array)
 
 
+def _without_output_list(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Explain the port of `all_gather(tensor_list, tensor)`, as Paddle and PyTorch call it."""
+
+    @wraps(function)
+    def call(*args: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
+        if len(args) > 1 and isinstance(args[0], list):
+            raise TypeError("all_gather takes no output list: write result = dist.all_gather(x)")
+        return function(*args, **options)
+
+    return call
+
+
+@_without_output_list
 @on_its_gpu
 def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Gather the arrays of all ranks, equal in shape and dtype, on every rank.

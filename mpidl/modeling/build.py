@@ -365,7 +365,13 @@ def build_chosen_loss(config: LossConfig, task: Task, ops: Ops) -> Loss:
     """Build the loss that `loss.name` selects, without adapting it to the task."""
     if config.name == AUTO:
         return LOSSES[task.losses[0]](ops)
-    loss: Loss = config.chosen(ops, **asdict(config.options))
+    return follow_series_order(config.chosen(ops, **asdict(config.options)), task)
+
+
+def follow_series_order(loss: Loss, task: Task) -> Loss:
+    """Make a PyTorch loss take series in the order of the module."""
+    if task.spec.series_channels_first and hasattr(loss, "transposes_series"):
+        loss.transposes_series = True
     return loss
 
 

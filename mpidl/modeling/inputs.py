@@ -30,7 +30,13 @@ from mpidl.errors import (
 )
 from mpidl.files.decoding import decode_tree
 from mpidl.log import logger
-from mpidl.modeling.fields.arrangement import Arrangement, arrange_fields, as_stack, takes_maps
+from mpidl.modeling.fields.arrangement import (
+    Arrangement,
+    arrange_fields,
+    as_stack,
+    takes_channels_first,
+    takes_maps,
+)
 from mpidl.modeling.fields.given_scales import KEYS, read_given, scale_targets
 from mpidl.modeling.normalization import may_take_pretrained
 from mpidl.models.arguments import FieldArguments
@@ -109,6 +115,8 @@ def choose_task(
         _note_misplaced(features)
     name, options = config.task.decide(config.loss.name, features, labels)
     check_loss(name, config.loss.name)
+    if config.task._has_open_options and name != "regression":
+        logger.info(f"task.normalize has no effect: the task is {name}, not regression")
     layout = _choose_layout(config, features, labels, arrangement)
     specs = tuple(
         _describe_feature(feature, field, data, layout, arrangement.axes.get(feature))
@@ -120,6 +128,8 @@ def choose_task(
     spec = InputSpec(name, specs, target, layout, is_apart, manifest.plan).with_grids(
         manifest.grids
     )
+    if takes_channels_first(config):
+        spec = replace(spec, series_channels_first=True)
     if data.tile:
         spec = replace(spec, tiles=Tiles(data.tile, data.tile_margin))
     spec = arrangement.apply(spec, manifest.fields)
@@ -158,6 +168,8 @@ def _choose_layout(
     flat = {name: field for name, field in features.items() if len(field.shape) == 2}
     if layout == "image":
         return "image"
+    if takes_channels_first(config):
+        return "series"
     if "series" in (layout, takes) or not flat.keys().isdisjoint(arrangement.axes):
         return "series"
     if takes != "any" or not flat:

@@ -19,8 +19,14 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.log import logger, route_messages
-from mpidl.modeling.fields.arrangement import arrange_fields, find_volumes, takes_maps
+from mpidl.modeling.fields.arrangement import (
+    arrange_fields,
+    find_volumes,
+    takes_channels_first,
+    takes_maps,
+)
 from mpidl.modeling.inputs import choose_model_fields, choose_task
+from mpidl.modeling.preprocessing_notes import doubt_series_order
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH
 from mpidl.nn.losses.base import squeeze
@@ -53,10 +59,11 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
             logger.info(
                 "data.exact_levels has no effect, because the dataset has no statistics by level: "
                 "they are estimated from some samples; index or shard the files again"
+                + (" with --axes sample,channel,time" if takes_channels_first(config) else "")
             )
         return measure_levels(reader, unmeasured)
 
-    if not config.data.named_axes:
+    if not (config.data.named_axes or takes_channels_first(config)):
         if config.data.exact_levels:
             logger.info("data.exact_levels has no effect without data.named_axes = true")
         return {}
@@ -238,6 +245,8 @@ def _with_setting(
     has_steps = any("time" in names and not names.isdisjoint(MAP_AXES) for names in axes)
     if has_steps and not takes_maps(config) and config.task.name != "rollout":
         advice = 'data.layout = "axes" turns time steps into channels'
+    elif takes_channels_first(config):
+        return error
     elif config.data.named_axes and arrange_fields(config, features, labels, volumes=False):
         advice = AS_STORED
     elif not config.data.named_axes and _would_change(config, features, labels):
@@ -262,7 +271,9 @@ def _note_arrangement(
             "the module returns a volume without a channel axis, so its first spatial "
             "axis is taken for the channels and moved last; return (n, 1, ...)"
         )
-    if config.data.named_axes is not None:
+    if note := doubt_series_order(spec, config, features):
+        logger.info(note)
+    if config.data.named_axes is not None or spec.series_channels_first:
         return
     if moved := [f.name for f in (*spec.features, *spec.target.fields) if f.permutation]:
         logger.info(
@@ -292,6 +303,8 @@ def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> st
                 names = (*names[:-1], last)
             order = f" with {', then '.join(_describe_part(task, f, fields) for f in joined)},"
         sizes = [f"{n} {size}".strip() for n, size in zip(names or [""] * 32, shape, strict=False)]
+        if spec.series_channels_first and len(sizes) == 2:
+            sizes.reverse()
         return (
             f"({', '.join(['n', *(to_torch_order(tuple(sizes)) if is_module else sizes)])}){order}"
         )

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -38,7 +39,7 @@ GIVEN = {"input_shape": "the shape of a sample", "outputs": "the number of class
 TAKEN = dict.fromkeys(("name", "size", "weights", "code"), "a setting of every model")
 
 
-MODULE = "synchronized", "compile", "kernels"
+MODULE = "synchronized", "compile", "kernels", "series_channels_first"
 # The kernels that a checkpoint was saved with, and whether to verify a conversion
 _stored_kernels: ContextVar[tuple[str, bool]] = ContextVar("stored_kernels", default=("", True))
 
@@ -77,11 +78,14 @@ class ModuleOptions(CustomOptions, frozen=True):
         kernels: How the module runs: "pytorch" (the default), "mpidl" to convert it to equivalent
             mpidl layers, or "auto" to convert it if every operation is supported and its layer
             shapes are not among those that run faster in PyTorch.
+        series_channels_first: The module and a custom loss take and return series as (n, channels,
+            time), as Conv1d does. Samples with two unnamed axes are then (channels, time).
     """
 
     synchronized: bool | msgspec.UnsetType = msgspec.UNSET
     compile: bool | msgspec.UnsetType = msgspec.UNSET
     kernels: Literal["auto", "mpidl", "pytorch"] | msgspec.UnsetType = msgspec.UNSET
+    series_channels_first: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 def _make_disposable(make: partial[Any]) -> Any:
@@ -255,6 +259,9 @@ class OwnModel:
                 "sizes from the data for a module with training_step"
             )
             raise self._error(what, f"model.{name}", f"set model.{name}, or give it a default")
+        if settings.pop("series_channels_first", False):
+            what = "a module with training_step gets its fields as they are stored"
+            raise self._error(what, "model.series_channels_first", "remove this setting")
         if settings.pop("kernels", "pytorch") == "mpidl":
             what = "a module with training_step cannot run on the kernels of mpidl"
             raise self._error(what, "model.kernels", "remove model.kernels")
@@ -345,6 +352,9 @@ class OwnModel:
         from mpidl.nn.torch.convert.factory import OwnCounterpart
         from mpidl.nn.torch.convert.speed import check_speed
 
+        if settings.get("series_channels_first"):
+            what = "model.series_channels_first cannot be used with mpidl's kernels"
+            raise self._error(what, "model.kernels", 'set model.kernels = "pytorch"')
         if settings.get("compile"):
             what = "model.compile cannot be used with mpidl's kernels"
             raise self._error(what, "model.compile", 'set model.kernels = "pytorch"')
@@ -383,5 +393,9 @@ class OwnModel:
             return module
 
         from mpidl.nn.torch.module import TorchModule
+        from mpidl.nn.torch.tensors import Arguments
 
-        return TorchModule(make_module, self.code.name, self._arguments_for(fields), **settings)
+        options, arguments = dict(settings), self._arguments_for(fields)
+        if options.pop("series_channels_first", False):
+            arguments = replace(arguments or Arguments(), transposes_series=True)
+        return TorchModule(make_module, self.code.name, arguments, **options)

@@ -289,6 +289,10 @@ def current_name(name: str, layout: Layout) -> str:
     return new
 
 
+# As PyTorch's autograd names them
+BOUNDED_ACTIVATIONS = ("Softplus", "Sigmoid", "Relu", "Tanh", "Softmax", "LogSoftmax", "Exp", "Abs")
+
+
 def has_channels_second(rank: int) -> bool:
     """Return whether PyTorch gets samples of this rank as (channels, *space)."""
     return rank >= 3

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import io
+import re
 import textwrap
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -328,5 +331,15 @@ def finish(figure: Any, path: Path, title: str) -> None:
         OSError: The file cannot be written.
     """
     figure.suptitle(title, parse_math=False)
+    save_figure(figure, path, dpi=120)
+
+
+def save_figure(figure: Any, path: Path, dpi: int) -> None:
+    """Write a figure. Control characters in its names become "?" in SVG, as XML forbids them."""
+    image, kind = io.BytesIO(), path.suffix[1:].lower()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph")  # the message would repeat the character
+        figure.savefig(image, dpi=dpi, format=kind)
+    data = image.getvalue()
     with open_output(path) as file:
-        figure.savefig(file, dpi=120, format=path.suffix[1:].lower())
+        file.write(re.sub(rb"[\0-\x08\x0b-\x1f]", b"?", data) if kind == "svg" else data)

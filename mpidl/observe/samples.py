@@ -13,8 +13,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.extras import load_extra
-from mpidl.observe.plot import subplots
-from mpidl.storage import open_output
+from mpidl.observe.plot import save_figure, subplots
 
 PIXELS = 256  # maximum per axis; larger samples are subsampled
 POINTS = 2000  # maximum per line
@@ -51,9 +50,9 @@ def plot_samples(fields: Mapping[str, Field], arrays: Arrays, path: Path, title:
         for axis in grid[0]:
             axis.axis("off")
     figure.suptitle(_plain(title, 100), fontsize=10, parse_math=False)
-    with open_output(path) as file, warnings.catch_warnings():
+    with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # glyphs missing from the font
-        figure.savefig(file, dpi=110, format=path.suffix[1:].lower())
+        save_figure(figure, path, dpi=110)
 
 
 def _plain(text: str, most: int = 40) -> str:

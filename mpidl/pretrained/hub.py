@@ -47,6 +47,8 @@ def find_file(name: Path | str, file: str, *, beside: str = "") -> Path:
         is_file = path.exists() or path.suffix == Path(file).suffix or path.name.endswith(INDEX)
         if is_file or not MODEL.fullmatch(str(name)):
             return path
+        if path.parts[0] == "runs" and Path("runs").is_dir():  # a mistyped run
+            return path
         cached = _find_cached(str(name), file)
         if isinstance(cached, str) and (not beside or _find_cached(str(name), beside)):
             return Path(cached)

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl.files.decoding import decode_tree
+from mpidl.log import to_printable
 from mpidl.modeling.baselines.scoring import (
     LATER_KINDS,
     LINEAR,
@@ -21,7 +22,8 @@ from mpidl.modeling.baselines.scoring import (
 )
 from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.history.leaks import Leak
-from mpidl.task import Evaluation, Task, format_metric, is_larger_better
+from mpidl.modeling.preprocessing_notes import is_scaled
+from mpidl.task import Evaluation, InputSpec, Task, format_metric, is_larger_better
 from mpidl.task.classification import Classification
 from mpidl.task.variables import Quantity, list_quantities
 
@@ -31,6 +33,8 @@ OPEN_GAIN = 0.1  # if an interval allows a gain of this fraction, and none, more
 STANDARD_ERRORS = 2  # without an interval, scores that differ by fewer are a tie too
 CLEAR_LOSS = 2  # a model with this multiple of an error loses, whatever the interval
 LEARNED = (LINEAR, START)  # a tie with these baselines is no failure
+MANY_STEPS = 10_000  # from here on, the length of a run is no likely cause of a failure
+IMBALANCED = 0.8  # fraction of the samples in the largest class
 MAX_LISTED = 8  # quantities in a line of text
 POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantities together
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
@@ -259,28 +263,33 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         }
 
     def describe(self) -> str:
-        """Return a sentence such as "the model beats persistence: validation rmse 0.5 K ..."."""
-        text = self._describe_scores()
+        """Return the verdict, and its numbers in a second line."""
+        return f"{self._state_verdict()}\n  {self._list_numbers()}"
+
+    def _state_verdict(self) -> str:
+        """Return one short sentence, such as "the model beats the best baseline, persistence"."""
+        rival = self.rival
+        if self.verdict == "ties" and rival.name == START:
+            return "the network did not help: the model only ties its linear path"
+        if self.verdict == "undecided":
+            return f"{self.samples:,} samples are too few to tell the model from {rival.title}"
+        verb = {"beats": "beats", "ties": "only ties", "loses": "loses to"}[self.verdict]
+        role = "the best baseline" if rival == self.ranked[0] else "a baseline"
+        return f"the model {verb} {role}, {rival.title}"
+
+    def _list_numbers(self) -> str:
+        text = self._describe_scores().lstrip()
         is_itself = self.rival.name == START and not self.step
-        if (interval := self.rival.interval) and math.isfinite(interval.low) and not is_itself:
+        interval = self.rival.interval
+        if interval and -math.inf < interval.low < interval.high and not is_itself:
             limits = f"{interval.low:.3g} to {interval.high:.3g}"
             text += f"; 95 % interval of the difference in {interval.error}: {limits}"
-        if self.verdict == "ties" and self.rival.name == START:
-            text += "; the network did not help"
         if self.at_chance:
             text += f"; no better than the mean for {_list_some(self.at_chance)}"
         return text
 
     def _describe_scores(self) -> str:
-        rival = self.rival
-        start = {
-            "beats": "the model beats",
-            "ties": "the model only ties",
-            "loses": "the model loses to",
-            "undecided": f"{self.samples:,} samples are too few to tell the model from",
-        }[self.verdict]
-        role = "the best baseline" if rival == self.ranked[0] else "a baseline"
-        text = f"{start} {role}, {rival.title}: {self.split} ".rstrip()
+        rival, text = self.rival, self.split
         if not (compared := self.compared):
             score, other = self.format_score(self.model), self.format_score(rival.metrics)
             text += f" {self.metric.replace('_', ' ')} {score} against {other}"
@@ -354,28 +363,36 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         for leak in self.leaks or ():
             if leak.split in ("", final.split):
                 lines.append(f"warning: {leak.what}\n  what to do: {leak.remedy}")
-        return [_printable(line) for line in lines]
+        return [to_printable(line) for line in lines]
 
 
-def list_likely_causes(steps: int, rate: str) -> str:
-    """Return the likely causes of a model that has not learned, the most likely first.
+def list_likely_causes(
+    steps: int, rate: str, spec: InputSpec | None, scores: BaselineComparison, *, has_code: bool
+) -> str:
+    """Return the causes that can explain why this model has not learned, the most likely first.
 
     Args:
         rate: The name and value of the learning rate.
+        has_code: Whether the model or the loss is the user's.
     """
-    return (
-        f"check, in this order: too few steps ({steps:,}; raise train.epochs); axes of inputs and "
-        "labels that do not match ('mpidl look', data.layout); scales of inputs and targets "
-        f"(data.normalize, data.mean, data.std); the learning rate, {rate} "
-        "(docs/how-to/not-learning.md)"
-    )
+    causes = []
+    features = spec.features if spec else ()
+    if spec and has_code and any(map(is_scaled, spec.target.fields)):
+        causes.append("a loss or last layer that needs unscaled targets (task.normalize)")
+    for baseline in scores.baselines:
+        if baseline.name == "majority" and baseline.metrics.get("accuracy", 0) >= IMBALANCED:
+            share = baseline.metrics["accuracy"]
+            causes.append(f"class imbalance ({100 * share:.4g} % in one class; data.balance)")
+    if steps < MANY_STEPS:
+        causes.append(f"too few steps ({steps:,}; raise train.epochs)")
+    if any(len(field.shape) > 1 for field in features):
+        causes.append("axes of inputs and labels that do not match ('mpidl look', data.layout)")
+    if any(len(field.std) < math.prod(field.model_shape[-1:]) for field in features):
+        causes.append("inputs of different scales (data.normalize, data.mean, data.std)")
+    causes.append(f"the learning rate, {rate}")
+    return f"check, in this order: {'; '.join(causes)} (docs/how-to/not-learning.md)"
 
 
 def _list_some(items: Sequence[str]) -> str:
     more = f"; and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
     return "; ".join(items[:MAX_LISTED]) + more
-
-
-def _printable(text: str) -> str:
-    """Replace the control characters that names from a user's files may have."""
-    return "".join(letter if letter.isprintable() or letter == "\n" else "?" for letter in text)

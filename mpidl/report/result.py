@@ -27,7 +27,9 @@ def describe_result(facts: RunFacts) -> str:
     leaks = [leak for leak in comparison.leaks or () if leak.split in ("", final.split)]
     if final.baselines:
         style = "good" if final.verdict == "beats" and not leaks else "wait"
-        text = _highlight(final.describe(), "bad" if final.has_failed else style)
+        verdict, _, numbers = final.describe().partition("\n")
+        text = _highlight(verdict, "bad" if final.has_failed else style)
+        text += f"<p><small>{escape(numbers.strip())}</small></p>"
     text += "".join(_highlight(leak.what, "bad") for leak in leaks)
     if comparison.model:
         splits = [each.whole for each in (comparison.test, comparison) if each is not None]

@@ -13,6 +13,7 @@ from html import escape
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.log import to_printable
 from mpidl.observe.chart import Chart, Line, Mark
 
 STYLES = "abcdefgh"  # the CSS class of each color
@@ -81,6 +82,8 @@ def draw_chart(chart: Chart) -> str:
     bottom, top = HEIGHT - BOTTOM, TOP
     if mark is not None:
         bottom, top = (bottom - ROOM, top) if mark.below else (bottom, top + ROOM)
+    if 0.9 < low == high <= 1:  # a constant score, which cannot exceed 1
+        low, high = 0.9, 1.0
     up = _Scale(low, high, bottom, top, log=chart.log and low > 0 and high > 8 * low)
     if chart.has_dates:
         ticks = chart.choose_date_ticks()
@@ -95,7 +98,7 @@ def draw_chart(chart: Chart) -> str:
     heading = chart.y_label
     named = sorted((line for line in lines if line.name), key=lambda line: line.color is None)
     legend = "".join(map(_legend, named))
-    return (
+    return to_printable(
         f"<figure><figcaption><b>{escape(heading)}</b>{legend}</figcaption>"
         f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(heading)}">'
         f"{''.join(parts)}</svg></figure>"

@@ -10,7 +10,7 @@ import numpy as np
 from mpidl.data.schema.field import Field
 from mpidl.errors import ConfigError
 from mpidl.nn import LOSSES
-from mpidl.options import OneOf
+from mpidl.options import OneOf, Place, Section
 from mpidl.registry import Choice, Registry
 from mpidl.task.base import Task
 from mpidl.task.distill import DistillConfig
@@ -67,6 +67,25 @@ class TaskConfig(Choice, frozen=True):
     predict_change: bool | Literal["auto"] | None = None
     linear_path: bool | Literal["auto"] | None = None
 
+    @property
+    def _has_open_options(self) -> bool:
+        """Whether `normalize` is set for a task that is not named; see `Config.read_values`."""
+        return self.name == AUTO and hasattr(self.options, "normalize")
+
+    @classmethod
+    def _unused(cls, key: str, value: Any, name: str, place: Place, known: set[str]) -> None:
+        if (key, name) == ("normalize", AUTO) and value is False:
+            place.note(
+                'task.normalize has no effect: add task.name = "regression", or defaults = "0.10"'
+            )
+        else:
+            super()._unused(key, value, name, place, known)
+
+    def _options_for(self, task: str) -> Section:
+        if self.name != AUTO or (task == "regression" and self._has_open_options):
+            return self.options
+        return TASKS[task].Options()
+
     def decide(
         self, loss: str, features: Mapping[str, Field], labels: Mapping[str, Field]
     ) -> tuple[str, Any]:
@@ -78,11 +97,11 @@ class TaskConfig(Choice, frozen=True):
         if self.name != AUTO:
             return self.name, self.options
         name = _decide(loss, features, labels)
-        return name, TASKS[name].Options()
+        return name, self._options_for(name)
 
     def create(self, spec: InputSpec) -> Task:
         """Create the task for the inspected training data."""
-        options = self.options if self.name != AUTO else TASKS[spec.task].Options()
+        options = self._options_for(spec.task)
         task = TASKS[spec.task](options, spec)
         task.maximized = self.maximize
         return task

@@ -195,6 +195,36 @@ class TargetSpec(msgspec.Struct, frozen=True):
         return ", ".join(field.name for field in self.fields)
 
 
+class StepData(msgspec.Struct, frozen=True):
+    """The fields of a custom step's training set, and the plan with which they were read."""
+
+    fields: dict[str, Field]
+    plan: ReadingPlan | None = None
+
+    @staticmethod
+    def of(manifest: Manifest) -> StepData:
+        """Describe a dataset, without its statistics."""
+        fields = {
+            name: msgspec.structs.replace(
+                field, statistics=None, extent=None, absent=(), gaps=None, by_level=UNSET, fill=None
+            )
+            for name, field in manifest.fields.items()
+        }
+        return StepData(fields, manifest.plan)
+
+    def select(self, role: str) -> dict[str, Field]:
+        """Return the fields that have a role."""
+        return {name: field for name, field in self.fields.items() if field.role == role}
+
+    @property
+    def is_table(self) -> bool:
+        """Whether the inputs are a table's numbers, categories or lists, and no text or images."""
+        features = self.select("feature")
+        if not (self.plan and self.plan.columns and features):
+            return False
+        return all(f.columns or self.plan.column(n).kind == "number" for n, f in features.items())
+
+
 class InputSpec(msgspec.Struct, frozen=True, dict=True):
     """The inputs and targets that a trained model expects from a dataset.
 
@@ -213,6 +243,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             from its label. A forecast then means the next row, and not one usual step later.
         former_dimensions: For a model of 0.8.0 or earlier, the dimensions of each field in its
             training set, if they are needed and still known.
+        step_data: For a custom step on a stored dataset, how to make its batches from new files.
+        series_channels_first: The value of `model.series_channels_first`, if it is true.
     """
 
     task: str
@@ -226,6 +258,8 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     grids: StoredGrids | UnsetType = UNSET
     spans_long_steps: bool | UnsetType = UNSET
     former_dimensions: dict[str, tuple[str, ...]] | UnsetType = UNSET
+    step_data: StepData | UnsetType = UNSET
+    series_channels_first: bool | UnsetType = UNSET
 
     @property
     def fitted(self) -> InputTransforms:
@@ -313,6 +347,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         plans = [plan for plan in (self.plan, other.plan) if plan and (plan.files or plan.picks)]
         plan = other.plan if plans else self.plan
         named = msgspec.structs.replace(self, features=features, target=target, plan=plan)
+        named = msgspec.structs.replace(named, step_data=other.step_data)
         return msgspec.structs.replace(
             named, tiles=other.tiles, grids=other.grids, spans_long_steps=other.spans_long_steps
         )

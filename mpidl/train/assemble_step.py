@@ -13,6 +13,7 @@ from mpidl.data.storage.mixture import Mixture
 from mpidl.log import logger
 from mpidl.modeling.build import (
     build_chosen_loss,
+    follow_series_order,
     try_loss,
 )
 from mpidl.modeling.custom_loss import (
@@ -22,6 +23,7 @@ from mpidl.modeling.custom_loss import (
     read_trial_samples,
 )
 from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.preprocessing_notes import warn_of_bounds
 from mpidl.nn import Forward, Loss
 from mpidl.optim import Optimizer
 from mpidl.sync import AnyStrategy
@@ -35,6 +37,7 @@ from mpidl.train.optimization.build import (
     build_rates,
 )
 from mpidl.train.step.engine import StepOptions, StepParts, TrainingStep
+from mpidl.usercode.code import is_code
 
 if TYPE_CHECKING:
     from mpidl.parallel.ranks import Division
@@ -157,6 +160,9 @@ def _build_loss(
     shape = (task.through_samples(model) if task.spec.tiles else through).output_shape
     with context.fail_together("trying the loss"):
         loss = loss_of_model(model) or build_chosen_loss(config.loss, task, model.ops)
+        follow_series_order(loss, task)
+        if is_code(config.model.name) or loss.is_own:
+            warn_of_bounds(task, model, loss)
         is_combined = config.task.distill.run or config.parallel.sequence > 1
         loss.has_weights &= not (is_combined or config.privacy.is_on)
         # With differential privacy, nothing may depend on the samples without noise.

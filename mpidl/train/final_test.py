@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from pathlib import Path
 
 from mpidl import checkpoint as ckpt
@@ -91,7 +92,7 @@ def evaluate_best(saver: Saver, step: int, evaluator: Evaluator, split: str) -> 
         # Training is complete and saved. A job may lack the key for its own encrypted files.
         logger.routed_warning(
             f"data.{split} was not evaluated: {error.where}: {error.what}; "
-            f"evaluate it with 'mpidl evaluate {saver.output}'"
+            f"evaluate it with 'mpidl evaluate {shlex.quote(str(saver.output))}'"
         )
         phases.enter("finish")
         return None

@@ -55,6 +55,7 @@ from mpidl.train.final_test import evaluate_best, find_best
 from mpidl.train.observers.events import EvaluationRecord, Observer, RunResult, SavedRecord
 from mpidl.train.observers.metrics import METRICS
 from mpidl.train.state.saver import Saver
+from mpidl.usercode.code import is_code
 
 
 class _Evaluated(NamedTuple):
@@ -392,5 +393,8 @@ def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     if result.comparison is None:
         return
     rate = f"optim.lr ({config.optim.lr})" if parts.has_schedule else "in configure_optimizers"
-    for line in result.comparison.list_lines(list_likely_causes(result.steps, rate)):
+    has_code = is_code(config.model.name) or is_code(config.loss.name)
+    final = result.comparison.final
+    causes = list_likely_causes(result.steps, rate, parts.task.spec, final, has_code=has_code)
+    for line in result.comparison.list_lines(causes):
         logger.status(line)

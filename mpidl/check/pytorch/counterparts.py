@@ -56,6 +56,7 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
     if loss.is_own and isinstance(config.chosen, OwnLoss):
         fresh = config.chosen(loss.ops, **asdict(config.options))
         fresh.has_weights = loss.has_weights
+        fresh.transposes_series = getattr(loss, "transposes_series", False)
         return CustomCriterion(fresh)
     if name == "cross_entropy":
         return partial(_cross_entropy, loss)
@@ -73,7 +74,7 @@ class CustomCriterion:
 
     def __call__(self, outputs: Any, targets: Any) -> Any:
         """Return the loss of a batch."""
-        result = self._loss.function(outputs, _arrange(targets, outputs))
+        result = self._loss.call_function(outputs, _arrange(targets, outputs))
         if isinstance(result, tuple):
             result = result[0] / (float(result[1]) or math.inf)
         return torch.as_tensor(result).reshape(())

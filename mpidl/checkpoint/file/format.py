@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.data.schema.plan import has_grid_selection, has_selection
+from mpidl.data.schema.plan import has_grid_selection, has_kept_columns, has_selection
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files.decoding import decode_tree
 from mpidl.optim import EMA, RunState
@@ -252,6 +252,8 @@ _KEYS_OF_10 = (("data", "aligned_axes"), ("train", "inspect_metrics"))
 
 
 def _needs_version_10(config: Mapping[str, Any]) -> bool:
+    if "series_channels_first" in config.get("model", {}):
+        return True
     if config.get("train", {}).get("precision") == "float64":
         return True
     if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_10):
@@ -286,11 +288,12 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
     Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
     Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
-    Version 10 adds float64 runs, hand-built models, the defaults of 0.10, and `_KEYS_OF_10`.
+    Version 10 adds float64 runs, hand-built models, kept columns, series with their channels
+    first, the defaults of 0.10, and `_KEYS_OF_10`.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
-    if _needs_version_10(config):
+    if _needs_version_10(config) or has_kept_columns(plan):
         return VERSION
     if _needs_version_9(config, spec):
         return GRIDS_VERSION

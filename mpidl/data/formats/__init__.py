@@ -42,12 +42,12 @@ from mpidl.data.sources.layout.origins import with_places
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
-from mpidl.data.storage.hdf5 import is_hdf5
+from mpidl.data.storage.hdf5 import has_writer, is_hdf5
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
 from mpidl.errors import DataError
 from mpidl.files import meant
-from mpidl.log import logger
+from mpidl.log import WarningText, logger
 from mpidl.options import Place, Section
 from mpidl.registry import Registry
 from mpidl.storage import current_operation
@@ -74,6 +74,7 @@ IMPORTERS: Registry[type[Importer]] = Registry(
     },
 )
 
+MAX_PROBED = 1000  # files whose lock is tested
 _FLAGS = (
     "unlabeled",
     "in_place",
@@ -213,6 +214,10 @@ def _open_inputs(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
         source = report_joined(source)
+        if (context is None or context.is_root) and (busy := _warn_of_writers(source, paths)):
+            source = source.with_notes(busy)
+        if not (roles.labels or known) and (components := _warn_of_components(source)):
+            source = source.with_notes(components)
         if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
             source = source if read_coordinate_times(source) else source.with_notes(doubts)
         is_new = not (known or plan.files)
@@ -220,6 +225,32 @@ def _open_inputs(
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _warn_of_writers(source: Source, paths: Sequence[Path]) -> list[str]:
+    """Return a warning if a source file is open for writing. Of many files, test the last ones."""
+    if source.places and paths[0].is_dir():
+        paths = [Path(path) for path in source.places.blocks.paths[-MAX_PROBED:] if path]
+    busy = [path for path in paths[-MAX_PROBED:] if path.is_file() and has_writer(path)]
+    if not busy:
+        return []
+    text = (
+        f"{name_files(busy)}: still open for writing, so samples may be missing or all zero; wait "
+        "until the writer has closed the file"
+    )
+    return [WarningText(text)]
+
+
+def _warn_of_components(source: Source) -> list[str]:
+    """Return a warning if the array "y" became the label, although it resembles "x" and "z"."""
+    fields = [source.fields[name] for name in "xyz" if name in source.fields]
+    if len(fields) < 3 or len({(field.dtype, field.shape) for field in fields}) > 1:
+        return []
+    text = (
+        "'y' is the label because of its name, but x, y and z may be the components of a vector; "
+        "name the label with --label, or add --read y=feature"
+    )
+    return [WarningText(text)] if fields[1].role == "label" else []
 
 
 def _find_hdf5(
@@ -407,12 +438,18 @@ def detect_format(path: Path, options: Collection[str] = ()) -> str:
     for name, importer in IMPORTERS.items():
         if name == "idx" and not accepting:  # IDX accepts every .gz file and every bare name
             _reject_unsupported(path)
+            if is_hdf5(path):
+                return "hdf5-table" if "table" in options else "hdf5"
         if importer.accepts(path):
             accepting.append(name)
             if set(options) <= IMPORTERS.options(name).keys().keys():
                 return name
     if accepting:
         return accepting[0]
+    from mpidl.data.formats.netcdf import is_classic
+
+    if path.is_file() and is_classic(path):
+        return "netcdf"
     raise DataError(
         f"the file suffix {path.suffix!r} belongs to no known format",
         file=path,

@@ -161,7 +161,9 @@ class Hdf5Importer(Importer):
         datasets = first.paths | datasets if roles.in_place else datasets | first.paths
         rows = join_hdf5_rows(paths, files, datasets, roles)
         beside = {name for name, path in datasets.items() if path in chosen.beside}
-        unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
+        unused = []
+        if not (roles.features or roles.known):  # otherwise no other array was wanted
+            unused = remarks(first, {*beside, *chosen.others}, unpacked=True)
         is_decided = options.sample_per or roles.known or roles.plan.series
         unused += [] if is_decided else doubt_rows(files, roles.plan)
         unused += _note_unwritten(files, roles.rows) + _note_absent(paths[0], roles)

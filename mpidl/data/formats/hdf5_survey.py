@@ -37,7 +37,14 @@ from mpidl.data.sources.hdf5_discovery import (
 )
 from mpidl.data.sources.source import Roles, gather_ranks, rank_range
 from mpidl.data.storage.arrays.unwritten import find_unwritten
-from mpidl.data.storage.hdf5 import h5py, is_record, kind_of, stored_dtype, trusted_dataset
+from mpidl.data.storage.hdf5 import (
+    USE_PYTHON,
+    h5py,
+    is_record,
+    kind_of,
+    stored_dtype,
+    trusted_dataset,
+)
 from mpidl.errors import DataError, nearest
 from mpidl.files import reading
 
@@ -158,7 +165,8 @@ class FieldSurvey:
             return dataset, place[1]
         if self.table is not None and COLUMN.search(given):
             what = f"names {path!r}, which is no dataset of {file}"
-            raise self.table.error(index, what, "correct the row, or remove it")
+            remedy = f"correct the row, or remove it; if rows name slices, {USE_PYTHON}"
+            raise self.table.error(index, what, remedy)
         remedy = f"complete the group, or narrow the pattern {given!r}"
         raise DataError(f"has no dataset {path!r}", file=file, column=given, remedy=remedy)
 

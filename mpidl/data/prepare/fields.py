@@ -413,11 +413,13 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
     steps = np.spacing(np.abs(means).astype(field.dtype)).astype(np.float64)
     # The second condition skips constant channels, whose std is only float64 rounding error
     for channel in np.flatnonzero((steps > 0.01 * stds) & (stds > 0.001 * steps))[:3]:
-        which = f"column {columns[channel]!r}" if columns else repr(name)
+        column = columns[channel] if columns else ""
+        which = f"column {column!r}" if columns else repr(name)
         logger.info(
             f"{which} has values about {means[channel]:.9g} that differ by "
             f"{stds[channel]:.2g}, but {field.dtype} rounds them to steps of {steps[channel]:.2g}: "
             "subtract a constant from them in the source"
+            + (f"; for an id, add {write_option('--read', column, 'id')}" if column else "")
         )
 
 

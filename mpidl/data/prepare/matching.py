@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, label_kind, training_options
 from mpidl.data.sources.samples import with_variable_axes
@@ -49,9 +50,14 @@ def fit_to(source: Source, earlier: Manifest, where: str) -> Source:
     Raises:
         DataError: The source has a class that `earlier` lacks.
     """
-    source = with_variable_axes(source, {n: field.axes for n, field in earlier.fields.items()})
+    return fit_to_fields(source, earlier.fields, where)
+
+
+def fit_to_fields(source: Source, earlier: Mapping[str, Field], where: str) -> Source:
+    """Implement `fit_to` for some fields of a dataset."""
+    source = with_variable_axes(source, {n: field.axes for n, field in earlier.items()})
     dense = source.fields.keys() - source.sizes.keys()
-    fields = {name: field for name, field in earlier.fields.items() if name in dense}
+    fields = {name: field for name, field in earlier.items() if name in dense}
     tables = {}
     for name, before in fields.items():
         words = source.fields[name].class_names

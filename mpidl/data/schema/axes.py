@@ -157,3 +157,10 @@ def channels_of(shape: tuple[int, ...], *, named: bool = False) -> int:
 def is_plane(field: Field) -> bool:
     """Return whether a dataset imputes one value for a 2-D field, instead of one per column."""
     return len(field.shape) == 2 and field.shape[1] >= MIN_MAP_WIDTH and not is_cut(field)
+
+
+def may_have_channels_first(field: Field) -> bool:
+    """Return whether a field has two unnamed axes, of which the first is much the shorter."""
+    if len(field.shape) != 2 or field.axis_names or field.ragged or is_cut(field):
+        return False
+    return field.shape[1] >= max(8 * field.shape[0], 32)

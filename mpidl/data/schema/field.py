@@ -24,6 +24,7 @@ from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.grid_comparison import JoinedGrid
 from mpidl.data.schema.packing import Fill
 from mpidl.data.schema.plan import AxisNames, Role
+from mpidl.data.schema.projection import OF_PROJECTION, warn_of_projection
 from mpidl.data.schema.ragged import Integers, Ragged, peak_mean_rows
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
@@ -103,7 +104,9 @@ def refuse_other(
     """
     ours, theirs = _attributes(here), _attributes(there)
     for key in (ours.keys() & theirs.keys()) - {"tiff", *DIALECT}:  # these only select the decoder
-        if ours[key] != theirs[key]:
+        if ours[key] != theirs[key] and key.endswith(OF_PROJECTION):
+            warn_of_projection(key, ours[key], theirs[key], where, origin)
+        elif ours[key] != theirs[key]:
             raise DataError(
                 f"the attribute {key} of {name!r} must match, but is {ours[key]!r} here and "
                 f"{theirs[key]!r} in {origin}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -18,7 +19,7 @@ from mpidl.data.schema.description import FEW_BLOCKS, SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.packing import StoredPacking
-from mpidl.data.schema.plan import ReadingPlan, has_grid_selection, has_selection
+from mpidl.data.schema.plan import ReadingPlan, has_grid_selection, has_kept_columns, has_selection
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import check_file_size, meant, read_error, read_limited, reading, write_value
@@ -33,7 +34,8 @@ if TYPE_CHECKING:
 
 NAME = "manifest.json"
 FORMAT = "mpidl-shards"
-VERSION = 9  # earlier ones: see mpidl.migrations
+VERSION = 10  # earlier ones: see mpidl.migrations
+GRIDS_VERSION = 9  # written for grids, and for statistics by level
 SELECTED_VERSION = 8  # written for selections without grids
 DESCRIBED_VERSION = 7  # written for samples with places, windows or named axes
 PLAIN_VERSION = 4  # written unless `new_manifest` finds a feature of a later version
@@ -258,6 +260,8 @@ def with_described_version(manifest: Manifest) -> Manifest:
         or any(field.by_level for field in manifest.fields.values())
         or any(stored.differs_by_file for stored in slices)
     ):
+        version = GRIDS_VERSION
+    if has_kept_columns(manifest.plan):
         version = VERSION
     return msgspec.structs.replace(manifest, version=version)
 
@@ -273,6 +277,7 @@ def new_manifest(
     extended = any(f.ragged or f.encoded or len(f.missing) > MAX_CHANNELS for f in fields.values())
     extended = extended or any(field.axis_names for field in fields.values())
     extended = extended or bool(plan and (plan.lines or plan.files)) or has_selection(plan)
+    extended = extended or has_kept_columns(plan)
     extended = extended or any(shard.groups or shard.index for shard in shards)
     manifest = Manifest(
         FORMAT,
@@ -552,7 +557,8 @@ def describe(manifest: Manifest) -> dict[str, Any]:
 
 def _missing_manifest_remedy(folder: Path) -> str:
     if folder.is_file():
-        return f"'mpidl shard {folder} --out FOLDER' creates a dataset from raw files"
+        path = shlex.quote(str(folder))
+        return f"'mpidl shard {path} --out FOLDER' creates a dataset from raw files"
     if parts := sorted(str(path.parent) for path in folder.glob(f"*/{NAME}")):
         return f"specify one of its splits: {', '.join(parts[:5])}"
     return meant(folder) or "make a dataset with 'mpidl shard', or fix the path"

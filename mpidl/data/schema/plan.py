@@ -43,6 +43,7 @@ class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
         missing: Additional cell values that count as missing.
         words: Class names in index order, or the categories of a one-hot feature.
         why: Human-readable reason for `kind`.
+        kept: Whether a numeric column with the role "other" is stored as a field of its own.
     """
 
     kind: Kind | None = None
@@ -52,6 +53,7 @@ class ColumnPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     missing: Cells = ()
     words: tuple[str, ...] = ()
     why: Text = ""
+    kept: bool | None = None
 
 
 class ArrayPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -245,6 +247,11 @@ def has_grid_selection(plan: ReadingPlan | None) -> bool:
     if plan is None:
         return False
     return any(pick.among for pick in plan.picks) or bool(plan.series and plan.series.thinning)
+
+
+def has_kept_columns(plan: ReadingPlan | None) -> bool:
+    """Return whether a plan has parts that releases up to 0.9.0 cannot read."""
+    return plan is not None and any(column.kept for column in plan.columns.values())
 
 
 def _either(base: _Part | None, overrides: _Part | None) -> _Part | None:

@@ -99,6 +99,8 @@ def _describe_column(column: ColumnPlan) -> tuple[str, str]:
     unit = f" [{column.unit}]" if column.unit else ""
     if column.role == "label":
         return f"{kind}{unit}", "label"
+    if column.kept:
+        return f"{kind}{unit}", "field, no input"
     if column.role == "feature" or (column.role is None and kind == "number"):
         return f"{kind}{unit}", OUTCOME[kind] if kind in ("word", "class") else "feature"
     return f"{kind}{unit}", OUTCOME.get(kind, "ignored")
@@ -269,6 +271,8 @@ def _parse_keywords(name: str, words: str, marks: dict[str, list[str]]) -> Readi
             override = _column_or_array(name, {"kind": word})
         elif word in ROLES:
             override = _column_or_array(name, {"role": word})
+            if word == "other":
+                override = override.with_words(ReadingPlan({name: ColumnPlan(kept=True)}))
         elif word in FORMS:
             override = ReadingPlan({name: ColumnPlan(form=FORMS[word])})
         elif word == "scaled":

@@ -68,7 +68,7 @@ def channels_last(
             f"has no images of shape (c, h, w) to transpose; its sample shapes are {shapes}",
             file=where,
             option="--channels-first",
-            remedy="remove --channels-first",
+            remedy="remove --channels-first; for series, use --axes sample,channel,time",
         )
     places = {
         name: arrangement(of_samples(plan.axes), _trained_axes(name, plan, specified))

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import ASIDE
 from mpidl.data.schema.packing import ATTRIBUTES as PACKING
 from mpidl.data.schema.plan import ArrayPlan
+from mpidl.data.schema.projection import describe_projection
 from mpidl.data.sources.axes import Described, Dimension, name_axes
 from mpidl.data.storage.hdf5 import h5py, kind_of
 
@@ -122,4 +123,6 @@ def reference_system(dataset: Any) -> dict[str, float | str]:
             variable, sorted(name for name in names if not name.startswith("_"))
         )
         reference |= {f"{name} of the grid": value for name, value in attributes.items()}
+        lists = {name: _read(variable, name, MAX_NUMBERS) for name in sorted(names)}
+        reference |= describe_projection(lists)
     return reference

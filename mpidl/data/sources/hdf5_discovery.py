@@ -15,6 +15,7 @@ from mpidl.data.schema.field import UNPACKED, FieldMetadata, plain_name
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.packing import Packing
 from mpidl.data.schema.plan import ArrayPlan, ReadingPlan
+from mpidl.data.schema.projection import OF_PROJECTION, warn_of_projection
 from mpidl.data.sources.axes import Described, auxiliary, find_dimension, name_axes, sample_axis
 from mpidl.data.sources.grids.reading import read_hdf5_grid
 from mpidl.data.sources.hdf5_attributes import (
@@ -28,6 +29,7 @@ from mpidl.data.sources.hdf5_attributes import (
 from mpidl.data.storage.arrays.unwritten import UnwrittenRows, find_unwritten
 from mpidl.data.storage.chunks import ChunkLayout
 from mpidl.data.storage.hdf5 import (
+    USE_PYTHON,
     fill_value_of,
     h5py,
     is_record,
@@ -47,7 +49,9 @@ MEANING = ("units", "grid_mapping", "calendar", "positive", "scale_factor", "add
 LARGEST_SAMPLE = 1 << 36  # bytes
 MAX_OBJECTS = 10_000  # datasets and groups of a file
 NO_NUMBERS = "it does not hold numbers"
-RECORDS = "complex numbers and members are read if --feature names their full path"
+EXOTIC = f"its HDF5 type is not supported; {USE_PYTHON}"
+_ARRAY_AND_COMPLEX = (h5py.h5t.ARRAY, 11)  # classes of types; older HDF5 lacks H5T_COMPLEX
+RECORDS = "a compound type: it or its members are read if --feature names their full path"
 PER_SAMPLE = "if each file or each group is one sample, add --sample-per file or --sample-per group"
 _NAME_FIELDS = MessageText(Option("--feature"), " and ", Option("--label"), f"; {PER_SAMPLE}")
 _LOOK = "'mpidl look' lists the datasets and members, and suggests a command"
@@ -260,12 +264,14 @@ def _check_lengths(
         )
     lengths = {name: variable.samples for name, variable in chosen.items()}
     if len(set(lengths.values())) > 1:
+        is_ragged = any(f"{name}_index" in lengths for name in lengths)
+        ragged = f"; for ragged arrays with an _index, {USE_PYTHON}" if is_ragged else ""
         shown = list_names([f"{name} ({count:,})" for name, count in lengths.items()])
         raise DataError(
             "its datasets have different lengths along the first axis, which counts the samples: "
             f"{shown}",
             file=path,
-            remedy="name those to use with " + _NAME_FIELDS,
+            remedy="name those to use with " + _NAME_FIELDS + ragged,
         )
 
 
@@ -304,7 +310,8 @@ def _walk(
             elif not isinstance(group.get(name, getlink=True), h5py.HardLink):
                 yield path, "a link to elsewhere"
             elif isinstance(item := group[name], h5py.Group):
-                groups.append((f"{path}/", item))
+                if not (name.startswith("_i_") and name[3:] in group):  # an index of PyTables
+                    groups.append((f"{path}/", item))
             elif isinstance(item, h5py.Dataset):
                 try:
                     if is_placeholder(item):
@@ -325,6 +332,8 @@ def _describe(
     """
     if not dataset.shape:
         return SCALAR
+    if dataset.id.get_type().get_class() in _ARRAY_AND_COMPLEX:
+        return EXOTIC
     if kind_of(dataset.id) != "numbers":
         return RECORDS if is_record(dataset) else NO_NUMBERS
     dtype = stored_dtype(dataset)
@@ -450,7 +459,9 @@ def _check_meaning(
     """Check that a variable has the same units, grid, scale and offset as in the first file."""
     for key in {**ours.stands_for, **other.stands_for}:
         here, there = other.stands_for.get(key), ours.stands_for.get(key)
-        if here != there and key not in ignored:
+        if here != there and key.endswith(OF_PROJECTION):
+            warn_of_projection(key, str(here), str(there), str(paths[1]), str(paths[0]))
+        elif here != there and key not in ignored:
             raise DataError(
                 f"the attribute {key} of {name!r} is {here!r:.80} here, but {there!r:.80} in "
                 f"{paths[0]}",

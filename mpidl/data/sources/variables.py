@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from mpidl.data.schema.field import ASIDE, UNPACKED, Reference
 from mpidl.data.schema.packing import Marks, Packing, note_ignored_marks
 from mpidl.data.schema.plan import OPEN, ArrayPlan, Axis, ReadingPlan, SeriesPlan
+from mpidl.data.schema.projection import describe_projection
 from mpidl.data.sources.axes import (
     SAID,
     auxiliary,
@@ -35,6 +36,7 @@ from mpidl.options import Section
 # Length in days, as UDUNITS defines it, of the time units that cftime rejects in most calendars
 _OTHER_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}
 _OTHER_UNITS["nanosecond"] = 1e-9 / 86400
+_UNITS_OF_360_DAYS = _OTHER_UNITS | {"month": 30, "year": 360}
 _SINCE = re.compile(
     r"(\w+)\s+since\s+(-?\d{1,4})-(\d{1,2})-(\d{1,2})"
     r"(?:[T\s]+(\d{1,2})(?::(\d{1,2})(?::(\d+\.?\d*))?)?)?\s*([+-][\d:]+)?"
@@ -50,7 +52,8 @@ def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]
     if not (match := _SINCE.match(units.strip())):
         return numbers
     cftime = load_extra("cftime", "reading time coordinates")
-    days = _OTHER_UNITS.get(match[1].lower().removesuffix("s"))
+    lengths = _UNITS_OF_360_DAYS if calendar.lower() == "360_day" else _OTHER_UNITS
+    days = lengths.get(match[1].lower().removesuffix("s"))
     # cftime rejects month 0, day 0 and 24:00, which files do contain, so the clock is added here.
     year, month, day = (int(part) for part in match.group(2, 3, 4))
     hours, minutes, seconds = (float(part or 0) for part in match.group(5, 6, 7))
@@ -70,7 +73,8 @@ def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]
 def calendar_of(attributes: Mapping[str, Any]) -> str:
     """Return the CF calendar of a coordinate; "" if it does not hold dates."""
     is_dated = _SINCE.match(str(attributes.get("units", "")).strip())
-    return str(attributes.get("calendar") or "standard").lower() if is_dated else ""
+    calendar = str(attributes.get("calendar") or "standard").lower() if is_dated else ""
+    return "standard" if calendar == "utc" else calendar  # leap seconds are ignored
 
 
 # Variable attributes that must match between files
@@ -427,6 +431,7 @@ def reference_of(dataset: Any, name: str, *, packed: bool = False) -> Reference:
     if mapping in dataset.variables:
         grid = _scalar_attributes(dataset[mapping].attrs)
         reference |= {f"{key} of the grid": v for key, v in grid.items() if key not in ASIDE}
+        reference |= describe_projection(dataset[mapping].attrs)
     return reference
 
 

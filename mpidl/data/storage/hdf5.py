@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import errno
+import fcntl
 import io
 import os
 import re
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 MAX_SPARSITY = 1024  # declared bytes per stored byte; about what gzip can reach
 SIGNATURE = b"\x89HDF\r\n\x1a\n"
+USE_PYTHON = "read the file in a Python dataset: mpidl shard data.py:Name"
 LOCKING = hasattr(h5py.h5p.PropFAID, "set_file_locking")  # HDF5 1.10.7, or 1.12.1 and later
 if not LOCKING:
     # Older HDF5 versions can only disable locking process-wide, through this variable
@@ -147,6 +149,7 @@ def open_file(
     remedy: str = COPY,
     seal: SealingKey | None = None,
     page_aligned: bool = False,
+    track_order: bool = False,
 ) -> Any:
     """Open a plain or encrypted HDF5 file and return an h5py File. Collective with `comm`.
 
@@ -159,6 +162,7 @@ def open_file(
         remedy: Remedy to report if the file is damaged.
         seal: Key to encrypt the file with, in mode "w".
         page_aligned: Align HDF5 datasets of at least one page to page boundaries, in mode "w".
+        track_order: Record the creation order, which the NetCDF library needs to edit a file.
 
     Raises:
         UnreadableError: The file is temporarily inaccessible (lock, permissions, I/O error, too
@@ -173,6 +177,8 @@ def open_file(
         options = {"driver": "mpio", "comm": ranks}
     if not chunk_cache:
         options["rdcc_nbytes"] = 0
+    if track_order:
+        options["track_order"] = True
     if page_aligned:
         options |= {"alignment_threshold": PAGE, "alignment_interval": PAGE}
     if mode == "r":
@@ -281,6 +287,19 @@ def is_hdf5(path: Path) -> bool:
         return bool(file.read(len(SIGNATURE)) == SIGNATURE)
 
 
+def has_writer(path: Path) -> bool:
+    """Return whether a file has the exclusive lock that HDF5 holds while it is open for writing."""
+    try:
+        handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        finally:
+            os.close(handle)
+    except OSError as error:  # many cluster file systems have no locks
+        return isinstance(error, BlockingIOError)
+    return False
+
+
 def _inspect(path: Path, flags: int) -> tuple[int, bool]:
     """Return the errno of opening and reading a file (0 on success), and whether it is HDF5.
 
@@ -342,15 +361,18 @@ def trusted_dataset(
         raise _refused(path, name, f"{name!r} is not a dataset", remedy)
     allowed = records or (allow_complex and _is_complex(dataset.id.get_type()))
     if kind_of(dataset.id) == "other" and not allowed:
-        raise _refused(path, name, f"{name!r} does not hold numbers", "store numbers")
+        what = f"{name!r} does not hold numbers of a plain integer or float type"
+        raise _refused(path, name, what, f"store such numbers; or {USE_PYTHON}")
     if dataset.is_virtual or dataset.external:
         what = f"{name!r} keeps its data in other files, which is not allowed"
         raise _refused(path, name, what, _COPY_IN)
     size = Path(path).stat().st_size
-    is_sparse = dataset.chunks is not None and dataset.nbytes <= MAX_SPARSITY * size
-    if dataset.nbytes > size and not is_sparse and not is_compressed(dataset):
+    # h5py widens bfloat16 and 8-bit floats, so `nbytes` can exceed what a valid file stores.
+    stored = min(dataset.nbytes, (dataset.size or 0) * dataset.id.get_type().get_size())
+    is_sparse = dataset.chunks is not None and stored <= MAX_SPARSITY * size
+    if stored > size and not is_sparse and not is_compressed(dataset):
         what = (
-            f"{name!r} claims {dataset.nbytes} bytes, but the whole file has {size}: "
+            f"{name!r} claims {stored} bytes, but the whole file has {size}: "
             "it was never written, or is truncated or forged"
         )
         raise _refused(path, name, what, COPY)
@@ -414,7 +436,8 @@ def has_plain_records(kind: Any) -> bool:
         if member.get_class() == h5py.h5t.ARRAY:
             member = member.get_super()
         small = member.get_class() == h5py.h5t.ENUM and member.get_size() <= 8
-        if member.get_class() not in plain and not small:
+        is_bool = member.get_class() == h5py.h5t.BITFIELD and member.get_size() == 1  # PyTables
+        if member.get_class() not in plain and not (small or is_bool):
             return False
     return True
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickletools
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate
@@ -17,16 +16,18 @@ from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
-from mpidl.data.storage.hdf5 import h5py, has_plain_records, open_file, trusted_dataset
+from mpidl.data.storage.hdf5 import h5py, has_plain_records, is_record, open_file, trusted_dataset
+from mpidl.data.tables.pandas_names import join_levels, read_pickled_names
 from mpidl.data.tables.source import check_same_columns
-from mpidl.data.tables.stored import StoredTable
-from mpidl.errors import DataError, nearest
+from mpidl.data.tables.stored import StoredTable, unique_names
+from mpidl.errors import DataError, UnreadableError, nearest
 from mpidl.files import reading
 from mpidl.usercode.python_state import list_names
 
 DEEPEST = 4  # maximum group depth that is searched for tables
 MAX_OPEN = 8  # maximum number of files that stay open
-_NAMES = {"UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "STRING", "SHORT_BINSTRING"}
+MAX_NAMES = 1 << 20  # columns or categories
+_TIMES = ("datetime64[s]", "datetime64[ms]", "datetime64[us]", "datetime64[ns]")
 
 
 class StoredColumn(NamedTuple):
@@ -36,13 +37,15 @@ class StoredColumn(NamedTuple):
         dataset: Path of its HDF5 dataset.
         record: Its member name in a compound dtype; "" if the dtype is not compound.
         place: Its index in a block of columns with the same dtype; None if it is stored alone.
-        is_date: Whether its values are nanoseconds since 1970.
+        date_type: The NumPy dtype of its values, if they are dates.
+        categories: Path of the table with its categories, if its values are their codes.
     """
 
     dataset: str
     record: str = ""
     place: int | None = None
-    is_date: bool = False
+    date_type: str = ""
+    categories: str = ""
 
 
 class Hdf5Table(StoredTable):
@@ -60,11 +63,13 @@ class Hdf5Table(StoredTable):
         self._columns = _choose(paths[0], wanted)
         self.names = tuple(self._columns)
         self.notes = _note_unread(paths[0], self._columns)
+        self._places = {paths[0]: self._columns}  # files may order their columns differently
         for path in paths[1:]:
-            check_same_columns((paths[0], self.names), (path, [*_choose(path, wanted)]))
+            self._places[path] = _choose(path, wanted)
+            check_same_columns((paths[0], self.names), (path, [*self._places[path]]))
         self._open = lru_cache(MAX_OPEN)(open_file)
         self._size_checks: dict[tuple[Path, str], ChunkSizeCheck] = {}
-        lengths = [len(self._dataset(path, next(iter(self._columns.values())))) for path in paths]
+        lengths = [len(self._dataset(path, self._places[path][self.names[0]])) for path in paths]
         self._edges = [0, *accumulate(lengths)]
         self.total, self.lengths = self._edges[-1], lengths
         self.schema = self._batch(paths[0], self.names, 0, 0).schema
@@ -81,7 +86,7 @@ class Hdf5Table(StoredTable):
         arrays = []
         with reading(path):
             for name in names:
-                column = self._columns[name]
+                column = self._places[path][name]
                 key = f"{column.dataset}\0{column.record}"
                 if key not in cache:
                     dataset = self._dataset(path, column)
@@ -90,14 +95,28 @@ class Hdf5Table(StoredTable):
                     self._size_checks[path, column.dataset].check(dataset, [(start, stop)])
                     rows = dataset.fields(column.record) if column.record else dataset
                     cache[key] = np.asarray(rows[start:stop])
-                arrays.append(_to_arrow(cache[key], column))
+                values = _to_arrow(cache[key], column)
+                if column.categories:
+                    values = self._decode_categories(path, name, values.to_numpy())
+                arrays.append(values)
         return arrow.RecordBatch.from_arrays(arrays, names=list(names))
+
+    def _decode_categories(self, path: Path, name: str, codes: NDArray[np.integer]) -> arrow.Array:
+        """Return the values of a categorical column, in which pandas marks gaps with -1."""
+        place = self._places[path][name].categories
+        table = trusted_dataset(self._open(path), place, path, records=True)
+        if is_record(table) and "values" in table.dtype.names and codes.dtype.kind == "i":
+            values = _to_arrow(_read_names(table)["values"], StoredColumn(place))
+            if codes.max(initial=-1) < len(values):
+                return values.take(arrow.array(codes, mask=codes < 0))
+        what = f"the categories of the column {name!r} cannot be read"
+        raise DataError(what, file=path, column=name, remedy="save the frame with to_parquet")
 
 
 def find_tables(path: Path) -> dict[str, dict[str, StoredColumn]]:
     """Return the columns of each table in a file by its HDF5 path. Links are not followed."""
     with reading(path), open_file(path) as file:
-        return dict(_walk(file, ""))
+        return dict(_walk(file, "", path))
 
 
 def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, ...]:
@@ -118,7 +137,7 @@ def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, 
         for name in {column.dataset for column in columns.values() if column.record}:
             unread += [f"{name}.{key}" for key in file[name].dtype.names if key not in members]
         for group in {file[c.dataset].parent for c in columns.values() if not c.record}:
-            unread += [name for name in map(_decode, group["axis0"][:]) if name not in columns]
+            unread += [name for name in _read_index(group, "axis0", path) if name not in columns]
     note = (
         f"skipped, because they cannot be read as columns: {list_names(unread)}; to use them, "
         "read the file in a Python dataset: mpidl shard data.py:Name"
@@ -126,48 +145,52 @@ def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, 
     return (note,) if unread else ()
 
 
-def _walk(group: Any, prefix: str) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
+def _walk(group: Any, prefix: str, file: Path) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
     pandas_type = str(read_attribute(group, "pandas_type") or "")
     if pandas_type == "frame":
-        yield prefix.rstrip("/"), _frame(group, prefix)
+        yield prefix.rstrip("/"), _frame(group, prefix, file)
         return
     for name in group:
         if not isinstance(name, str) or name.startswith("_i_"):  # indexes of PyTables
+            continue
+        if pandas_type == "frame_table" and name == "meta":  # the categories
             continue
         if not isinstance(group.get(name, getlink=True), h5py.HardLink):
             continue
         item = group[name]
         if isinstance(item, h5py.Group) and prefix.count("/") < DEEPEST:
-            yield from _walk(item, f"{prefix}{name}/")
+            yield from _walk(item, f"{prefix}{name}/", file)
         elif isinstance(item, h5py.Dataset) and len(item.shape or ()) == 1:
-            columns = _records(item, prefix + name)
+            columns = _records(item, prefix + name, file)
             if columns:
                 table = prefix.rstrip("/") if pandas_type == "frame_table" else prefix + name
                 yield table, columns
 
 
-def _records(dataset: Any, path: str) -> dict[str, StoredColumn]:
+def _records(dataset: Any, path: str, file: Path) -> dict[str, StoredColumn]:
     """Return the columns of a compound HDF5 dataset, or {} for any other."""
     kind = dataset.id.get_type()
     if kind.get_class() != h5py.h5t.COMPOUND or not has_plain_records(kind):
         return {}
-    columns = {}
+    columns: list[tuple[str, StoredColumn]] = []
     for index in range(kind.get_nmembers()):
         name = kind.get_member_name(index).decode(errors="replace")
         member = kind.get_member_type(index)
+        column = StoredColumn(path, name)
+        if read_attribute(dataset, f"{name}_meta") == "category":
+            column = column._replace(categories=f"{dataset.parent.name}/meta/{name}/meta/table")
         if member.get_class() != h5py.h5t.ARRAY:
             if name != "index" or "index_kind" not in dataset.attrs:  # skip pandas' row index
-                columns[name] = StoredColumn(path, name)
+                columns.append((name, column))
             continue
         names = _block_names(dataset, name)
         size = member.get_array_dims()
         if len(size) == 1 and len(names) == size[0]:
-            columns |= {
-                column: StoredColumn(path, name, place) for place, column in enumerate(names)
-            }
+            columns += [(key, column._replace(place=place)) for place, key in enumerate(names)]
         elif size == (1,):
-            columns[name] = StoredColumn(path, name, 0)
-    return columns
+            columns.append((name, column._replace(place=0)))
+    unique_names([name for name, _ in columns], file)
+    return dict(columns)
 
 
 def _block_names(dataset: Any, block: str) -> list[str]:
@@ -175,26 +198,52 @@ def _block_names(dataset: Any, block: str) -> list[str]:
     try:
         raw = dataset.attrs.get(f"{block}_kind", b"")
         pickled = raw.encode("latin-1") if isinstance(raw, str) else bytes(raw)
-        return [
-            str(argument)
-            for code, argument, _ in pickletools.genops(pickled)
-            if code.name in _NAMES
-        ]
-    except (*DAMAGED, IndexError):
+        return read_pickled_names(pickled)
+    except DAMAGED:
         return []
 
 
-def _frame(group: Any, prefix: str) -> dict[str, StoredColumn]:
+def _frame(group: Any, prefix: str, file: Path) -> dict[str, StoredColumn]:
     """Return the columns of a data frame in pandas' fixed format."""
     columns: dict[str, StoredColumn] = {}
     for block in range(int(read_attribute(group, "nblocks") or 0)):
-        items, values = (group.get(f"block{block}_{part}") for part in ("items", "values"))
-        if items is None or values is None or len(values.shape or ()) != 2:
+        values = group.get(f"block{block}_values")
+        if values is None or len(values.shape or ()) != 2:
             continue  # string blocks are pickled
-        is_date = str(read_attribute(values, "value_type") or "").startswith("datetime64")
-        for place, name in enumerate(map(_decode, items[:])):
-            columns[name] = StoredColumn(f"{prefix}block{block}_values", "", place, is_date)
-    return {name: columns[name] for name in map(_decode, group["axis0"][:]) if name in columns}
+        kind = str(read_attribute(values, "value_type") or "")
+        date_type = ""
+        if kind.startswith("datetime64"):
+            date_type = next((t for t in _TIMES if kind.startswith(t[:-1])), _TIMES[-1])
+        for place, name in enumerate(_read_index(group, f"block{block}_items", file)):
+            columns[name] = StoredColumn(f"{prefix}block{block}_values", "", place, date_type)
+    names = unique_names(_read_index(group, "axis0", file), file)
+    return {name: columns[name] for name in names if name in columns}
+
+
+def _read_index(group: h5py.Group, key: str, file: Path) -> list[str]:
+    """Return the names in an index of pandas' fixed format, which may have several levels."""
+
+    def read(name: str) -> np.ndarray:
+        return _read_names(trusted_dataset(group, name, file))
+
+    try:
+        if read_attribute(group, f"{key}_variety") != "multi":
+            return [*map(_decode, read(key))]
+        levels = [
+            map(_decode, read(f"{key}_level{level}")[read(f"{key}_label{level}")])
+            for level in range(int(read_attribute(group, f"{key}_nlevels") or 0))
+        ]
+        return [*map(join_levels, zip(*levels, strict=True))]
+    except UnreadableError:
+        raise
+    except (DataError, IndexError, ValueError):
+        return []  # pandas pickles names of mixed types
+
+
+def _read_names(dataset: h5py.Dataset) -> np.ndarray:
+    """Return the column names or categories in an HDF5 dataset."""
+    ChunkSizeCheck(dataset).check(dataset, [(0, MAX_NAMES)])
+    return np.asarray(dataset[:MAX_NAMES])
 
 
 def _decode(value: Any) -> str:
@@ -205,8 +254,11 @@ def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
     """Return the columns of the table `wanted`, or of the file's only table."""
     tables = find_tables(path)
     if wanted is None and len(tables) == 1:
-        (columns,) = tables.values()
-        return columns
+        (wanted,) = tables
+    if not tables and not wanted:
+        what = "has no table whose column names are strings, numbers or levels of these"
+        remedy = "save a frame with to_parquet; for arrays, use --format hdf5"
+        raise DataError(what, file=path, remedy=remedy)
     if wanted is None or wanted.strip("/") not in tables:
         what = f"has no table {wanted!r}" if wanted else "holds several tables"
         raise DataError(
@@ -217,7 +269,10 @@ def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
             if wanted
             else f"choose one: --table {next(iter(tables), 'NAME')}",
         )
-    return tables[wanted.strip("/")]
+    if not (columns := tables[wanted.strip("/")]):
+        what = f"the table {wanted!r} has only pickled columns, which are never read"
+        raise DataError(what, file=path, remedy="save the frame with to_parquet")
+    return columns
 
 
 def _to_arrow(values: NDArray[Any], column: StoredColumn) -> Any:
@@ -226,6 +281,6 @@ def _to_arrow(values: NDArray[Any], column: StoredColumn) -> Any:
     values = np.ascontiguousarray(values, values.dtype.newbyteorder("="))
     if values.dtype.kind in "SO":
         return arrow.array([*map(_decode, values)], arrow.string())
-    if column.is_date:
-        return arrow.array(values.view("datetime64[ns]"))
+    if column.date_type:
+        return arrow.array(values.view(column.date_type))
     return arrow.array(values)

@@ -320,6 +320,7 @@ def _source(table: Table, layout: TableLayout, rows: int, columns: Columns) -> S
     if not fields.labels and fields.slots:
         candidates = label_candidates(first["features"], fields.slots)
     known: dict[str, FieldMetadata] = {name: {"role": "feature"} for name in fields.arrays}
+    known |= {name: {"role": "other"} for name in fields.kept}
     if fields.slots:
         known["features"] = {"role": "feature", "columns": fields.features}
     if fields.labels:

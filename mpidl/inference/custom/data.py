@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from mpidl.data.sources.grids.aligning import describe_grids
 from mpidl.data.sources.source import Source
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
+from mpidl.inference.custom.as_trained import open_table
 from mpidl.inference.inputs.datasets import DataChoice, open_custom_reader
 from mpidl.inference.inputs.ids import KEY, Columns, encode_names, find_key, make_ids, name_bytes
 from mpidl.inference.inputs.samples import is_dataset
@@ -45,6 +46,11 @@ def open_batches(
         MpidlError: The dataset cannot be opened, or the path is a raw file.
     """
     config, name = predictor.config, choice.name
+    trained = predictor.spec.step_data
+    if trained and trained.is_table and not choice.is_custom and Path(name).is_file():
+        table = open_table([Path(name)], trained, {"context": context}, scored=scored)
+        yield cast(BatchSource, RawBatches(config, table, name))
+        return
     reader: Reader
     if choice.is_custom:
         reader = open_custom_reader(config, choice, context, collates=True)

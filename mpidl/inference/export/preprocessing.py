@@ -9,7 +9,9 @@ import msgspec
 import numpy as np
 
 from mpidl.inference.predict import Predictor
+from mpidl.log import logger
 from mpidl.task import FieldSpec
+from mpidl.task.spec import names_category
 from mpidl.task.transforms import InputTransforms
 
 Description = dict[str, object]
@@ -87,3 +89,14 @@ def _describe_transforms(transforms: InputTransforms) -> Description:
         arrays = {name: packed.values.tolist() for name, packed in skip.arrays.items()}
         description["skip"] = arrays | {"spread": skip.spread}
     return description
+
+
+def warn_of_private_names(predictor: Predictor) -> None:
+    """Warn if the export of a private run has names that single samples may have contributed."""
+    spec = predictor.spec
+    has_categories = any(names_category(name) for field in spec.features for name in field.columns)
+    if predictor.config.privacy.is_on and (has_categories or spec.target.class_names):
+        logger.warning(
+            "the model's categories and class names come from the private data, without noise, so "
+            "a rare one can reveal a sample; check them before you publish the file"
+        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from mpidl.data.storage.described.origins_file import (
 from mpidl.data.storage.folder import STATE
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.files import reading
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.samples import (
@@ -53,9 +53,14 @@ from mpidl.inference.predict import Predictor
 from mpidl.log import WarningText, logger
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
+from mpidl.task.spec import StepData
 
 PREPARING = "preparing the prediction"
 _OF_DATASETS = {"tokenizer", "by_position"}  # the reading options that apply to them too
+_BY_POSITION = (
+    "the checkpoint does not record a training table, so the columns are taken in this file's "
+    "order; to match them by name, use the dataset of: mpidl shard FILE --like TRAINING_DATASET"
+)
 
 
 @dataclass(frozen=True)
@@ -128,10 +133,8 @@ class WorkChooser:
             work = self._open_arrays(paths, choice, resources)
         elif choice.is_custom or choice.split or is_dataset(paths):
             work = self._open_batches(choice, resources)
-        elif _holds_arrays(paths, self._settings.source, self._predictor.spec.plan):
-            work = self._open_raw_batches(paths, resources)
         else:
-            work = self._open_records(paths, resources)
+            work = self._open_step_files(paths, resources)
         if not choice.is_custom and is_dataset(paths):
             work.read_origins = lambda: self._read_origins(paths[0], work)
             work.hides_origins = (paths[0] / ORIGINS).exists()
@@ -216,46 +219,122 @@ class WorkChooser:
             )
         return work
 
-    def _open_raw_batches(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
+    def _open_step_files(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
+        """Open raw files for a module that takes whole batches: as a table, arrays or records."""
+        from mpidl.inference.custom.as_trained import holds_table
+
+        predictor, options = self._predictor, self._settings.source
+        trained = predictor.spec.step_data
+        has_text = predictor.processor or options.keys() & {"text", "template"}
+        table = trained if trained and trained.is_table and not has_text else None
+        if _holds_arrays(paths, options, predictor.spec.plan):
+            with self._context.fail_together("choosing the data"):
+                if table and not holds_table(paths, table, options):
+                    table = None
+            return self._open_table(paths, table) if table else self._open_raw_batches(paths)
+        if table is None:
+            return self._open_records(paths, resources)
+        if self._settings.outputs is None:
+            return self._evaluate_table(paths, table, resources)
+        try:  # a predict_step that works on records keeps getting them
+            return self._open_records(paths, resources)
+        except MpidlError as error:
+            if self._context.size > 1 and not error.agreed:
+                raise
+            on_records = error.what
+        try:
+            return self._open_table(paths, table)
+        except (DataError, ConfigError):
+            raise
+        except MpidlError as error:
+            what = f"{error.what}\n  with the file's records instead of that batch: {on_records}"
+            raise error.replace(what=what) from error
+
+    def _evaluate_table(
+        self, paths: Sequence[Path], trained: StepData, resources: ExitStack
+    ) -> ChunkWork:
+        """Open a table, or else records that already have the fields of the batch."""
+        from mpidl.inference.inputs.records import open_record_files
+
+        context = self._context
+        try:
+            return self._open_table(paths, trained)
+        except DataError as error:
+            if context.size > 1 and not error.agreed:
+                raise
+            names: Sequence[str] = ()
+            with (
+                suppress(DataError, ConfigError),
+                open_record_files(paths, self._settings.source, context, self._predictor) as files,
+            ):
+                names = files.names
+            if not trained.select("feature").keys() <= set(names):
+                raise
+        return self._open_records(paths, resources)
+
+    def _open_table(self, paths: Sequence[Path], trained: StepData) -> ChunkWork:
+        from mpidl.inference.custom.as_trained import open_table
+
+        context, settings = self._context, self._settings
+        options = {**settings.source, "context": context}
+        source = open_table(paths, trained, options, scored=settings.outputs is None)
+        with context.fail_together(PREPARING):
+            for note in source.notes if context.is_root else ():
+                logger.notice(note)
+            work = self._make_step_work(source, paths)
+        if settings.outputs is not None:
+            _add_origins(work, source, self._predictor.spec)
+        return work
+
+    def _make_step_work(self, source: Source, paths: Sequence[Path]) -> ChunkWork:
         from mpidl.inference.custom.data import RawBatches, plan_evaluation
         from mpidl.inference.jobs.steps import StepEvaluationWork, StepWork
+
+        predictor, settings = self._predictor, self._settings
+        where, digest = name_files(paths), identify_samples(paths, settings.source)
+        batches = RawBatches(predictor.config, source, where)
+        if settings.outputs is None:
+            return StepEvaluationWork(predictor, batches, digest, plan_evaluation(predictor, ""))
+        if settings.metrics:
+            what = "requires a stored or custom dataset for this model"
+            raise ConfigError(what, option="--metrics", remedy="use 'mpidl evaluate'")
+        return StepWork(predictor, batches, digest, where, settings.outputs, batches.ids)
+
+    def _open_raw_batches(self, paths: Sequence[Path]) -> ChunkWork:
+        from mpidl.inference.custom.as_trained import match_arrays, recall_missing_values
 
         predictor, context, settings = self._predictor, self._context, self._settings
         options = {**settings.source, "context": context}
         declared = (predictor.spec.grids or NO_GRIDS).aligned_axes
         if declared is not None:
             options["aligned_axes"] = declared
+        if trained := predictor.spec.step_data:
+            options = dict(recall_missing_values(trained, options))
         source = open_for_step(paths, predictor.spec.plan, options, scored=settings.outputs is None)
         with context.fail_together(PREPARING):
-            where, digest = name_files(paths), identify_samples(paths, settings.source)
+            where = name_files(paths)
             if not options.get("by_position"):
                 spec = predictor.spec
                 source = align_with_model(source, spec.grids or None, spec.plan, where)
+            if trained:
+                source = match_arrays(source, trained, where)
+            elif source.plan and source.plan.columns and _has_stored_data(predictor):
+                source = source.with_notes([WarningText(_BY_POSITION)])
             for note in source.notes:
                 if isinstance(note, WarningText) and context.is_root:
                     logger.warning(note)
-            if (outputs := settings.outputs) is None:
-                batches = RawBatches(predictor.config, source, where)
-                return StepEvaluationWork(
-                    predictor, batches, digest, plan_evaluation(predictor, "")
-                )
-            if settings.metrics:
-                what = "requires a stored or custom dataset for this model"
-                raise ConfigError(what, option="--metrics", remedy="use 'mpidl evaluate'")
-
-        def make_work(samples: Source) -> StepWork:
-            batches = RawBatches(predictor.config, samples, where)
-            return StepWork(predictor, batches, digest, where, outputs, batches.ids)
-
+            if settings.outputs is None:
+                return self._make_step_work(source, paths)
         whole = with_other_arrays(source, paths, predictor.spec.plan, options)
         with context.fail_together(PREPARING):
             whole = align_others(whole, source, declared)
             try:
-                work = make_work(whole)
+                work = self._make_step_work(whole, paths)
             except MpidlError:
                 if whole is source:
                     raise
-                work = make_work(source)  # the module takes only the fields of its training
+                # The module takes only the fields of its training.
+                work = self._make_step_work(source, paths)
         _add_origins(work, source, predictor.spec)
         return work
 
@@ -301,6 +380,12 @@ class WorkChooser:
             return RecordPrediction(predictor, files, mapping, wanted, scored=scored, is_row=is_row)
 
 
+def _has_stored_data(predictor: Predictor) -> bool:
+    """Return whether a model is that of a run on a stored dataset."""
+    data = predictor.config.data
+    return not isinstance(data.train, int) and "train" not in data.custom_splits
+
+
 def _can_resize_tiles(predictor: Predictor) -> bool:
     """Return whether a model works in tiles, and can be rebuilt for other sizes."""
     if not predictor.spec.tiles or type(predictor) is not Predictor:
@@ -315,12 +400,14 @@ def _with_grids(
     if origins is None:
         return None
     grids = NO_GRIDS.with_fields(work.grids)
+    work.references = {name: f.reference or {} for name, f in fields.items()} | {**work.references}
     work.grids = {**work.grids, **list_grids(origins, grids, fields)}
     return add_grids(origins, grids, fields)
 
 
 def _add_origins(work: ChunkWork, source: Source, spec: InputSpec) -> None:
     spans = spec.spans_long_steps
+    work.references = {n: m["reference"] for n, m in source.metadata.items() if "reference" in m}
     work.read_origins = lambda: _with_grids(describe_origins(source, spans), work, source.fields)
     if places := source.places:
         work.hides_origins = places.blocks.files.length > 1 or places.windows is not None

@@ -298,6 +298,7 @@ class PredictionJob:
             work.grids,
             work.forecast_steps,
             is_netcdf=out.suffix == NETCDF,
+            references=work.references,
         )
         return replace(sources, keeps_axis_names=self.predictor.config.defaults in (None, "0.8"))
 

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 import mpidl
 from mpidl.data.schema.description import SampleOrigins
+from mpidl.data.schema.field import Reference
 from mpidl.data.schema.grid import FieldGrid
 from mpidl.errors import BackendError, MpidlError, RankLostError, SecurityError, UnreadableError
 from mpidl.inference.predict import Predictor
@@ -99,6 +100,7 @@ class ChunkWork(ABC):
         read_origins: Returns where the samples come from, if that is known.
         grids: The grids of the data's fields, aligned with the model.
         hides_origins: Whether the sample number is not simply the row of one file.
+        references: The `Field.reference` of each field, once the origins have been read.
         keeps_answers: Whether its stream stores the results of single samples.
         forecast_steps: The N of the output forecast:N, or 0.
         scratch: A folder for temporary files with results; None if these must stay in memory.
@@ -113,6 +115,7 @@ class ChunkWork(ABC):
     prefetches = has_checksums = False
     read_origins: Callable[[], SampleOrigins | None] | None = None
     hides_origins = False
+    references: Mapping[str, Reference] = {}
     grids: Mapping[str, FieldGrid] = MappingProxyType({})
     keeps_answers = False
     forecast_steps = 0

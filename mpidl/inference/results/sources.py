@@ -14,14 +14,16 @@ from numpy.typing import NDArray
 
 from mpidl.comm import phases
 from mpidl.data.schema.description import GREGORIAN, SampleOrigins
-from mpidl.data.schema.field import plain_name
+from mpidl.data.schema.field import Reference, plain_name
 from mpidl.data.schema.grid import FieldGrid, GridAxis, GridCoordinate
 from mpidl.data.schema.grid_comparison import is_same_step
 from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.projection import GridMapping, read_grid_mapping
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import PackedArray, to_utf8
 from mpidl.data.sources.layout.dates import EPOCH, advance_times
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.storage.scales import NO_VARIABLE
 from mpidl.extras import load_extra
 from mpidl.inference.inputs.ids import SAMPLE, Columns
 from mpidl.inference.results.grids import STEP, OutputGrids
@@ -34,8 +36,6 @@ BOOKKEEPING = ("done", "sums")  # of `PredictionFile`
 MONTH = 28 * 86400  # seconds; longer steps vary with the calendar
 _TIME_UNITS = re.compile(r"(day|hour|minute|\w*second)s? since \d", re.IGNORECASE)
 BLOCK_ROWS = 1 << 16
-# Marks a dimension without values (NetCDF-4 Format Specification, "Dimensions with HDF5 Scales")
-_NO_VARIABLE = "This is a netCDF dimension but not a netCDF variable."
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,7 @@ class SourceColumns:
         ahead: The time steps between a model's last input and its target.
         interval: The length of such a step in training; 0 if it is unknown.
         keeps_axis_names: Whether the dimensions that 0.8.0 has called NAME_axis_N keep that name.
+        mappings: The dimensions and the grid mapping of each field of the data that has one.
     """
 
     origins: SampleOrigins
@@ -59,6 +60,7 @@ class SourceColumns:
     ahead: int = 0
     interval: float = 0.0
     keeps_axis_names: bool = False
+    mappings: tuple[tuple[frozenset[str], GridMapping], ...] = ()
 
     @staticmethod
     def of(
@@ -68,10 +70,17 @@ class SourceColumns:
         steps: int,
         *,
         is_netcdf: bool,
+        references: Mapping[str, Reference],
     ) -> SourceColumns:
         """Return the columns of a task's predictions for data with the grids `given`."""
         spec = task.spec
         sources = SourceColumns(origins, OutputGrids(task, given, steps), 0, is_netcdf, steps)
+        mappings = tuple(
+            (frozenset(axis.title for axis in grid.axes if axis.title), mapping)
+            for name, grid in given.items()
+            if (mapping := read_grid_mapping(references.get(name, {})))
+        )
+        sources = replace(sources, mappings=mappings)
         if isinstance(task, Rollout):
             return replace(sources, history=task.options.history)
         series = (spec.plan or OPEN).series
@@ -136,7 +145,7 @@ class SourceColumns:
             for name in names:
                 values = columns[name]
                 if not low:
-                    _create_column(file, name, len(kept), values)
+                    _create_column(file, name, len(kept), values, is_netcdf=self.is_netcdf)
                 file[name][low : low + len(values)] = values.astype(file[name].dtype)
         if TIME in names and self.origins.times and self.origins.calendar:
             file[TIME].attrs.update(units=EPOCH, calendar=self.origins.calendar)
@@ -209,20 +218,28 @@ class SourceColumns:
         arrays = [name for name in file if name != SAMPLE]
         for name in BOOKKEEPING if self.is_netcdf else ():
             if name in file:  # NetCDF readers skip it, and h5py finds it as in other files
-                file[name].make_scale(f"{_NO_VARIABLE}{len(file[name]):10}")
+                file[name].make_scale(f"{NO_VARIABLE}{len(file[name]):10}")
                 arrays.remove(name)
         file[SAMPLE].make_scale(SAMPLE)
         dimensions = {axis.title for grid in grids.values() for axis in grid.axes}
-        writer = _CoordinateWriter(file, self._describe_steps(), dimensions)
+        writer = _CoordinateWriter(file, self._describe_steps(), dimensions, self.is_netcdf)
         for name in sorted(arrays, key=lambda name: name not in grids):
             shape = file[name].shape
             if name in grids:
                 listed = [*sources, *writer.attach(name, grids[name])]
                 file[name].attrs["coordinates"] = " ".join(n for n in listed if " " not in n)
+                if self.is_netcdf and (mapping := self._find_mapping(grids[name])):
+                    file[name].attrs["grid_mapping"] = writer.write_mapping(mapping)
             elif name in sources:
                 writer.attach(name, FieldGrid(tuple(GridAxis(STEP, size) for size in shape[1:])))
             else:
                 writer.attach(name, FieldGrid(tuple(GridAxis("", size) for size in shape)))
+
+    def _find_mapping(self, grid: FieldGrid) -> GridMapping:
+        """Return the grid mapping of the fields on an output's map, if they agree."""
+        names = {axis.title for axis in grid.axes if axis.meaning not in ("time", "channel")}
+        mappings = [mapping for axes, mapping in self.mappings if names & axes]
+        return mappings[0] if mappings and mappings.count(mappings[0]) == len(mappings) else {}
 
     def _describe_steps(self) -> dict[str, GridCoordinate]:
         """Return the coordinate of a forecast's steps: hours, if they are of fixed length."""
@@ -255,10 +272,14 @@ class SourceColumns:
         return columns | {TIME: to_utf8(m.isoformat() for m in moments.flat).reshape(seconds.shape)}
 
 
-def _create_column(file: Any, name: str, rows: int, block: NDArray[Any]) -> None:
+def _create_column(
+    file: Any, name: str, rows: int, block: NDArray[Any], *, is_netcdf: bool
+) -> None:
     dtype = block.dtype
     options: dict[str, Any] = {}
-    if dtype.kind == "S":  # paths repeat
+    if dtype.kind == "S" and is_netcdf:  # NetCDF 4.9.0 crashes on strings of a fixed length
+        dtype = h5py.string_dtype()
+    elif dtype.kind == "S":  # paths repeat
         dtype = h5py.string_dtype("utf-8", dtype.itemsize)
         options = {"chunks": (min(rows, 1024),), "compression": 1}
     file.create_dataset(name, (rows, *block.shape[1:]), dtype, track_times=False, **options)
@@ -273,8 +294,13 @@ class _CoordinateWriter:
     """
 
     def __init__(
-        self, file: Any, defaults: Mapping[str, GridCoordinate], reserved: Collection[str]
+        self,
+        file: Any,
+        defaults: Mapping[str, GridCoordinate],
+        reserved: Collection[str],
+        is_netcdf: bool,
     ) -> None:
+        self._is_netcdf = is_netcdf
         self._file = file
         self._reserved = reserved
         self._defaults = defaults
@@ -317,6 +343,14 @@ class _CoordinateWriter:
                 auxiliary.append(chosen)
         return auxiliary
 
+    def write_mapping(self, mapping: GridMapping) -> str:
+        """Write a grid mapping variable (CF 5.6), and return its name."""
+        name = self._choose(["crs"], mapping)
+        if name not in self._file:
+            variable = self._file.create_dataset(name, data=np.int32(0), track_times=False)
+            variable.attrs.update({k: v for k, v in mapping.items() if k[:1] not in ("", "_")})
+        return name
+
     def _choose(self, names: Sequence[str], content: object) -> str:
         """Return the first of these names that has this content, or is free."""
         numbered = (f"{names[-1].replace('/', '.')}_{number}" for number in count(2))
@@ -344,13 +378,15 @@ class _CoordinateWriter:
         name = self._choose(names, axis.size)
         if name not in self._file:
             scale = self._file.create_dataset(name, (axis.size,), "f4", track_times=False)
-            scale.make_scale(f"{_NO_VARIABLE}{axis.size:10}")
+            scale.make_scale(f"{NO_VARIABLE}{axis.size:10}")
         return name
 
     def _write(
         self, name: str, coordinate: GridCoordinate, shape: Sequence[int], *, as_bytes: bool = False
     ) -> Any:
         values = coordinate.values.values.reshape(shape)
+        if values.dtype.kind == "S" and self._is_netcdf:
+            values = values.astype(h5py.string_dtype())
         dataset = self._file.create_dataset(name, data=values, track_times=False)
         dataset.attrs.update(coordinate.attributes)
         if values.dtype.kind == "S" and not as_bytes:

@@ -46,7 +46,7 @@ from mpidl.inference.results import journal
 from mpidl.inference.results.answers import AnswerFiles, KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.layout import LENGTHS, OFFSETS, PredictionLayout
-from mpidl.inference.results.output import ABOUT, publish_result
+from mpidl.inference.results.output import ABOUT, NETCDF, publish_result
 from mpidl.inference.results.parts import PartFiles, Place
 from mpidl.inference.results.spilled import BLOCK_BYTES, SpilledArray
 from mpidl.launch.supervisor.notes import note_chunk
@@ -88,6 +88,7 @@ class PredictionFile:
         self.final = final
         self.path = partial_path(final)
         self.layout = layout
+        self._is_netcdf = final.suffix == NETCDF
         self._context = context
         self._parts = PartFiles(self.path, context.rank)
         self._needs_notes, self._has_new_options = True, False
@@ -199,7 +200,7 @@ class PredictionFile:
     def _make(self) -> None:
         columns = self.layout.columns
         with write_atomically(self.path) as temporary:
-            with hdf5.open_file(temporary, "w") as file:
+            with hdf5.open_file(temporary, "w", track_order=self._is_netcdf) as file:
                 for name, (shape, dtype) in self._shapes().items():
                     allocate(file, name, shape, np.dtype(dtype), zeros=name not in columns)
                 self._write_bounds(file)
@@ -234,9 +235,18 @@ class PredictionFile:
             file[name].attrs["units"] = value
         if notes.class_names:  # a dataset, since HDF5 attributes are limited in size
             names = np.array([name.encode() for name in notes.class_names])
-            allocate(file, CLASS_NAMES, names.shape, names.dtype, zeros=True)
+            self._create_final(file, CLASS_NAMES, names.shape, names.dtype)
             file[CLASS_NAMES][...] = names
         file.attrs[ABOUT] = self._about()
+
+    def _create_final(
+        self, file: h5py.File, name: str, shape: tuple[int, ...], dtype: np.dtype[np.generic]
+    ) -> None:
+        """Create a dataset that rank 0 fills. NetCDF 4.9.0 needs strings of variable length."""
+        if dtype.kind == "S" and self._is_netcdf:
+            file.create_dataset(name, shape, h5py.string_dtype(), track_times=False)
+        else:
+            allocate(file, name, shape, dtype, zeros=name == CLASS_NAMES)
 
     def _about(self) -> str:
         """Return the JSON metadata that must match for a prediction to resume."""
@@ -497,12 +507,16 @@ class PredictionFile:
             if note.bad:
                 is_kept[chunk] = ~np.isin(np.arange(*layout.rows(chunk)), list(note.bad))
         copy = self.final.with_name(f"{self.final.name}.complete")
+        has_strings = any(np.dtype(dtype).kind == "S" for _, dtype in layout.columns.values())
+        is_changed = self._has_new_options or (self._is_netcdf and has_strings)
         try:
-            if is_copied := any((layout.seal_for, layout.ragged, is_kept, self._has_new_options)):
+            if is_copied := any((layout.seal_for, layout.ragged, is_kept, is_changed)):
                 with (
                     writing(self.final),
                     hdf5.open_file(self.path) as file,
-                    hdf5.open_file(copy, "w", seal=self._create_key()) as out,
+                    hdf5.open_file(
+                        copy, "w", seal=self._create_key(), track_order=self._is_netcdf
+                    ) as out,
                 ):
                     self._copy(file, out, is_kept)
                     for index, name in enumerate(layout.ragged):
@@ -526,7 +540,7 @@ class PredictionFile:
         rows = layout.samples - sum(int((~mask).sum()) for mask in is_kept.values())
         for name, (shape, dtype) in self._published_shapes().items():
             shape = (rows, *shape[1:]) if name in layout.columns else shape
-            allocate(out, name, shape, np.dtype(dtype), zeros=False)
+            self._create_final(out, name, shape, np.dtype(dtype))
         out[DONE][...] = 1
         self._write_bounds(out)
         self._describe(out)

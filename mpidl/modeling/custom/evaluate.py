@@ -27,7 +27,7 @@ from mpidl.modeling.custom.forward import BatchPeers, Call, ForwardPasses, Gathe
 from mpidl.nn import Model
 from mpidl.nn.torch.step.gather import EncodedTensor, concatenate, list_tensors
 from mpidl.nn.torch.step.layer import VALIDATION, StepModule
-from mpidl.nn.torch.step.terms import LOSS, Terms, step_error, to_number
+from mpidl.nn.torch.step.terms import LOSS, Terms, check_total_count, step_error, to_number
 from mpidl.step import StepContext
 from mpidl.sync.conflicts import reject_conflicts
 from mpidl.task import Evaluation, Task
@@ -230,6 +230,8 @@ def _combine(partials: list[_Partial], title: str) -> tuple[float, dict[str, flo
             f"{title}, {VALIDATION}",
             "return (0, 0) for a term that a micro-batch lacks",
         )
+    for index in range(max(lengths, default=0)):
+        check_total_count([count for _, count in pairs[index]], f"{title}, {VALIDATION}")
     sums = {key: [*map(math.fsum, zip(*rows, strict=True))] for key, rows in pairs.items()}
     means = {key: total / count for key, (total, count) in sums.items() if count}
     losses = [mean for key, mean in means.items() if isinstance(key, int)]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from mpidl.config import Config
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes
 from mpidl.data.schema.field import Field, Statistics, is_cut
+from mpidl.errors import ConfigError
 from mpidl.task.rollout import frame_order, trajectory_axes
 from mpidl.task.spec import FieldSpec, InputSpec, as_grid
 from mpidl.usercode.code import is_code
@@ -88,6 +89,29 @@ def takes_maps(config: Config) -> bool:
     return is_spatial or config.data.layout == "axes"
 
 
+def takes_channels_first(config: Config) -> bool:
+    """Return the value of `model.series_channels_first`."""
+    return getattr(config.model.options, "series_channels_first", False) is True
+
+
+def _arrange_series(config: Config, fields: Mapping[str, Field]) -> dict[str, FieldAxes]:
+    """Return the fields that are stored as (channels, time): all series whose names allow it."""
+    planes = {name: field for name, field in fields.items() if len(field.shape) == 2}
+    has_series = any(field.role != "label" for field in planes.values())
+    if not has_series or config.task.name == "rollout" or config.data.layout == "image":
+        raise ConfigError(
+            'requires inputs with two axes, without a rollout or data.layout = "image"',
+            setting="model.series_channels_first",
+            remedy="remove it, or store each sample as (channels, time)",
+        )
+    arranged = {}
+    for name, field in planes.items():
+        first, last = field.axis_names or ("other", "other")
+        if not (first == "time" or last == "channel" or is_cut(field) or field.classes):
+            arranged[name] = FieldAxes(field.shape, ("channel", "other"), (1, 0))
+    return arranged
+
+
 def arrange_fields(
     config: Config, features: Mapping[str, Field], labels: Mapping[str, Field], *, volumes: bool
 ) -> dict[str, FieldAxes]:
@@ -97,6 +121,8 @@ def arrange_fields(
         volumes: Whether the features that `find_volumes` lists have no channel axis.
     """
     fields = {**features, **labels}
+    if takes_channels_first(config):
+        return _arrange_series(config, fields)
     if config.task.name == "rollout":
         return _arrange_trajectories(config, features) if config.data.named_axes else {}
     if not labels:

@@ -27,7 +27,7 @@ from mpidl.nn.torch.snapshot.walk import display_name
 from mpidl.nn.torch.state import stored
 from mpidl.nn.torch.step.split import find_split_difference
 from mpidl.nn.torch.step.terms import SUM, TorchReductions, divide_or_zero, to_number
-from mpidl.nn.torch.tensors import to_array, to_tensor
+from mpidl.nn.torch.tensors import to_array, to_tensor, transpose_series
 from mpidl.nn.torch.tracking import failures
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state, export_state
 from mpidl.nn.torch.tracking.effects import unstable_paths
@@ -66,6 +66,7 @@ class TorchLoss(Loss, PythonState):
     targets = "values"  # unused: any kind of targets is accepted
     capturable = False
     is_own = True
+    transposes_series = False  # see `Arguments`
 
     def __init__(
         self,
@@ -107,6 +108,7 @@ class TorchLoss(Loss, PythonState):
             self._attributes.unstable = frozenset(unstable_paths(self.function, function))
         self.is_reproducible = not self._attributes.unstable
         trial._is_trial, trial.has_weights = True, self.has_weights
+        trial.transposes_series = self.transposes_series
         call(trial)
         self._intercepts, self._unit = trial._intercepts, trial._unit
         self.depends_on_split = trial.depends_on_split
@@ -188,6 +190,12 @@ class TorchLoss(Loss, PythonState):
             self._layer.gradients = [(p, scaled(g)) for p, g in pairs if g is not None]
         return torch.zeros_like(x) if slope is None else scaled(slope)
 
+    def call_function(self, outputs: torch.Tensor, targets: torch.Tensor) -> object:
+        """Call the user's function, with series in the order of the module."""
+        if self.transposes_series and outputs.dim() == 3:
+            outputs, targets = transpose_series(outputs), transpose_series(targets)
+        return self.function(outputs, targets)
+
     def _reduce(self, x: Any, targets: Any, device: str = "") -> _Reduced:
         """Call the loss function, and express its result as a sum and a count of samples.
 
@@ -196,7 +204,7 @@ class TorchLoss(Loss, PythonState):
         """
         reductions = TorchReductions() if self._intercepts and self.has_weights else None
         with reductions or nullcontext():
-            result = self.function(x, targets)
+            result = self.call_function(x, targets)
         if isinstance(result, tuple) and len(result) == 2:
             value, pair_count = self._check_pair(result[0], result[1], device)
             if self.has_weights:

@@ -200,6 +200,7 @@ class TorchModule(Layer, PythonState):
             self.field_dtypes = {name: dtype for name, dtype in dtypes.items() if dtype != FLOAT}
             self.advancing, self.harmless = trial.effects.advancing, trial.effects.harmless
             self.evaluation_error = trial.evaluation_error
+            self._bound = trial.bound
             self.counts_passes = self._blueprint.ignores_samples
             self.is_reproducible = not self._blueprint.unstable
             self.has_batch_statistics |= trial.has_batch_statistics

@@ -124,6 +124,11 @@ def to_channels_last(tensor: Any) -> Any:
     return tensor.permute(0, *range(2, rank + 1), 1) if has_channels_second(rank) else tensor
 
 
+def transpose_series(tensor: torch.Tensor) -> torch.Tensor:
+    """Swap the last axes of a tensor with three axes. Without a branch, torch.fx can trace it."""
+    return tensor.transpose(-1, -1 - (tensor.dim() == 3)).contiguous()
+
+
 def to_tensor(array: Array, device: TorchDevice = PROCESSORS) -> Any:
     """Return a tensor that shares an array's memory, with PyTorch's axis order."""
     tensor = device.tensor(array)
@@ -157,12 +162,14 @@ class Arguments:
         names: The argument of `forward` for each field. Empty if `forward` takes a dictionary.
         dtypes: A key of `DTYPES` for each field that is not "float".
         adds_channel: Whether the module itself adds the channel axis to a volume.
+        transposes_series: Whether the module takes and returns series as (n, channels, time).
     """
 
     fields: Mapping[str, Shape] = field(default_factory=dict)
     names: tuple[str, ...] = ()
     dtypes: Mapping[str, str] = field(default_factory=dict)
     adds_channel: bool = False
+    transposes_series: bool = False
 
     def choices(self) -> Iterator[Arguments]:
         """Yield the input dtype combinations to try on the module, the most likely first."""
@@ -204,6 +211,13 @@ class Arguments:
 
     def call(self, module: Any, inputs: Any) -> Any:
         """Run a module on a tensor, or on a dictionary of the fields."""
+        if self.transposes_series:
+            if self.fields:
+                inputs = {name: transpose_series(inputs[name]) for name in self.fields}
+            else:
+                inputs = transpose_series(inputs)
+            outputs = Arguments(self.fields, self.names).call(module, inputs)
+            return transpose_series(outputs) if hasattr(outputs, "dim") else outputs
         if self.adds_channel:
             return module(inputs[:, 0])
         if not self.names:

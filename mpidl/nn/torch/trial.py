@@ -17,7 +17,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from mpidl.errors import ConfigError, DryRunError
 from mpidl.nn.layers.containers import FieldBatch
-from mpidl.nn.specs import Shape, has_channels_second, to_torch_order
+from mpidl.nn.specs import BOUNDED_ACTIVATIONS, Shape, has_channels_second, to_torch_order
 from mpidl.nn.torch.batch_norm import BatchNormCalls, batch_norms
 from mpidl.nn.torch.device import PRECISIONS, PROCESSORS, TorchDevice
 from mpidl.nn.torch.sharded.casts import pack_saved, unpack_saved
@@ -103,6 +103,8 @@ class TrialInput:
     def __str__(self) -> str:
         sizes = self.arguments.fields or {"": self.shape}
         samples = self.settings.samples
+        if self.arguments.transposes_series:
+            sizes = {name: size[::-1] if len(size) == 2 else size for name, size in sizes.items()}
         shapes = {name: (samples, *to_torch_order(size)) for name, size in sizes.items()}
         return ", ".join(f"{name} of shape {shape}".strip() for name, shape in shapes.items())
 
@@ -125,6 +127,7 @@ class ModuleTrial:
         is_repeatable: False if equal passes gave different outputs without a change of state.
         created: Elements that a pass creates for a sample. It is 0 if evaluation draws random
             numbers or combines samples, because smaller batches would change the outputs.
+        bound: The activation that ends the module and limits its outputs, if there is one.
     """
 
     input: TrialInput
@@ -139,6 +142,7 @@ class ModuleTrial:
     evaluation_error: ConfigError | None
     is_repeatable: bool = True
     created: int = 0
+    bound: str = ""
 
 
 def try_module(
@@ -176,8 +180,21 @@ def try_module(
         remedy = "make the sizes of its layers match this batch"
         if any(has_channels_second(len(size)) for size in (shape, *arguments.fields.values())):
             remedy += "; images and fields have their channels second, as usual in PyTorch"
+        elif len(shape) == 2 and not arguments.transposes_series:
+            remedy += "; for series as Conv1d takes them, set model.series_channels_first = true"
     what = f"the module fails on a first batch, {candidate}"
     raise _failure(what, cause, module, where, remedy) from cause
+
+
+def _find_bound(outputs: torch.Tensor) -> str:
+    """Return the name of the last operation that computes, if its results are bounded."""
+    node = outputs.grad_fn
+    while node is not None:
+        name = type(node).__name__.partition("Backward")[0]
+        if name not in ("View", "Squeeze", "Unsqueeze", "Select", "Transpose", "Permute", "Clone"):
+            return name if name in BOUNDED_ACTIVATIONS else ""
+        node = node.next_functions[0][0]
+    return ""
 
 
 def _failure(what: str, error: Exception, module: Any, where: str, remedy: str) -> ConfigError:
@@ -249,6 +266,7 @@ class TrialPasses:
             flops=0.0,
             effects=effects,
             evaluation_error=evaluation_error,
+            bound=_find_bound(y),
         )
         trial = self._measure(trial, y)
         return replace(trial, created=0) if depends_on_batch else trial

@@ -7,18 +7,23 @@ The rules cover crashes, data leakage, the learning curves and performance.
 from __future__ import annotations
 
 import math
+import shlex
 import statistics
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from mpidl.checkpoint import read_input_spec
 from mpidl.checkpoint.origin import TENSOR_CORES
 from mpidl.data.custom.names import names_dataset
+from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.fault.flight import SAMPLE
 from mpidl.modeling.history.leaks import list_leaks
 from mpidl.report.comparison import list_likely_causes
 from mpidl.report.facts import STEP, Rank, RunFacts
+from mpidl.usercode.code import is_code
 
 
 class Advice(NamedTuple):
@@ -62,8 +67,14 @@ def loses_to_baseline(facts: RunFacts) -> Advice | None:
     if facts.comparison is None:
         return None
     final = facts.comparison.final
-    if remedy := final.advise(list_likely_causes(facts.last_step, _rate(facts))):
-        return Advice(final.describe(), remedy)
+    spec = None
+    if facts.meta is not None:
+        with suppress(MpidlError, *UNDECODABLE):
+            spec = read_input_spec(facts.meta, str(facts.folder))
+    has_code = any(is_code(facts.settings.get(f"{part}.name")) for part in ("model", "loss"))
+    causes = list_likely_causes(facts.last_step, _rate(facts), spec, final, has_code=has_code)
+    if remedy := final.advise(causes):
+        return Advice(final.describe().partition("\n")[0], remedy)
     return None
 
 
@@ -182,7 +193,8 @@ def crashed(facts: RunFacts) -> Advice | None:
         return None
     what = facts.reason or "the latest job was killed, or crashed without an error message"
     return Advice(
-        f"the run did not finish: {what}", f"run 'mpidl why {facts.folder}' for a diagnosis"
+        f"the run did not finish: {what}",
+        f"run 'mpidl why {shlex.quote(str(facts.folder))}' for a diagnosis",
     )
 
 
@@ -241,7 +253,8 @@ def _faster_reading(facts: RunFacts) -> Iterator[str]:
             f"hold all data in memory (data.window_bytes = {whole}, shared by all ranks), since "
             "they are read again in each epoch"
         )
-    if not facts.settings.get("stage.folder"):
+    is_small = bool(manifests) and stored < 1 << 24  # too little for the file system to matter
+    if not (is_small or facts.settings.get("stage.folder")):
         yield 'stage the data on node-local disks (stage.folder = "$TMPDIR")'
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
+from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.sources.grids.target_axes import link_target_axes
 from mpidl.data.sources.layout.skipped_steps import SKIP
@@ -16,6 +17,7 @@ from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.log import logger
 from mpidl.modeling.python_state import describe_module_call
 from mpidl.task import InputSpec
+from mpidl.task.spec import CUSTOM, StepData
 from mpidl.train.assemble import Parts
 from mpidl.usercode.module_call import ModuleCall
 
@@ -33,6 +35,8 @@ def record_module_call(parts: Parts) -> ModuleCall | None:
 def record_data_facts(parts: Parts, context: Context) -> InputSpec:
     """Return the run's `InputSpec` with the facts about its axes and windows. Collective."""
     spec = parts.task.spec
+    if spec.task == CUSTOM and not isinstance(parts.data.train, CustomReader):
+        spec = replace(spec, step_data=StepData.of(parts.data.train.manifest))
     if spec.grids:
         features = [field.name for field in spec.features]
         targets = [field.name for field in spec.target.fields]

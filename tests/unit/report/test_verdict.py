@@ -95,8 +95,8 @@ def test_every_front_end_gives_the_verdict(capsys):
     result, lines = train()
     record = result.record()["baselines"]
     assert (record["verdict"], record["best"], record["warning"]) == ("loses", "linear", True)
-    causes = [lines.index(word) for word in ("few steps", "axes", "scales", "learning rate")]
-    assert causes == sorted(causes)
+    causes = [lines.index(word) for word in ("few steps", "learning rate")]
+    assert causes == sorted(causes) and "axes" not in lines
     assert "loses to" in page() and "Nothing to" not in page()
     assert {r["kind"] for r in read_metrics(Path("run/metrics.jsonl"))} == {"step", "evaluation"}
     run = mpidl.load(mpidl.load("run").save("copy"))

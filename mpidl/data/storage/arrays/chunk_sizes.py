@@ -6,8 +6,11 @@ does not have its declared size.
 
 from __future__ import annotations
 
+import ctypes
 import math
 import zlib
+from collections.abc import Callable
+from functools import cache
 from itertools import product
 from typing import Any
 
@@ -16,6 +19,7 @@ import numpy as np
 from mpidl.data.schema.ranges import Ranges
 from mpidl.data.storage.arrays.array_header import FLETCHER32, GZIP, SHUFFLE
 from mpidl.data.storage.arrays.chunk_codec import CHECKSUM_BYTES
+from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.native import count_lzf_bytes
 
 SZIP = 4  # registered filter ids
@@ -25,6 +29,7 @@ BLOSC = 32001
 LZ4 = 32004
 BITSHUFFLE = 32008
 ZSTANDARD = 32015
+_DONT_FILTER_PARTIAL_CHUNKS = 2
 _MARGIN = 1024  # bytes, for the headers of filters that precede the compression
 
 
@@ -81,6 +86,9 @@ class ChunkSizeCheck:
         checksums = sum(not mask >> at & 1 for at in range(stage + 1, len(self._codes)))
         data = data[: len(data) - CHECKSUM_BYTES * checksums]
         if self._measure(self._codes[stage], data) > self._limit:
+            ends = zip(corner, dataset.chunks, dataset.shape, strict=True)
+            if any(start + n > size for start, n, size in ends) and _has_raw_edges(dataset):
+                return
             raise OSError(
                 f"the chunk of {dataset.name!r} at {list(corner)} expands beyond its declared size"
             )
@@ -98,6 +106,21 @@ class ChunkSizeCheck:
         if code == LZ4 or (code == BITSHUFFLE and any(self._options[4:5])):  # the compressor
             return int.from_bytes(data[:8], "big")
         return _measure_zstandard(data) if code == ZSTANDARD else 0
+
+
+def _has_raw_edges(dataset: h5py.Dataset) -> bool:
+    """Return whether partial chunks bypass the filters. h5py does not wrap H5Pget_chunk_opts."""
+    properties = dataset.id.get_create_plist()
+    options = ctypes.c_uint(0)
+    if (query := _find_chunk_options()) is not None:
+        with h5py.h5p.phil:
+            query(ctypes.c_int64(properties.id), ctypes.byref(options))
+    return bool(options.value & _DONT_FILTER_PARTIAL_CHUNKS)
+
+
+@cache
+def _find_chunk_options() -> Callable[..., int] | None:
+    return getattr(ctypes.PyDLL(h5py.h5p.__file__), "H5Pget_chunk_opts", None)
 
 
 def _measure_stream(code: int, data: bytes, most: int) -> int:

@@ -52,7 +52,7 @@ class ColumnRoles(NamedTuple):
         if not self.learned:
             return self.of(name).kind != "drop"
         is_used = name in self.features or name in (*self.labels, *self.series)
-        return is_used or is_id(name, self.of(name))
+        return is_used or bool(self.of(name).kept) or is_id(name, self.of(name))
 
 
 def choose_columns(names: Sequence[str], roles: Roles, where: str) -> ColumnRoles:
@@ -217,7 +217,8 @@ def rename_columns(names: Sequence[str], roles: Roles, where: str) -> tuple[str,
     if not columns or not roles.known or set(names) <= set(columns) or roles.plan == OPEN:
         return tuple(names)
     inputs = tuple(name for name, specified in columns.items() if specified.role != "label")
-    for known in (tuple(columns), inputs):
+    needed = tuple(name for name in inputs if not columns[name].kept)
+    for known in (tuple(columns), inputs, needed):
         if len(known) == len(names):
             return known
     raise DataError(

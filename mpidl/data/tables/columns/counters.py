@@ -14,7 +14,7 @@ _COUNTER = re.compile(
     r"(?i)row[ ._-]?(names?|no|num|number|id)?|obs|observation|index|idx|n[or]\.?|#"
 )
 _IDENTIFIER = re.compile(
-    r"(?i)(.*[ ._-])?(id|subject|subj|patient|participant|person|individual|case|serial)"
+    r"(?i)(.*[ ._-])?(id|subject|subj|patient|participant|person|individual|case|serial|obj|event)"
     r"([ ._-]?(id|no|nr|num|number|code|\d+))?|id[ ._-].*|[a-z]id|.*(num|code)|(fips|zip|tract).*"
 )
 

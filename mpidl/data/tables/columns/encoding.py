@@ -194,6 +194,7 @@ class Fields(NamedTuple):
         labels: The columns of "label".
         real: Dtype of continuous labels; None for class labels.
         number: An integer id column, which becomes the field "id".
+        kept: The dtype of each numeric column that is a field, but no input.
     """
 
     slots: tuple[FeatureColumn, ...]
@@ -201,13 +202,14 @@ class Fields(NamedTuple):
     labels: tuple[str, ...] = ()
     real: np.dtype[Any] | None = None
     number: str | None = None
+    kept: Mapping[str, str] = {}
 
     @property
     def names(self) -> tuple[str, ...]:
         """Return the names of all columns that are needed."""
         features = [slot.name for slot in self.slots]
         more = (self.number,) if self.number else ()
-        return tuple(dict.fromkeys((*features, *self.arrays, *self.labels, *more)))
+        return tuple(dict.fromkeys((*features, *self.arrays, *self.labels, *more, *self.kept)))
 
     @property
     def features(self) -> tuple[str, ...]:
@@ -222,6 +224,7 @@ class Fields(NamedTuple):
             self.labels if name == "label" else (),
             self.real,
             self.number if name == "id" else None,
+            {column: dtype for column, dtype in self.kept.items() if column == name},
         )
 
     def read(self, columns: Mapping[str, NDArray[Any]]) -> Arrays:
@@ -234,7 +237,7 @@ class Fields(NamedTuple):
             arrays["label"] = self._label(columns)
         if self.number:
             arrays["id"] = columns[self.number]
-        return arrays
+        return arrays | {name: columns[name].astype(dtype) for name, dtype in self.kept.items()}
 
     @np.errstate(over="ignore")  # the writer rejects infinities
     def _vectors(self, columns: Mapping[str, NDArray[Any]]) -> NDArray[np.float32]:

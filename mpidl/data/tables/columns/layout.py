@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec import structs
 
+from mpidl.data.schema.field import plain_name
 from mpidl.data.schema.plan import ColumnPlan, Role
 from mpidl.data.schema.plan_options import SCALED, write_option
 from mpidl.data.sources.labels import doubtful_words
@@ -260,17 +261,37 @@ class Planner(NamedTuple):
         real = [name for name in labels if name not in arrays and columns[name].kind == "number"]
         dtype = np.float64 if all(self.profiles[name].whole for name in real) else np.float32
         lists = tuple(name for name in features if name in arrays)
-        fields = Fields(slots, lists, labels, np.dtype(dtype) if real else None, number)
         used: dict[str, Role] = dict.fromkeys(features, "feature")
         used |= dict.fromkeys(labels, "label")
+        kept = {
+            name: _choose_dtype(profile)
+            for name, profile in self.profiles.items()
+            if name not in used and self._should_keep(name, columns[name])
+            if not self._why_not_kept(name, columns[name])
+        }
+        fields = Fields(slots, lists, labels, np.dtype(dtype) if real else None, number, kept)
         planned = {
-            name: structs.replace(plan, role=used.get(name, "other"))
+            name: structs.replace(plan, role=used.get(name, "other"), kept=name in kept or None)
             for name, plan in columns.items()
         }
         dates = [name for name in self.profiles if columns[name].kind == "date"]
         dates = [] if self.roles.plan.series is None else dates
         notes = group_notes((name, self._note(name, planned[name])) for name in self.profiles)
         return TableLayout(planned, fields, next(iter(ids), None), tuple(dates), arrays, notes)
+
+    def _should_keep(self, name: str, plan: ColumnPlan) -> bool:
+        return bool(self.choice.of(name).kept) and plan.kind == "number"
+
+    def _why_not_kept(self, name: str, plan: ColumnPlan) -> str:
+        """Return why a numeric column cannot be a field of its own, or ""."""
+        profile = self.profiles[name]
+        if name in ("features", "label", "id") or not plain_name(name):
+            return "a field cannot have this name; to keep it, use --rename"
+        if gaps_of(profile, plan):
+            return f"{profile.first['gap'][0]} has no value; to keep it, fill the gaps"
+        if profile.low == -np.inf or profile.high == np.inf:
+            return "it has infinite values"
+        return ""
 
     def _note(self, name: str, plan: ColumnPlan) -> str:
         """Return a note that explains a non-obvious decision about a column, or ""."""
@@ -283,6 +304,11 @@ class Planner(NamedTuple):
                 f"the model does not know some categories, such as {new[0]!r}: they are encoded "
                 "as all zeros"
             )
+        if plan.kept:
+            note = "kept as a field that is no input; to drop it, use --read NAME=drop"
+            return "" if self.choice.learned else note
+        if plan.role == "other" and self._should_keep(name, plan):
+            return f"ignored, as {self._why_not_kept(name, plan)}"
         if plan.role == "other" and known.kind is None and not self.choice.features:
             word = _feature_word(profile)
             more = f"; to train on it, add --read NAME={word}" if word else ""
@@ -376,6 +402,11 @@ def _format_note(names: Sequence[str], text: str) -> str:
         return f"column {names[0]!r}: {text}"
     more = f" and {len(names) - 10} more" if len(names) > 10 else ""
     return f"columns {', '.join(map(repr, names[:10]))}{more}: {text}"
+
+
+def _choose_dtype(profile: Profile) -> str:
+    """Return float32, unless the column has numbers that it would round by more than 1."""
+    return "float64" if max(-profile.low, profile.high) > 2**24 else "float32"
 
 
 def _has_integer_ids(profile: Profile) -> bool:

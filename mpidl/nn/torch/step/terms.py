@@ -239,18 +239,17 @@ class ReturnedTerm:
         return Term(value, self.count, self.number * self.count, self.count)
 
     def check(self) -> None:
-        """Raise NumericsError unless the numbers are finite, and the count is not negative."""
+        """Raise NumericsError unless the numbers are finite. See also `check_total_count`."""
         is_allowed = math.isfinite(self.number) or _ALLOWS_NONFINITE.get()
-        if not (is_allowed and 0 <= self.count < math.inf):
-            rule = "finite, with a count >= 0" if self.is_pair else "finite"
+        if not (is_allowed and math.isfinite(self.count)):
             shown = f"({self.number}, {self.count})" if self.is_pair else self.number
             raise NumericsError(
-                f"the term {self.name!r} must be {rule}, but is {shown} for the "
+                f"the term {self.name!r} must be finite, but is {shown} for the "
                 f"{describe_samples(self.samples)}",
                 where=self.where,
                 remedy="check these samples; return (sum, count) for a mean over a selection that "
                 "can be empty; if training has diverged, lower optim.lr; or skip such training "
-                "steps with --set train.skip_nonfinite=100; the last checkpoint is intact",
+                "steps with --set train.skip_nonfinite=100; no checkpoint has this step",
             )
 
     def read(self, values: Iterator[float]) -> Term:
@@ -292,6 +291,18 @@ def allowing_nonfinite(is_allowed: bool) -> Iterator[None]:
         yield
     finally:
         _ALLOWS_NONFINITE.reset(token)
+
+
+def check_total_count(counts: Sequence[float], where: str, *, agreed: bool = False) -> None:
+    """Raise NumericsError if negative counts of micro-batches leave a loss no positive total."""
+    if min(counts) < 0 and (total := math.fsum(counts)) <= 0:
+        raise NumericsError(
+            f"the counts of the loss must have a positive sum, but add up to {total:g}",
+            where=where,
+            remedy="with negative sample weights, raise train.global_batch, or return "
+            "weights.abs().sum() as the count",
+            agreed=agreed,
+        )
 
 
 def describe_samples(samples: Sequence[int]) -> str:

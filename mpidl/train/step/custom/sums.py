@@ -10,7 +10,7 @@ import numpy as np
 from mpidl.collectives import all_reduce
 from mpidl.errors import NumericsError
 from mpidl.modeling.custom.forward import BatchPeers, MicroPass
-from mpidl.nn.torch.step.terms import LOSS, ReturnedTerm
+from mpidl.nn.torch.step.terms import LOSS, ReturnedTerm, check_total_count
 from mpidl.sync import StepScalars
 from mpidl.train.step.components import StepComponents
 
@@ -25,12 +25,16 @@ class TermReducer:
         self._exchange = exchange
         self._names: list[str] = []  # of all terms so far, in the same order on all ranks
         self._named: list[NamedSums] = []  # terms of each micro-batch
+        self._counts: list[tuple[int, float]] = []  # index and count of their terms of the loss
 
     def begin_step(self) -> None:
+        self._counts = []
         self._named = []
 
     def record(self, micro_pass: MicroPass | None) -> None:
         """Keep the metrics of a micro-batch."""
+        if micro_pass:
+            self._counts += enumerate(float(term.count) for term in micro_pass.terms.loss)
         named = micro_pass.terms.named if micro_pass else {}
         self._named.append({name: (term.total, term.count) for name, term in named.items()})
 
@@ -52,20 +56,31 @@ class TermReducer:
             error: An error of this rank in the zero-based `step`, to be raised on all ranks.
         """
         named = self._named + [{}] * (self.step.micro_batches - len(self._named))
+        negative = sum(count < 0 for _, count in self._counts), 0
         while True:
             new = sorted({name for terms in named for name in terms}.difference(self._names))
             flags = len(new), float(error is not None)
             rows = [
-                np.array([flags, *(terms.get(name, (0.0, 0.0)) for name in self._names)])
+                np.array([flags, negative, *(terms.get(name, (0.0, 0.0)) for name in self._names)])
                 for terms in named
             ]
-            flag, *sums = self._exchange.sum([row.ravel() for row in rows]).reshape(-1, 2).tolist()
+            totals = self._exchange.sum([row.ravel() for row in rows])
+            flag, (has_negative, _), *sums = totals.reshape(-1, 2).tolist()
             if flag[1]:
                 self.step.context.raise_on_all(error, f"training step {step + 1}")
             if not flag[0]:
+                if has_negative:
+                    self._check_counts()
                 pairs = zip(self._names, sums, strict=True)
                 return {name: (total, count) for name, (total, count) in pairs if count}
             self._names = sorted({*self._names, *self._exchange.collect(new, str)[0]})
+
+    def _check_counts(self) -> None:
+        """Check the count of each term of the loss in the global batch. Collective."""
+        pairs = self._exchange.collect(self._counts, tuple[int, float])[0]
+        for term in sorted(dict(pairs)):
+            counts = [count for index, count in pairs if index == term]
+            check_total_count(counts, "a batch of training_step", agreed=self._exchange.is_shared)
 
 
 class DeviceTermReducer(TermReducer):
@@ -98,11 +113,13 @@ class DeviceTermReducer(TermReducer):
         self, unread: list[list[ReturnedTerm]], values: Iterator[float]
     ) -> NumericsError | None:
         """Take a step's values for `sum_metrics`, and return the error if a term is invalid."""
+        self._counts = []
         self._named = []
         try:
             for terms in unread:
                 pairs = [(term.name, term.read(values)) for term in terms]
                 self._named.append({n: (t.total, t.count) for n, t in pairs if n != LOSS})
+                self._counts += enumerate(float(t.count) for n, t in pairs if n == LOSS)
         except NumericsError as error:
             return error
         return None

@@ -1,0 +1,51 @@
+"""Keeps the attributes of a CF grid mapping in `Field.reference`, and reads them back."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import lru_cache
+
+import numpy as np
+
+from mpidl.comm import launcher
+from mpidl.log import logger
+
+OF_GRID = " of the grid"  # ends the key of a string or a single number
+OF_PROJECTION = " of the projection"  # ends the key of several numbers, which are stored as text
+MAX_PARAMETERS = 7  # as in towgs84
+GridMapping = dict[str, float | str | list[float]]
+
+
+def describe_projection(attributes: Mapping[str, object]) -> dict[str, str]:
+    """Return the entries for the attributes with several numbers, such as standard_parallel."""
+    entries = {}
+    for name, value in attributes.items():
+        numbers = np.ravel(np.asarray(value))
+        is_short_list = numbers.dtype.kind in "iuf" and 1 < numbers.size <= MAX_PARAMETERS
+        if is_short_list and name != "GeoTransform" and not name.startswith("_"):
+            entries[name + OF_PROJECTION] = " ".join(str(n).removesuffix(".0") for n in numbers)
+    return entries
+
+
+def read_grid_mapping(reference: Mapping[str, float | str]) -> GridMapping:
+    """Return the attributes of a field's grid mapping variable; empty if it has none."""
+    mapping: GridMapping = {}
+    for key, value in reference.items():
+        if key.endswith(OF_GRID) and "... (SHA-256 " not in str(value):  # `brief` has cut it
+            mapping[key.removesuffix(OF_GRID)] = value
+        elif key.endswith(OF_PROJECTION):
+            try:
+                mapping[key.removesuffix(OF_PROJECTION)] = [*map(float, str(value).split())]
+            except ValueError:
+                return {}
+    return mapping
+
+
+@lru_cache(16)  # several fields and checks find the same difference
+def warn_of_projection(key: str, here: str, there: str, where: str, origin: str) -> None:
+    """Warn on rank 0 that a parameter of the map projection differs."""
+    if not launcher.rank():
+        logger.warning(
+            f"{where} has another map projection: {key.removesuffix(OF_PROJECTION)} is ({here}), "
+            f"but ({there}) in {origin}; unless that is intended, regrid the data"
+        )
