@@ -153,7 +153,8 @@ def _fetching(name: str) -> Iterator[None]:
             "there is no such path, and a model with this name cannot be fetched from the Hugging "
             f"Face Hub: {reason}",
             file=name,
-            remedy="check the name and the revision; a private or gated model needs 'hf auth "
+            remedy="for a local run, check the path and the working directory. For the Hub, "
+            "check the name and the revision; a private or gated model needs 'hf auth "
             "login'. If compute nodes have no internet, download the model on a login node first "
             "('hf download NAME'): it stays in ~/.cache/huggingface",
         ) from error

@@ -236,6 +236,7 @@ def complete_fields(
     missing: bool = False,
     optional: Collection[str] = (),
     label_columns: Sequence[str] = (),
+    split: str = "",
 ) -> dict[str, Field]:
     """Return the fields with class counts and statistics, merged from the scans of all ranks.
 
@@ -247,6 +248,7 @@ def complete_fields(
         optional: Labels that were guessed from their names. If one does not hold valid classes, it
             gets the role "other" instead of causing an error.
         label_columns: The table columns of the field "label", by which messages refer to it.
+        split: The name of the split in notes, if there are several.
 
     Raises:
         DataError: Labels cannot be classes, or values are too large for statistics.
@@ -274,7 +276,7 @@ def complete_fields(
                 field = msgspec.structs.replace(field, role="other")
         counted = [tally for tally in tallies if tally.segments]
         if counted:
-            field = _with_statistics(shown, field, counted, missing=missing)
+            field = _with_statistics(shown, field, counted, split, missing=missing)
             if not of_table:
                 _note_mark(name, field, counted)
         if not (counted and missing):
@@ -308,7 +310,9 @@ def note_roles(fields: Mapping[str, Field], candidates: Sequence[str] = ()) -> N
         )
 
 
-def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
+def _with_statistics(
+    name: str, field: Field, tallies: Sequence[Tally], split: str, *, missing: bool
+) -> Field:
     """Return the field with its statistics and, if `missing` is true, the values to impute."""
     moments = _list_segments(tallies)
     elements = sum(each.count for each in moments)
@@ -336,6 +340,7 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
         field = msgspec.structs.replace(field, missing=stand_ins(field, statistics))
     elif missing:
         field = msgspec.structs.replace(field, present=float(1 - lacking / total))
+    place = f"in the split {split!r}, " if split else ""
     if lacking:
         what = "the mean is imputed" if field.role == "feature" else "the loss ignores them"
         if len(field.shape) == len(field.missing) == 1 and field.shape[0] > 1:
@@ -343,14 +348,14 @@ def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missi
         gaps = f"{name!r} lacks {lacking:,} of {total:,} values"
         if len(field.columns) == np.size(elements):
             gaps = _describe_gaps(field.columns, total // np.size(elements) - elements)
-        logger.info(f"{gaps}: {what}")
+        logger.info(f"{place}{gaps}: {what}")
     if statistics.std == 0:
         shown = field.columns[0] if len(field.columns) == 1 else name
         logger.info(
             f"the {field.role} {shown!r} is {statistics.mean:g} in all samples: nothing can be "
             "learned from it"
         )
-    _note_coarse(name, field, statistics)
+    _note_coarse(name, field, statistics, place)
     return field
 
 
@@ -403,7 +408,7 @@ def _report_empty(name: str, field: Field, elements: Any) -> None:
         logger.info(f"{what}: the mean of all columns is imputed")
 
 
-def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
+def _note_coarse(name: str, field: Field, statistics: Statistics, place: str) -> None:
     """Warn if values are so large, relative to their spread, that their dtype quantizes them."""
     if np.dtype(field.dtype).kind != "f":
         return
@@ -416,7 +421,7 @@ def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
         column = columns[channel] if columns else ""
         which = f"column {column!r}" if columns else repr(name)
         logger.info(
-            f"{which} has values about {means[channel]:.9g} that differ by "
+            f"{place}{which} has values about {means[channel]:.9g} that differ by "
             f"{stds[channel]:.2g}, but {field.dtype} rounds them to steps of {steps[channel]:.2g}: "
             "subtract a constant from them in the source"
             + (f"; for an id, add {write_option('--read', column, 'id')}" if column else "")

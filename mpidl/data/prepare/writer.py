@@ -383,6 +383,7 @@ class SplitWriter:
                 missing=self.source.missing,
                 optional=self.source.optional_labels if self.source.separate else (),
                 label_columns=self.source.plan.label_columns if self.source.plan else (),
+                split="".join(n for n, writer in writers.items() if writer is self and others),
             )
             for name, field in fields.items():
                 fields[name] = self._with_absent(name, field, together)

@@ -32,6 +32,7 @@ from mpidl.errors import DataError
 from mpidl.extras import load_extra
 from mpidl.messages import MessageText, Option
 from mpidl.options import Section
+from mpidl.usercode.python_state import list_names
 
 # Length in days, as UDUNITS defines it, of the time units that cftime rejects in most calendars
 _OTHER_UNITS = {"week": 7, "common_year": 365, "month": 365.242198781 / 12, "year": 365.242198781}
@@ -155,6 +156,7 @@ def choose_variables(
         for name in dataset
         if name not in beside and roles.plan.array(str(name)).kind != "drop"
     ]
+    strings = [] if wanted else [name for name in usual if _is_string_array(dataset[name])]
     plans = {}
     for name in usual:
         dimensions = [find_dimension(dim, described) for dim in described[name][0]]
@@ -168,11 +170,17 @@ def choose_variables(
         inputs = (*inputs, *roles.labels)
     static = tuple(name for name in usual if name in inputs and name not in fitting)
     names = tuple(wanted or [name for name in usual if name in (*fitting, *static)])
+    strings = [name for name in strings if name in names and name not in (*inputs, *roles.labels)]
+    strings = strings if len(strings) < len(names) else []
+    usual = [name for name in usual if name not in strings]
+    names = tuple(name for name in names if name not in strings)
     plans = {name: _with_sample_axis(plans[name], dataset[name].dims, dim) for name in names}
     plans |= {n: structs.replace(plans[n], axes=("sample", *plans[n].axes)) for n in static}
     packed = frozenset(name for name, known in roles.known.items() if "scale_factor" in known)
     whole = packed | {name for name in names if _is_label(name, roles)}
     notes = _skipped_notes(dataset, usual, names, dim)
+    if strings and not roles.known:
+        notes += (f"skipped, as they have several strings per sample: {list_names(strings)}",)
     if static and not roles.known:
         notes += (f"repeated for each sample, without the dimension {dim!r}: {', '.join(static)}",)
     if not options.dim and not roles.known:
@@ -180,6 +188,10 @@ def choose_variables(
     ranges = not roles.training.unplanned
     notes += () if ranges else _ignored_ranges(dataset, names)
     return ChosenVariables(names, dim, plans, whole, notes, roles.plan, packed, ranges, static)
+
+
+def _is_string_array(variable: Any) -> bool:
+    return variable.dtype.kind in "SUOT" and len(variable.dims) > 1
 
 
 def _ignored_ranges(dataset: Any, names: Sequence[str]) -> tuple[str, ...]:

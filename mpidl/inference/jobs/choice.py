@@ -318,7 +318,7 @@ class WorkChooser:
                 source = align_with_model(source, spec.grids or None, spec.plan, where)
             if trained:
                 source = match_arrays(source, trained, where)
-            elif source.plan and source.plan.columns and _has_stored_data(predictor):
+            elif source.plan and source.plan.columns and predictor.config.data.stored:
                 source = source.with_notes([WarningText(_BY_POSITION)])
             for note in source.notes:
                 if isinstance(note, WarningText) and context.is_root:
@@ -378,12 +378,6 @@ class WorkChooser:
                 )
             is_row = bool(columns)
             return RecordPrediction(predictor, files, mapping, wanted, scored=scored, is_row=is_row)
-
-
-def _has_stored_data(predictor: Predictor) -> bool:
-    """Return whether a model is that of a run on a stored dataset."""
-    data = predictor.config.data
-    return not isinstance(data.train, int) and "train" not in data.custom_splits
 
 
 def _can_resize_tiles(predictor: Predictor) -> bool:

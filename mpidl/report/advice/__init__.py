@@ -253,7 +253,7 @@ def _faster_reading(facts: RunFacts) -> Iterator[str]:
             f"hold all data in memory (data.window_bytes = {whole}, shared by all ranks), since "
             "they are read again in each epoch"
         )
-    is_small = bool(manifests) and stored < 1 << 24  # too little for the file system to matter
+    is_small = bool(manifests) and whole < 1 << 24  # too little for the file system to matter
     if not (is_small or facts.settings.get("stage.folder")):
         yield 'stage the data on node-local disks (stage.folder = "$TMPDIR")'
 

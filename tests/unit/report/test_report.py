@@ -149,7 +149,8 @@ def test_what_makes_reading_faster(tmp_path: Path) -> None:
         "data": {"train": shard(tmp_path, "x", x, np.arange(100) % 5, "--compress", "gzip")}
     }
     found = advice(write_run(tmp_path / "a", FALLING, settings=own, ranks=slow))
-    assert re.search("47 %.*without --compress.*stage.folder", found) and "window" not in found
+    assert re.search("47 %.*without --compress", found) and "window" not in found
+    assert "stage.folder" not in found  # the data are small
     own["data"] |= {"window_bytes": 1000}
     found = advice(write_run(tmp_path / "b", FALLING, settings=own, ranks=slow))
     assert "data.window_bytes = 800800" in found
