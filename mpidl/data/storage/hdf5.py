@@ -428,7 +428,7 @@ def kind_of(item: Any) -> str:
     return "numbers" if code in (h5py.h5t.INTEGER, h5py.h5t.FLOAT) else "other"
 
 
-def has_plain_records(kind: Any) -> bool:
+def has_plain_records(kind: Any, *, allow_bits: bool = False) -> bool:
     """Return whether all members are numbers or strings: h5py may crash on other types."""
     plain = (h5py.h5t.INTEGER, h5py.h5t.FLOAT, h5py.h5t.STRING)
     for index in range(kind.get_nmembers()):
@@ -437,7 +437,7 @@ def has_plain_records(kind: Any) -> bool:
             member = member.get_super()
         small = member.get_class() == h5py.h5t.ENUM and member.get_size() <= 8
         is_bool = member.get_class() == h5py.h5t.BITFIELD and member.get_size() == 1  # PyTables
-        if member.get_class() not in plain and not (small or is_bool):
+        if member.get_class() not in plain and not (small or (allow_bits and is_bool)):
             return False
     return True
 

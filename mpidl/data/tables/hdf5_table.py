@@ -62,7 +62,7 @@ class Hdf5Table(StoredTable):
         self.paths = paths
         self._columns = _choose(paths[0], wanted)
         self.names = tuple(self._columns)
-        self.notes = _note_unread(paths[0], self._columns)
+        self.notes = _note_unread(paths[0], self._columns) + _note_dates(paths[0], self._columns)
         self._places = {paths[0]: self._columns}  # files may order their columns differently
         for path in paths[1:]:
             self._places[path] = _choose(path, wanted)
@@ -93,8 +93,7 @@ class Hdf5Table(StoredTable):
                     if (path, column.dataset) not in self._size_checks:
                         self._size_checks[path, column.dataset] = ChunkSizeCheck(dataset)
                     self._size_checks[path, column.dataset].check(dataset, [(start, stop)])
-                    rows = dataset.fields(column.record) if column.record else dataset
-                    cache[key] = np.asarray(rows[start:stop])
+                    cache[key] = _read_rows(dataset, column.record, start, stop)
                 values = _to_arrow(cache[key], column)
                 if column.categories:
                     values = self._decode_categories(path, name, values.to_numpy())
@@ -111,6 +110,26 @@ class Hdf5Table(StoredTable):
                 return values.take(arrow.array(codes, mask=codes < 0))
         what = f"the categories of the column {name!r} cannot be read"
         raise DataError(what, file=path, column=name, remedy="save the frame with to_parquet")
+
+
+def _read_rows(dataset: h5py.Dataset, record: str, start: int, stop: int) -> np.ndarray:
+    """Return rows of an HDF5 dataset, or of its member `record`."""
+    if not record:
+        return np.asarray(dataset[start:stop])
+    kind = dataset.id.get_type()
+    member = kind.get_member_type(kind.get_member_index(record.encode()))
+    is_block = member.get_class() == h5py.h5t.ARRAY
+    if (member.get_super() if is_block else member).get_class() != h5py.h5t.BITFIELD:
+        return np.asarray(dataset.fields(record)[start:stop])
+    # PyTables stores booleans as bit fields, which h5py cannot convert.
+    wanted = h5py.h5t.create(h5py.h5t.COMPOUND, member.get_size())
+    wanted.insert(record.encode(), 0, member)
+    bits = np.zeros((stop - start, member.get_size()), np.uint8)
+    if len(bits):
+        space = dataset.id.get_space()
+        space.select_hyperslab((start,), (len(bits),))
+        dataset.id.read(h5py.h5s.create_simple((len(bits),)), space, bits, wanted)
+    return bits if is_block else bits[:, 0]
 
 
 def find_tables(path: Path) -> dict[str, dict[str, StoredColumn]]:
@@ -145,6 +164,19 @@ def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, 
     return (note,) if unread else ()
 
 
+def _note_dates(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, ...]:
+    """Return a note on the dates in pandas' table format, which are read as their integers."""
+    with reading(path), open_file(path) as file:
+        dates = [
+            name
+            for name, column in columns.items()
+            if column.record
+            if "datetime" in str(read_attribute(file[column.dataset], f"{column.record}_dtype"))
+        ]
+    note = f"{list_names(dates)}: dates that are read as numbers; to_parquet keeps them as dates"
+    return (note,) if dates else ()
+
+
 def _walk(group: Any, prefix: str, file: Path) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
     pandas_type = str(read_attribute(group, "pandas_type") or "")
     if pandas_type == "frame":
@@ -170,7 +202,7 @@ def _walk(group: Any, prefix: str, file: Path) -> Iterator[tuple[str, dict[str, 
 def _records(dataset: Any, path: str, file: Path) -> dict[str, StoredColumn]:
     """Return the columns of a compound HDF5 dataset, or {} for any other."""
     kind = dataset.id.get_type()
-    if kind.get_class() != h5py.h5t.COMPOUND or not has_plain_records(kind):
+    if kind.get_class() != h5py.h5t.COMPOUND or not has_plain_records(kind, allow_bits=True):
         return {}
     columns: list[tuple[str, StoredColumn]] = []
     for index in range(kind.get_nmembers()):
