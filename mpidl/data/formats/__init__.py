@@ -213,11 +213,7 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
-        source = report_joined(source)
-        if (context is None or context.is_root) and (busy := _warn_of_writers(source, paths)):
-            source = source.with_notes(busy)
-        if not (roles.labels or known) and (components := _warn_of_components(source)):
-            source = source.with_notes(components)
+        source = _with_warnings(report_joined(source), paths, roles, context)
         if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
             source = source if read_coordinate_times(source) else source.with_notes(doubts)
         is_new = not (known or plan.files)
@@ -225,6 +221,15 @@ def _open_inputs(
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _with_warnings(
+    source: Source, paths: Sequence[Path], roles: Roles, context: Context | None
+) -> Source:
+    warnings = _warn_of_writers(source, paths) if context is None or context.is_root else []
+    if not (roles.labels or roles.known):
+        warnings += _warn_of_components(source)
+    return source.with_notes(warnings) if warnings else source
 
 
 def _warn_of_writers(source: Source, paths: Sequence[Path]) -> list[str]:
