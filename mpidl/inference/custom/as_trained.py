@@ -1,4 +1,4 @@
-"""Gives a custom step the samples of new files as it got those of its training set."""
+"""Gives a custom step the samples of new files in the form of its training samples."""
 
 from __future__ import annotations
 
