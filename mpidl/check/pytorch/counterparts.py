@@ -54,7 +54,7 @@ def make_criterion(config: LossConfig, name: str, loss: Loss) -> Criterion | Non
         loss: The job's loss. Only its options are read.
     """
     if loss.is_own and isinstance(config.chosen, OwnLoss):
-        fresh = config.chosen(loss.ops, **asdict(config.options))
+        fresh: Any = config.chosen(loss.ops, **asdict(config.options))
         fresh.has_weights = loss.has_weights
         fresh.transposes_series = getattr(loss, "transposes_series", False)
         return CustomCriterion(fresh)
