@@ -45,6 +45,7 @@ from mpidl.comm.activity import (
 )
 from mpidl.comm.destructors import has_pending_destructors, wait_after_destructors
 from mpidl.comm.journal import reports
+from mpidl.comm.missing_ranks import describe_ended_rank, find_missing_ranks, format_missing_ranks
 from mpidl.comm.mpi import ABORT_LIMIT, DEFAULT_LIMIT, ends_process, set_limit
 from mpidl.comm.protected import clone, is_protected, start_barrier
 from mpidl.comm.rendezvous import await_first_collective
@@ -61,7 +62,6 @@ PAUSE = 0.01  # seconds between two polls for a reply
 HELPER_POLL = 0.25  # seconds between two checks of a helper process
 LONGEST_GAP = 2.0  # seconds that count toward a timeout if this thread was not scheduled for longer
 MAX_WATCHDOGS = 8  # each keeps a thread and a communicator, and teams may change without end
-NAMED = 20  # maximum number of ranks listed in a report
 ASK, ANSWER, END, REQUEST, GRANT, PROGRESS, GONE = range(11, 18)  # message tags
 Topic = tuple[bytes, bool]  # of a lease: the group's id, and whether it concerns ended ranks
 # Usually one. There are more if this rank's communicators overlap without containing each other.
@@ -290,12 +290,6 @@ def list_coordinators(size: int) -> list[int]:
     return list(dict.fromkeys(size * fraction >> 8 for fraction in fractions))
 
 
-def _format_missing(missing: dict[int, str]) -> list[str]:
-    """Return the report lines for the first `NAMED` missing ranks."""
-    rest = len(missing) - NAMED
-    return [*islice(missing.values(), NAMED), *[f"and {rest} more ranks"] * (rest > 0)]
-
-
 class Watchdog:
     """A thread that detects stalled collectives; it checks at least once a second.
 
@@ -473,14 +467,7 @@ class Watchdog:
         self._suspects[group_id] = suspects
 
     def _report_abandoned(self, group: Activity, finished: int, rank: int, call: str) -> None:
-        who = f"rank {finished}"
-        if group.world[finished] != finished:
-            who += f" (rank {group.world[finished]} of the job)"
-        text = (
-            f"the program of {who} has ended, and rank {rank} waits for it in {call}\n"
-            "  what to do: run the same steps on all ranks, and base the decision to stop on a "
-            "value that all ranks share, such as the mean of a loss (mpidl.distributed.all_reduce)"
-        )
+        text = describe_ended_rank(group, finished, rank, call)
         logger.error(text, rank=self.rank)
         _run_callbacks(text, [group.world[finished]])
         self._abort()
@@ -655,10 +642,10 @@ class Watchdog:
         if _has_completed(group, count) or self._stopped.is_set():
             return
         answers[group.rank] = RankActivity(count, call, "")
-        missing = self._missing(group, answers)
+        missing = find_missing_ranks(group, answers)
         if self._kill_missing(missing, group):
             return
-        lines = _format_missing(missing)
+        lines = format_missing_ranks(missing)
         lines = lines or ["all ranks are in this collective: messages are lost or very slow"]
         head = f"{call} has waited for over {self._timeout(group):g} s in group {group.name!r}"
         remedy = "what to do: check those ranks; if they are only slow, set a longer limit " + (
@@ -669,31 +656,6 @@ class Watchdog:
         _run_callbacks(text, [group.world[rank] for rank in missing])
         self._abort()
 
-    def _missing(self, group: Activity, answers: dict[int, RankActivity]) -> dict[int, str]:
-        """Return {rank: description of its state} for ranks that are not in the collective."""
-        missing = {}
-        count, call, *_ = answers[group.rank]
-        for rank in range(group.size):
-            state = answers.get(rank)
-            if state is None:
-                missing[rank] = (
-                    f"rank {rank} does not answer: it has ended, is stopped, or computes without "
-                    "letting Python run"
-                )
-            elif state.call and not group.is_lockstep:
-                continue  # it waits too
-            elif state.begun < count or not state.call:
-                where = (
-                    f"; it is in {state.stack}"
-                    if state.stack != PROGRAM_ENDED
-                    else f": {PROGRAM_ENDED}"
-                )
-                missing[rank] = f"rank {rank} has not arrived{where}"
-            elif state.call != call:
-                missing[rank] = f"rank {rank} is in another collective: {state.call}"
-        silent = {rank: text for rank, text in missing.items() if rank not in answers}
-        return silent if silent and not group.is_lockstep else missing
-
     def _kill_missing(self, missing: dict[int, str], group: Activity) -> bool:
         """Kill the missing ranks if the job is fault-tolerant, and return whether it did so.
 
@@ -703,7 +665,10 @@ class Watchdog:
         group_id = hash_key(group.key)
         if losses.end_ranks is None or not missing or group_id in self._ended:
             return False
-        lines = [f"waited for over {self._timeout(group):g} s; ending", *_format_missing(missing)]
+        lines = [
+            f"waited for over {self._timeout(group):g} s; ending",
+            *format_missing_ranks(missing),
+        ]
         logger.warning("\n  ".join(lines))
         ranks = [group.world[rank] for rank in missing]
         try:

@@ -356,7 +356,8 @@ def _fail(
     if is_echo:
         time.sleep(ECHO_DELAY)
         status = LOST
-        text += f"another rank has ended or hangs; 'mpidl why {observer.run}' names it\n"
+        run = shlex.quote(str(observer.run))
+        text += f"another rank has ended or hangs; 'mpidl why {run}' names it\n"
     text = f"{reason.splitlines()[0]} (exit status {status})\n{text.rstrip()}"
     failure = JobEnding(status, observer.rank, text)
     if redacted:
