@@ -10,6 +10,7 @@ from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan_options import write_option
 from mpidl.log import logger
 from mpidl.nn import Loss, Model
+from mpidl.nn.specs import BOUNDED_ACTIVATIONS
 from mpidl.task import FieldSpec, InputSpec, Task
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import is_code
@@ -82,13 +83,26 @@ def warn_of_bounds(task: Task, model: Model, loss: Loss) -> None:
     function = getattr(loss, "function", None)
     names = {getattr(kind, "__name__", "") for kind in (function, *type(function).__mro__)}
     reasons = [f"{name} expects unscaled targets" for name in sorted(names & BOUNDED_LOSSES)]
-    if bound := getattr(model.layers[0], "_bound", ""):
+    if bound := _name_last_activation(model):
         reasons.append(f"the module ends in {bound}, which cannot reach all of them")
     if reasons:
         logger.routed_warning(
             f"the targets are standardized, but {' and '.join(reasons)}\n"
             f"  what to do: set {RAW_TARGETS}"
         )
+
+
+def _name_last_activation(model: Model) -> str:
+    """Return the bounded activation that ends a module or a list of layers, or ""."""
+    for layer in reversed(model.layers):
+        if getattr(layer, "has_relu", False):  # fused with its layer
+            return "Relu"
+        if layer.kind not in ("reshape", "flatten"):
+            name = getattr(layer, "activation", None) or getattr(layer, "function", layer.kind)
+            if isinstance(name, str) and name.title() in BOUNDED_ACTIVATIONS:
+                return name.title()
+            break
+    return str(getattr(model.layers[0], "_bound", ""))
 
 
 def describe_series_order(name: str, field: Field, *, is_module: bool) -> str:

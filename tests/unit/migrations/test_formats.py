@@ -42,6 +42,7 @@ def test_each_released_version_leads_to_the_present_one() -> None:
         "sample origins": STAMP_VERSION,
         "file event": STAMP_VERSION,
         "job record": STAMP_VERSION,
+        "writer record": STAMP_VERSION,
         "run outcome": STAMP_VERSION,
         "flight record": int(flight.MAGIC[-1:]),
         "flight file": int(flight.NODE_MAGIC[-1:]),

@@ -80,3 +80,11 @@ def test_earlier_defaults_name_what_is_missing():
     assert "normalize" not in mpidl.load_config("run.toml", note=notes.append).task.to_tree()
     assert 'add task.name = "regression"' in notes[0]
     assert mpidl.load_config("run.toml", ['defaults="0.10"']).task.to_tree()["normalize"] is False
+
+
+def test_the_last_layer_of_a_converted_module_is_known(capfd):
+    Path("net.py").write_text(
+        "from torch.nn import *\ndef make(): return Sequential(Linear(3, 2), Sigmoid())"
+    )
+    mpidl.fit(X[..., 0], Y[..., 0], model={"name": "net.py:make", "kernels": "mpidl"}, epochs=1)
+    assert "ends in Sigmoid" in capfd.readouterr().err

@@ -156,6 +156,15 @@ def _fleet_loop():
     assert optimizer.resume("loop") is not None
 
 
+def _save_and_load():
+    from mpidl import nn
+
+    model = nn.Model([nn.Dense(2)], (3,), mpidl.create_ops("numpy"))
+    scaling = mpidl.Normalization.from_dataset(model, "data/train")
+    mpidl.save_model("model.h5", model, scaling, loss=nn.CrossEntropy(model.ops))
+    mpidl.load_model("model.h5")(_samples()[0])
+
+
 def _torch_loop():
     import torch
 
@@ -191,6 +200,9 @@ ENTRY_POINTS = {
         lambda: mpidl.load("run").predict(_samples()[0])
     ),
     "Run.evaluate": Use(lambda: mpidl.load("run").evaluate("data/test")),
+    "Run.gradient": Use(lambda: mpidl.load("run").gradient(_samples()[0], np.ones((40, 2)))),
+    "load_model TrainedModel": Use(lambda: mpidl.load_model("run")(_samples()[0])),
+    "save_model Normalization": Use(_save_and_load),
     "Run.fit": Use(_continue),
     "Run.save": Use(lambda: mpidl.load("run").save("copy"), False),
     "Predictor": Use(lambda: mpidl.Predictor("run")),
