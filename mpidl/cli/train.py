@@ -152,7 +152,7 @@ class _Run:
 
             if shapes := describe_shapes(parts.task, parts.model, parts.data.train.manifest.fields):
                 logger.status(shapes)
-            log_preprocessing(parts.task, trainer.config)
+            log_preprocessing(parts.task, trainer.config.model.name, trainer.config.loss.name)
         logger.status(parts.plan.describe(has_schedule=parts.has_schedule))
 
 

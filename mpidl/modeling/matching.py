@@ -271,7 +271,7 @@ def _note_arrangement(
             "the module returns a volume without a channel axis, so its first spatial "
             "axis is taken for the channels and moved last; return (n, 1, ...)"
         )
-    if note := doubt_series_order(spec, config, features):
+    if note := doubt_series_order(spec, config.model.name, features):
         logger.info(note)
     if config.data.named_axes is not None or spec.series_channels_first:
         return

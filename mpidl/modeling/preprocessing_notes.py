@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mpidl.config import Config
 from mpidl.data.schema.axes import may_have_channels_first
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan_options import write_option
@@ -29,10 +28,10 @@ def is_scaled(field: FieldSpec) -> bool:
     return any(field.mean) or any(value != 1 for value in field.std)
 
 
-def log_preprocessing(task: Task, config: Config) -> None:
-    """Log one line on the inputs and targets of a custom model or loss."""
+def log_preprocessing(task: Task, model: str, loss: str) -> None:
+    """Log one line on the inputs and targets of a custom model or loss, given their names."""
     spec = task.spec
-    is_custom = is_code(config.model.name) or is_code(config.loss.name)
+    is_custom = is_code(model) or is_code(loss)
     if not is_custom or spec.task == CUSTOM or task.gives_tokens:
         return
     names_by_text: dict[str, list[str]] = {}
@@ -117,10 +116,10 @@ def describe_series_order(name: str, field: Field, *, is_module: bool) -> str:
     )
 
 
-def doubt_series_order(spec: InputSpec, config: Config, features: Mapping[str, Field]) -> str:
+def doubt_series_order(spec: InputSpec, model: str, features: Mapping[str, Field]) -> str:
     """Return a note if a run's series may have their channels first, or else ""."""
     if spec.layout == "series" and spec.task != "rollout" and not spec.series_channels_first:
         for name, field in features.items():
             if may_have_channels_first(field):
-                return describe_series_order(name, field, is_module=is_code(config.model.name))
+                return describe_series_order(name, field, is_module=is_code(model))
     return ""

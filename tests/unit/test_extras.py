@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import tomllib
 from collections.abc import Callable
@@ -55,7 +56,7 @@ def test_the_command_names_packages_wherever_mpidl_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a clone, beside a project of somebody else, as installed, and copied without metadata."""
-    both = f"{sys.executable} -m pip install 'pillow>=10' 'fsspec[http]>=2024.6'"
+    both = f"{shlex.quote(sys.executable)} -m pip install 'pillow>=10' 'fsspec[http]>=2024.6'"
     assert pip_install("images", "remote", "images") == both
     monkeypatch.setattr("mpidl.extras.__file__", str(tmp_path / "mpidl" / "extras.py"))
     (tmp_path / "pyproject.toml").write_text(
@@ -65,7 +66,7 @@ def test_the_command_names_packages_wherever_mpidl_is(
     monkeypatch.setattr("importlib.metadata.requires", lambda name: listed)
     assert pip_install("images", "remote") == both
     monkeypatch.setattr("importlib.metadata.requires", lambda name: None)
-    assert pip_install("zarr") == f"{sys.executable} -m pip install 'zarr'"
+    assert pip_install("zarr") == f"{shlex.quote(sys.executable)} -m pip install 'zarr'"
 
 
 def test_each_optional_package_is_an_extra_and_no_dependency() -> None:
@@ -137,7 +138,7 @@ def test_a_run_needs_no_optional_package(
         (["export", str(tmp_path / "run"), str(tmp_path / "w.safetensors")], "weights"),
         (["export", str(tmp_path / "run"), str(tmp_path / "w.onnx")], "onnx"),
         (["plan", "--ranks", "2", "--plot", str(tmp_path / "p.png")], "plot"),
-        (["shard", str(tmp_path / "data"), "--out", str(tmp_path / "images")], "images"),
+        (["shard", str(tmp_path / "data"), "--format=images", f"--out={tmp_path}/new"], "images"),
     ):
         assert main(command) == 1
         err = capsys.readouterr().err
