@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
-from mpidl.data.custom.reader import CustomReader
 from mpidl.data.schema.grid import NO_GRIDS
 from mpidl.data.sources.grids.target_axes import link_target_axes
 from mpidl.data.sources.layout.skipped_steps import SKIP
@@ -35,8 +34,11 @@ def record_module_call(parts: Parts) -> ModuleCall | None:
 def record_data_facts(parts: Parts, context: Context) -> InputSpec:
     """Return the run's `InputSpec` with the facts about its axes and windows. Collective."""
     spec = parts.task.spec
-    if spec.task == CUSTOM and not isinstance(parts.data.train, CustomReader):
-        spec = replace(spec, step_data=StepData.of(parts.data.train.manifest))
+    if spec.task == CUSTOM:
+        from mpidl.data.custom.reader import CustomReader
+
+        if not isinstance(parts.data.train, CustomReader):
+            spec = replace(spec, step_data=StepData.of(parts.data.train.manifest))
     if spec.grids:
         features = [field.name for field in spec.features]
         targets = [field.name for field in spec.target.fields]
