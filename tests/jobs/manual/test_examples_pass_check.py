@@ -62,6 +62,11 @@ def surrogate(terminal):
     return ["run.toml"]
 
 
+def plume(terminal):
+    shutil.copytree(ROOT / "examples/toolkit", terminal.folder, dirs_exist_ok=True)
+    return run_until_training(terminal, find_block("docs/how-to/simulations.md", "forecast.nc"))
+
+
 def lora(terminal):
     pytest.importorskip("peft")
     from tests.support.generation.base_model import save_base
@@ -122,6 +127,7 @@ JOBS = {
         for name in ("potential", "diffusion", "pinn")
     },
     "digits": digits,
+    "plume": plume,
     "ratings": ratings,
     "surrogate": surrogate,
     **{job.__name__: job for job in (lora, module, custom_step, readme, net, table, photos, text)},
