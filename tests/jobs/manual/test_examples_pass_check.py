@@ -4,6 +4,7 @@ Their settings are as printed. Only the datasets are smaller, and downloads are 
 """
 
 import re
+import shlex
 import shutil
 from functools import partial
 from importlib.util import find_spec
@@ -63,8 +64,10 @@ def surrogate(terminal):
 
 
 def plume(terminal):
-    shutil.copytree(ROOT / "examples/toolkit", terminal.folder, dirs_exist_ok=True)
-    return run_until_training(terminal, find_block("docs/how-to/simulations.md", "forecast.nc"))
+    block = find_block("docs/how-to/simulations.md", "forecast.nc")
+    commands = block.text.partition("mpirun -n 2 mpidl train")[0]
+    terminal.run(commands.replace("plume.py", shlex.quote(str(ROOT / "examples/toolkit/plume.py"))))
+    return ["examples/toolkit/plume.toml"]
 
 
 def lora(terminal):

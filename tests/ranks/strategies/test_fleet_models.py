@@ -19,7 +19,7 @@ X = np.random.default_rng(0).normal(size=(2, 6, 1))  # so the third rank has no 
 @pytest.fixture
 def folder(context, tmp_path):
     yield Path(context.bcast_object(str(tmp_path), str))
-    context.barrier()  # rank 0 removes the folder, which other ranks may still be reading
+    context.barrier()  # once rank 0 has ended, pytest may remove its folder
 
 
 def build(last=None, dtype="float64", **options):
