@@ -444,6 +444,12 @@ case ${1:-} in # optional parts, on request
 cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
 apptainer) install_apptainer; exit 0 ;;
+version) # another PyTorch, in .venv/version/VERSION
+    folder=$(scripts/setup_version.sh "${2:-}") || exit $EXPLAINED
+    mkdir -p "$VENV/version"
+    ln -sfn "$folder" "$VENV/version/$2"
+    exit 0
+    ;;
 solver) install_solver; exit 0 ;;
 torch) required_packages "$TORCH"; exit 0 ;;
 gpu)

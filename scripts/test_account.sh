@@ -2,10 +2,10 @@
 # Runs `make train` and a sample of `make test` as a new user of a login node would: without
 # root, dpkg, sudo, a compiler or PyTorch, with an empty HOME, and in a path with a space. The
 # site's scheduler is a mock that must never be called. Root runs this as the account `nobody`.
-# ONLY=. runs all of `make test`.
+# ONLY=tests runs all of `make test`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-SAMPLE='tests/(suite/|(unit/)?test_|unit/(cluster|doctor|files|scripts)/|jobs/manual/|static/)'
+SAMPLE=$(echo tests/{suite,unit/{test_*.py,cluster,doctor,files,scripts},jobs/manual,static})
 
 fail() { echo "FAILED $*"; exit 1; }
 
@@ -44,5 +44,5 @@ for expected in "scikit-learn's" "NumPy kernels" "2 rank" "done after.*accuracy 
     grep -qE "$expected" "$work/train.log" || fail "make train did not print: $expected"
 done
 run make setup
-run PATH="$clone/.venv/bin:$work/bin" scripts/test.sh core --only "${ONLY:-$SAMPLE}"
+run make test ARGS="-m core ${ONLY:-$SAMPLE}"
 [ ! -e "$work/submitted" ] || fail "a test called the site's scheduler: $(cat "$work/submitted")"

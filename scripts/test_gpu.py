@@ -177,6 +177,7 @@ def run_tests(chosen: str, end: float) -> int:
     folders = [str(ROOT / "tests" / "unit" / name) for name in FOLDERS.split()]
     plain = [] if has("pytest_timeout") else ["-o", "timeout="]
     options = ["-q", "-W", "ignore", "--tb=short", "--rootdir", str(ROOT), *plain, "-k", chosen]
+    options += ["--all", "--workers=0"]
     plugin = BareMachine(end)
     return plugin.judge(pytest.main([*options, *folders], plugins=[plugin]))
 

@@ -29,6 +29,7 @@ os.environ.setdefault("USER_HF_HUB_OFFLINE", os.environ.get("HF_HUB_OFFLINE", "0
 os.environ["HF_HUB_OFFLINE"] = "1"
 import mpidl  # loads MPI before anything can import h5py
 
+sys.dont_write_bytecode = False  # workers import the same files again
 isolate_account()
 if "MPIDL_TEST_DEVICE" in os.environ:
     from tests.gpu import mock_torch
@@ -55,7 +56,7 @@ hypothesis.settings.load_profile("mpidl")
 # Hypothesis would parse every imported module of the project for constants to draw. That is slow,
 # and makes a test's inputs depend on which tests ran before it. There is no setting for it.
 providers._get_local_constants = providers.Constants
-if os.environ.get("MPIDL_TEST_POOL") != "0":  # `make test-fresh` has no shortcuts
+if os.environ.get("MPIDL_TEST_POOL") != "0":  # 0: no shortcuts
     # No test outlives a power cut; fstat still rejects a closed descriptor.
     os.fsync = os.fdatasync = os.fstat
 

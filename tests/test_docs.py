@@ -88,6 +88,7 @@ def test_commands_are_understood(page: Path, texts: list[str]) -> None:
             make_parser().parse_args(arguments)
 
 
+@pytest.mark.needs("cluster")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_lead_somewhere(page: Path) -> None:
     for target, _ in LINK.findall(page.read_text()):

@@ -5,7 +5,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 2 * * 0" # `make test-all` on Sundays
+    - cron: "17 2 * * 0" # all tests on Sundays
 
 permissions:
   contents: read
@@ -17,13 +17,11 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 60 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 300 || 60 }}
     strategy:
       fail-fast: false
       matrix:
-        parts:
-          [core fixed changed, shard0, shard1, shard2, shard3, shard4, shard5, shard6, shard7,
-           shard8, shard9]
+        slice: ${{ fromJSON(github.event_name == 'schedule' && '[0,1,2,3,4,5,6,7,8,9]' || '[0]') }}
     # Debian has the sample data and a parallel HDF5; `make setup` installs both
     container:
       image: debian:12
@@ -45,7 +43,7 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the part `changed` compares with an earlier commit
+          fetch-depth: 0 # the history selects the slow tests, and holds the last release
       # For the CPU build of the oldest PyTorch. Without it, pip installs the CUDA build.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -55,8 +53,9 @@ jobs:
           path: ~/.cache/mpidl # kernels, parallel h5py, environments, builds of the tests
           key: setup-${{ hashFiles('requirements/dev.txt', 'scripts/setup*.sh', 'kernels/**') }}
       - if: github.event_name != 'schedule'
-        run: .ci/run ${{ matrix.parts }}
+        run: .ci/run
       - if: github.event_name == 'schedule' # each job of the matrix takes one slice
         run: |
           make setup-peers
-          make test-all SLICE=$((${{ strategy.job-index }} + 1))/${{ strategy.job-total }}
+          make test ARGS="--strict-skips --all --slice=${{ matrix.slice }}"
+          [ ${{ matrix.slice }} != 0 ] || make types TYPES_FOR=3.12

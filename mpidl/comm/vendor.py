@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-# The oldest and the newest releases that `make test-mpis` covers
+# The oldest and the newest releases that tests/jobs/exchange/test_mpis.py covers
 TESTED = {
     "Open MPI": ((4, 1), (5, 0)),
     "MPICH": ((3, 4), (5, 0)),

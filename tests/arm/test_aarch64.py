@@ -17,7 +17,12 @@ from mpidl.backend.table import KERNELS
 from tests.arm.emulated import COMPILER, EMULATOR, EmulatedOps
 from tests.unit.backend.drawn_operations import OPERATIONS, check_operation
 
-pytestmark = [pytest.mark.arm, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.arm,
+    pytest.mark.timeout(900),
+    pytest.mark.needs("arm"),
+    pytest.mark.exhaustive,
+]
 DRAWS = [(0, 3, 1, 0), (1, 1, 1, 1), (17, 33, 3, 2), (70, 64, 5, 3)]  # three sizes and a seed
 
 

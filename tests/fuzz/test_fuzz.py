@@ -92,6 +92,15 @@ def _environment() -> Iterator[None]:
     os.environ.update(before)
 
 
+@pytest.mark.ci(
+    "manifest.json of 0.1.0",
+    "metadata of a checkpoint of 0.1.0",
+    "value of another rank",
+    "request over gRPC",
+    "report of compute nodes",
+    "trusted keys",
+)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_changed_bytes_are_read_or_refused_as_ours(name: str, tmp_path: Path) -> None:
     made, source = TARGETS[name](tmp_path), random.Random(name)
@@ -122,6 +131,8 @@ FOUND = {  # by fuzzing: what once was an error that nobody had expected
 }
 
 
+@pytest.mark.ci("MATLAB file", "manifest.json")
+@pytest.mark.core
 @pytest.mark.parametrize("name", FOUND)
 def test_what_fuzzing_has_found(name: str, tmp_path: Path) -> None:
     made = TARGETS[name](tmp_path)

@@ -6,7 +6,6 @@ import importlib.util
 import json
 import os
 import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -22,6 +21,7 @@ import pytest
 
 from tests.jobs.pool import Pools
 from tests.paths import ROOT
+from tests.support.account import MPI_VARIABLES
 
 LIMIT = 400  # seconds of a job; three at a time on a slow machine take a while
 MODULE = f"model.name={ROOT}/tests/support/own_modules.py:Net"  # a setting: a model of PyTorch
@@ -29,8 +29,8 @@ LEFT_OUT = "OMPI_COMM", "PMIX", "PYTEST_", "MPIDL_"
 # What libraries set in this process later is not for jobs: they would need ranks of their own
 BEGINNING = {key: value for key, value in os.environ.items() if not key.startswith(LEFT_OUT)}
 
-FRESH = os.environ.get("MPIDL_TEST_POOL") == "0"  # make test-fresh
-STARTUP = str(ROOT / "tests/jobs/startup")  # has a sitecustomize.py; not used by make test-fresh
+FRESH = os.environ.get("MPIDL_TEST_POOL") == "0"
+STARTUP = str(ROOT / "tests/jobs/startup")  # has a sitecustomize.py; not used if FRESH
 
 
 @dataclass
@@ -51,13 +51,7 @@ class Job:
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """The environment of a job: what the Makefile passes in MPI_ENV, or the same without it."""
-    given = os.environ.get("MPI_ENV") or (
-        "OMPI_MCA_mpi_yield_when_idle=1 OMPI_MCA_btl=^ofi "
-        "OMPI_MCA_threads_pthreads_yield_strategy=nanosleep "  # waiting ranks must not spin
-        "PRTE_MCA_rmaps_default_mapping_policy=:oversubscribe "
-        + ("OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_AS_ROOT_CONFIRM=1" if os.geteuid() == 0 else "")
-    )
+    """Return the environment of a job."""
     bin_folder = str(Path(sys.executable).parent)
     own = {
         key: value
@@ -69,7 +63,7 @@ def environment(**extra: str) -> dict[str, str]:
         {"OMPI_MCA_pml": "ob1"}  # probing for the alternatives takes 0.1 s in each rank
         | BEGINNING
         | own
-        | dict(item.split("=", 1) for item in shlex.split(given))
+        | MPI_VARIABLES
         | {"PATH": f"{bin_folder}:{BEGINNING['PATH']}", "PYTHONPATH": os.pathsep.join(paths)}
         # Python 3.11 leaves bytecode cut short where a test lets the disk be full
         | {"PYTHONDONTWRITEBYTECODE": "1"}
@@ -129,7 +123,7 @@ POOLS = Pools()
 def mpidl(ranks: int, *args: str, curves: bool = False, **extra: str) -> Job:
     """Run `mpidl ARGS` on ranks of a pool (tests/jobs/pool.py), which draw curves if asked to.
 
-    With MPIDL_TEST_POOL=0 (make test-fresh), each command starts new ranks.
+    With MPIDL_TEST_POOL=0, each command starts new ranks.
     """
     if FRESH:
         return finish(start(ranks, "mpidl", *args, **extra))

@@ -159,6 +159,26 @@ def choose_tolerance(title, key):
     return {"rel": relative, "abs": relative / 20}
 
 
+@pytest.mark.ci(
+    "0.5.0: job of records",
+    "0.5.0: job of replies",
+    "0.5.0: job of arrays",
+    "0.5.0: resume blocks on 1 rank(s)",
+    "0.5.0: run directory of launch",
+    "0.5.0: loop shared",
+    "0.5.0: loop stream",
+    "0.6.0: job of records",
+    "0.6.0: job of replies",
+    "0.6.0: script in its run directory",
+    "0.6.0: loop wrapped",
+    "0.6.0: loop sampler",
+    "0.6.0: loop shards",
+    "0.7.0: job of replies",
+    "0.7.0: script in its run directory",
+    "0.9.0: resume before the first validation",
+    "0.9.0: grid of a run in predict",
+)
+@pytest.mark.slow
 @pytest.mark.parametrize("title", TITLES)
 def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tmp_path):
     release, _, name = title.partition(": ")
@@ -182,6 +202,7 @@ def test_stored_files_give_the_results_of_their_release(title, run, unpacked, tm
             assert actual[key] == expected, key
 
 
+@pytest.mark.slow
 def test_a_chat_run_keeps_its_template_and_records_it_when_resumed(run, tmp_path):
     require("peft")
     unpack("0.5.0", tmp_path)

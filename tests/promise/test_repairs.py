@@ -177,12 +177,14 @@ def test_a_few_plots_do_not_hide_the_hdf5_file_of_a_folder(run):
     assert load_manifest("data").samples == 40
 
 
+@pytest.mark.core
 def test_predictions_with_dates_can_be_sharded(run):
     np.savez("a", value=normal(6, 2), source_time=np.arange(6).astype("M8[s]"))
     assert "source_time" in run("shard a.npz --out data")
     assert [*read_dataset("data")] == ["value"]
 
 
+@pytest.mark.core
 @COMPAT
 def test_frames_of_samples_with_a_time_axis(run, compat, monkeypatch):
     monkeypatch.setenv("MPIDL_COMPAT", compat)
@@ -210,6 +212,7 @@ def test_the_plateau_schedule_with_validations_within_epochs(run, compat, monkey
     assert REMEDY not in run("train run.toml --overwrite --set defaults=0.8")
 
 
+@pytest.mark.core
 @COMPAT
 def test_micro_batches_that_the_ranks_do_not_divide(compat, monkeypatch):
     monkeypatch.setenv("MPIDL_COMPAT", compat)

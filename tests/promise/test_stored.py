@@ -118,6 +118,8 @@ def test_runs_are_compared_by_present_settings(
     assert not [name for one in found["runs"] for name in one["settings"] if "options" in name]
 
 
+@pytest.mark.core("resnet-0.4.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [FOURTH], indirect=True)
 @pytest.mark.parametrize("name", ["adam", "resnet", "orders", "custom"])
 def test_a_resumed_run_keeps_its_order_seeds_and_micro_batches(
@@ -131,6 +133,7 @@ def test_a_resumed_run_keeps_its_order_seeds_and_micro_batches(
     assert result["loss"] == pytest.approx(expected["resume"][name], rel=1e-4)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", [FIRST, SECOND, THIRD], indirect=True)
 def test_all_runs_continue_with_their_losses(expected, run_on_ranks):
     for name, loss in expected["evaluate"].items():

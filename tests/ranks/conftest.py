@@ -1,6 +1,5 @@
 """What all tests under mpirun share."""
 
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -8,12 +7,6 @@ import pytest
 from mpidl.comm import launcher
 from tests.gpu import mock_torch
 from tests.jobs.pool import drawing
-
-
-def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Print a failure at once: the ranks may now diverge, and the job abort before the summary."""
-    if report.failed:
-        print(f"\nFAILED {report.nodeid}\n{report.longreprtext}", file=sys.stderr, flush=True)
 
 
 @pytest.fixture(autouse=True, scope="session")

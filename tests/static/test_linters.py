@@ -11,6 +11,7 @@ def check(target):
     subprocess.run(["make", "-o", "setup", target], cwd=ROOT, check=True)
 
 
+@pytest.mark.core
 def test_ruff_and_the_layers_of_imports():
     check("style")
 

@@ -1,146 +1,230 @@
-"""A pytest plugin that runs one batch of the plan, and can record the cost of each case.
+"""The pytest plugin that selects tests by tier, and starts the ranks that they need.
 
-Without `--batch`, pytest runs whatever it is given that suits the current number of ranks.
+tests/README.md describes its markers and options.
 """
 
-import importlib._bootstrap
-import json
-import os
-import threading
+import math
+import re
+import shlex
 import time
-from collections import Counter, defaultdict
-from contextlib import contextmanager, suppress
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from mpidl.comm import launcher
+from tests.paths import ROOT
+from tests.suite import tiers
+from tests.suite.batches import run_batches
+from tests.suite.launches import LAUNCH, Launch, expand_launches, install_needs
+from tests.suite.tiers import SLICES, TIER, TIERS
+from tests.suite.worker import WorkerPlugin
+from tests.support.account import make_user_environment
 
-DEFAULT_RANKS = 2
+DEFAULT_WORKERS = 3  # they keep two cores busy, because tests also wait
 
 
 def pytest_addoption(parser):
-    parser.addoption("--batch", type=Path, help="a file that `python -m tests.suite` has written")
-    parser.addoption("--record", action="store_true", help="store the costs beside that file")
+    add = parser.getgroup("mpidl").addoption
+    add("--all", action="store_true", help="run the tests of all tiers")
+    add("--slice", type=int, choices=range(SLICES), help="run this tenth of the test files")
+    add("--sample", type=int, metavar="N", help="run only the Nth case of each function")
+    add("--minutes", type=float, default=math.inf, help="start no test after this time")
+    add(
+        "--workers",
+        type=int,
+        help=f"processes at a time (default: {DEFAULT_WORKERS}, or 1 with a path). With 1, the "
+        "tests that need no ranks run in pytest's own process. With 0, only those tests run",
+    )
+    add("--install", action="store_true", help="install the components that the tests need")
+    add("--strict-skips", action="store_true", help="fail a skip that tests/skips.txt lacks")
+    add("--worker-folder", type=Path, help="internal: run the batch in this folder")
 
 
 def pytest_configure(config):
-    if path := config.getoption("--batch"):
-        config.pluginmanager.register(Selector(path))
-    if config.getoption("--record"):
-        config.pluginmanager.register(Recorder(path.with_suffix(f".{launcher.rank()}.costs")))
+    if folder := config.option.worker_folder:
+        config.pluginmanager.register(WorkerPlugin(config, folder))
+        return
+    config.pluginmanager.register(TierSelection(config))
+    config.pluginmanager.register(Dispatcher(config))
+    if config.option.strict_skips:
+        config.pluginmanager.register(StrictSkips(config))
 
 
-def pytest_collection_modifyitems(config, items):
-    def suits(item):
-        if marker := item.get_closest_marker("ranks"):
-            return launcher.size() in marker.args
-        if config.getoption("--batch") and item.get_closest_marker("mpi"):
-            return launcher.size() == DEFAULT_RANKS
-        return True
-
-    keep(config, items, suits)
+def has_paths(config):
+    return config.args_source == pytest.Config.ArgsSource.ARGS
 
 
-def keep(config, items, is_wanted):
-    config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
+def deselect(config, items, is_wanted):
+    """Remove and return the other items."""
+    removed = [item for item in items if not is_wanted(item)]
     items[:] = filter(is_wanted, items)
+    if removed:
+        config.hook.pytest_deselected(items=removed)
+    return removed
 
 
-class Selector:
-    """Imports only the files of a batch, and runs their selected and their unrecorded cases."""
+class TierSelection:
+    """Narrows what the paths, `-k` and `-m` select, and reports what that leaves out."""
 
-    def __init__(self, path):
-        self.selected = json.loads(path.read_text())["rows"]  # test -> whether it is in the batch
-        files = {Path(test.partition("::")[0]) for test in self.selected}
-        self.paths = files.union(*(file.parents for file in files))
+    def __init__(self, config):
+        self.config = config
+        self.left_out = []
 
-    def pytest_ignore_collect(self, collection_path, config):
-        return collection_path.relative_to(config.rootpath) not in self.paths or None
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(self, config, items):
+        tiers.assign_tiers(items)
+        yield
+        wanted = self.choose_tiers(items)
+        failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
+        self.keep(items, lambda item: item.stash[TIER] in wanted or item.nodeid in failed)
+        if config.option.slice is not None:
+            self.keep(items, lambda item: tiers.find_slice(item) == config.option.slice)
+        if config.option.sample is not None:
+            sample = tiers.draw_sample(items, config.option.sample)
+            self.keep(items, lambda item: item in sample)
+
+    def keep(self, items, is_wanted):
+        self.left_out += deselect(self.config, items, is_wanted)
+
+    def choose_tiers(self, items):
+        option = self.config.option
+        if option.all or set(re.findall(r"\w+", option.markexpr)) & set(TIERS):
+            return TIERS
+        if all("::" in path for path in self.config.args):
+            return TIERS
+        last = TIERS.index("slow" if has_paths(self.config) else "core")
+        # A selection that has only later tests, such as `-k name`, runs the earliest of them.
+        earliest = min((TIERS.index(item.stash[TIER]) for item in items), default=0)
+        return TIERS[: max(last, earliest) + 1]
+
+    def make_command(self, tier):
+        option = self.config.option
+        words = ["pytest"]
+        if has_paths(self.config):
+            words += self.config.args
+        if option.keyword:
+            words += ["-k", option.keyword]
+        if set(re.findall(r"\w+", option.markexpr)) - {*TIERS, "or"}:
+            return shlex.join([*words, "-m", f"{tier} and ({option.markexpr})"])
+        return shlex.join([*words, "-m", tier])
+
+    def pytest_terminal_summary(self, terminalreporter):
+        counts = Counter(item.stash[TIER] for item in self.left_out)
+        for tier in filter(counts.get, TIERS):
+            terminalreporter.line(
+                f"left out: {counts[tier]} {tier} test(s); to run them: {self.make_command(tier)}"
+            )
+
+
+def count_workers(config):
+    if launcher.is_launched():  # the user has started the ranks
+        return 0
+    if config.option.workers is not None:
+        return config.option.workers
+    if has_paths(config) or config.option.usepdb or config.option.trace:
+        return 1
+    return DEFAULT_WORKERS
+
+
+class Dispatcher:
+    """Gives each test its launches, and sends those that cannot run in this process to workers."""
+
+    def __init__(self, config):
+        self.workers = count_workers(config)
+        self.deadline = time.monotonic() + 60 * config.option.minutes
+        self.unsuited = []
+        self.unfinished = set()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_pycollect_makeitem(self):
+        cases = yield
+        if not (isinstance(cases, list) and cases):
+            return cases
+        for pattern in tiers.find_unused_patterns(cases):
+            cases[0].warn(pytest.PytestCollectionWarning(f"no case has the id {pattern!r}"))
+        if self.workers == 0:
+            return [expand_launches(case)[0] for case in cases]
+        return [item for case in cases for item in expand_launches(case)]
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config, items):
+        def suits(item):
+            marker = item.get_closest_marker("ranks")
+            return marker is None or launcher.size() in marker.args
+
+        if self.workers == 0:
+            self.unsuited = deselect(config, items, suits)
+
+    def runs_here(self, item):
+        if self.workers == 0:
+            return True
+        # After an installation, the conditions of `skipif` must be evaluated anew.
+        if self.workers > 1 or item.config.option.install:
+            return False
+        return item.stash[LAUNCH] == Launch()
+
+    @pytest.hookimpl(wrapper=True, trylast=True)
+    def pytest_runtestloop(self, session):
+        option = session.config.option
+        if option.collectonly:
+            return (yield)
+        items = session.items
+        self.unfinished = {item.nodeid for item in items}
+        session.items = list(filter(self.runs_here, items))
+        try:
+            result = yield
+        finally:
+            session.items = items
+        environment = make_user_environment()
+        if option.install and time.monotonic() < self.deadline:
+            install_needs(items, environment)
+        if others := [item for item in items if not self.runs_here(item)]:
+            run_batches(session, others, self.workers, self.deadline, environment)
+        if session.shouldfail:
+            raise session.Failed(session.shouldfail)
+        if session.shouldstop:
+            raise session.Interrupted(session.shouldstop)
+        return result
+
+    def pytest_runtest_protocol(self):
+        return time.monotonic() > self.deadline or None  # True: the test does not run
+
+    def pytest_runtest_logfinish(self, nodeid):
+        self.unfinished.discard(nodeid)
+
+    def pytest_terminal_summary(self, terminalreporter):
+        if self.unsuited:
+            terminalreporter.line(
+                f"left out: {len(self.unsuited)} test(s) that need another number of ranks; "
+                "to run them: the same pytest command, without mpirun or --workers=0"
+            )
+        if self.unfinished and time.monotonic() > self.deadline:
+            terminalreporter.line(
+                f"left out: {len(self.unfinished)} test(s), because the time ran out; "
+                "to run them: the same pytest command, without --minutes"
+            )
+
+
+class StrictSkips:
+    """Turns a skip into a failure, unless tests/skips.txt accepts its reason."""
+
+    def __init__(self, config):
+        lines = (ROOT / "tests/skips.txt").read_text().splitlines()
+        self.accepted = [line for line in lines if line and not line.startswith("#")]
+        # The core runs without the optional libraries that files of later tiers import.
+        self.checks_files = bool(config.option.markexpr or config.option.all or has_paths(config))
 
     @pytest.hookimpl(tryfirst=True)
-    def pytest_collection_modifyitems(self, config, items):
-        functions = {item.nodeid: item.nodeid.partition("[")[0] for item in items}
-
-        def is_selected(item):
-            return self.selected.get(item.nodeid, self.selected.get(functions[item.nodeid], True))
-
-        keep(config, items, is_selected)
-
-
-def descendant_seconds(pid):
-    """Return the CPU time of the running descendants of a process, such as a pool of ranks."""
-    seconds = 0.0
-    with suppress(OSError):  # the process or thread has just ended
-        for task in Path(f"/proc/{pid}/task").iterdir():
-            for child in (task / "children").read_text().split():
-                ticks = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[11:15]
-                seconds += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-                seconds += descendant_seconds(child)
-    return seconds
-
-
-class Recorder:
-    """Measures CPU seconds of this process and its descendants, without first imports.
-
-    The cost of a shared fixture is divided between the cases that use it.
-    """
-
-    def __init__(self, path):
-        self.path, self.results = path, {}
-        self.seconds, self.users = Counter(), defaultdict(list)
-        self.charged = 0.0  # the seconds that finished `charge` blocks have taken
-        load = importlib._bootstrap._find_and_load  # every first import passes through it
-
-        def load_for_free(*args):
-            with self.charge("imports", time.process_time):
-                return load(*args)
-
-        importlib._bootstrap._find_and_load = load_for_free
-
-    @staticmethod
-    def read_clock():
-        return time.process_time() + sum(os.times()[2:4]) + descendant_seconds(os.getpid())
-
-    @contextmanager
-    def charge(self, account, clock):
-        """Add the time of a block to an account, except for that of nested blocks."""
-        start, charged = clock(), self.charged
-        try:
-            yield
-        finally:
-            if threading.current_thread() is threading.main_thread():
-                seconds = max(0.0, clock() - start - (self.charged - charged))
-                self.seconds[account] += seconds
-                self.charged += seconds
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_fixture_setup(self, fixturedef, request):
-        if fixturedef.scope == "function":
-            return (yield)
-        with self.charge(fixturedef, self.read_clock):
-            return (yield)
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_protocol(self, item):
-        for definitions in item._fixtureinfo.name2fixturedefs.values():
-            self.users[definitions[-1]].append(item.nodeid)
-        self.results[item.nodeid] = {"generated": hasattr(item.obj, "hypothesis"), "skipped": False}
-        begin = time.monotonic()
-        with self.charge(item.nodeid, self.read_clock):
-            yield
-        if item.get_closest_marker("slurm") or item.path.parent.name == "hosts":
-            # These mostly wait, for daemons that are no descendants of this process.
-            waited = (time.monotonic() - begin) / 2
-            self.seconds[item.nodeid] = max(self.seconds[item.nodeid], waited)
-
     def pytest_runtest_logreport(self, report):
-        self.results[report.nodeid]["skipped"] |= report.skipped
+        if not report.skipped or hasattr(report, "wasxfail"):
+            return
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if not any(re.search(entry, f"{report.fspath}: {reason}") for entry in self.accepted):
+            report.outcome = "failed"
+            report.longrepr = f"skipped for a reason that is not in tests/skips.txt: {reason}"
 
-    def pytest_sessionfinish(self):
-        for fixture, tests in self.users.items():
-            for test in tests:
-                self.seconds[test] += self.seconds[fixture] / len(tests)
-        for test, result in self.results.items():
-            result["seconds"] = self.seconds[test]
-        self.path.write_text(json.dumps(self.results))
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collectreport(self, report):
+        if self.checks_files:
+            self.pytest_runtest_logreport(report)

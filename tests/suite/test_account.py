@@ -35,6 +35,7 @@ def test_the_configuration_of_the_account_is_hidden_and_kept(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} - {cache} == {".config"}
 
 
+@pytest.mark.core
 def test_jobs_share_the_temporary_home_of_the_tests():
     assert Path.home().name.startswith("mpidl-home")
     assert environment()["HOME"] == os.environ["HOME"]
@@ -53,6 +54,8 @@ def test_the_scheduler_and_gpus_of_the_site_are_out_of_reach(tmp_path):
     assert output.split() == ["sbatch", "local"]
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("account")
 @pytest.mark.timeout(2400)
 def test_an_ordinary_account_trains_and_tests():
     subprocess.run([ROOT / "scripts/test_account.sh"], check=True)

@@ -8,6 +8,7 @@ import hashlib
 import os
 import shutil
 import site
+import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +32,33 @@ SCHEDULER_COMMANDS = (
 GUARD = Path(__file__).with_name("cluster") / "site_guard.sh"
 # For NVIDIA, AMD and Intel
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": "", "ONEAPI_DEVICE_SELECTOR": "*:cpu"}
+# A test machine may have fewer cores than ranks, and may run as root. See MPI_ENV in the Makefile.
+MPI_VARIABLES = {
+    "OMPI_MCA_mpi_yield_when_idle": "1",
+    "OMPI_MCA_threads_pthreads_yield_strategy": "nanosleep",  # sched_yield still takes CPU time
+    "OMPI_MCA_btl": "^ofi",
+    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+}
+_USER_VARIABLES = dict(os.environ)  # before the tests change any
+
+
+def make_user_environment():
+    """Return the variables for a new pytest or for an installation, with the user's own home."""
+    variables = dict(_USER_VARIABLES)
+    _allow_mpirun(variables)
+    return variables
+
+
+def _allow_mpirun(variables):
+    """Use this Python's programs, and leave an enclosing batch job, which would start the ranks."""
+    variables |= MPI_VARIABLES
+    variables["PYTHONDONTWRITEBYTECODE"] = ""  # else every process would compile the tests again
+    variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}"
+    for name in list(variables):
+        if name.startswith(SCHEDULER_PREFIXES) and name != "SLURM_TEST_PORT":
+            del variables[name]
 
 
 def isolate_account():
@@ -47,14 +75,12 @@ def isolate_account():
     os.environ |= {"HOME": str(home), MARKER: "1", "FASHION_MNIST_URL": ""}
     if os.environ.get("MPIDL_TEST_GPU") != "1":
         os.environ |= NO_GPUS
+    _allow_mpirun(os.environ)
     _hide_scheduler()
 
 
 def _hide_scheduler():
-    """Leave an enclosing batch job, and put a guard in front of each scheduler command on PATH."""
-    for name in list(os.environ):
-        if name.startswith(SCHEDULER_PREFIXES) and name != "SLURM_TEST_PORT":
-            del os.environ[name]
+    """Put a guard in front of each scheduler command on PATH."""
     commands = list(filter(None, map(shutil.which, SCHEDULER_COMMANDS)))
     # Not in TMPDIR, because simulated hosts share the temporary folders that are on PATH
     key = hashlib.sha256(repr((GUARD, commands)).encode()).hexdigest()

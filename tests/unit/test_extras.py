@@ -96,6 +96,7 @@ def test_each_optional_package_is_an_extra_and_no_dependency() -> None:
     assert all(f"\n{names.get(package, package).lower()}==" in lock for package in locked)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("curves")
 def test_fit_is_silent_without_them(
     tmp_path: Path, hide: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -118,6 +119,7 @@ def test_a_module_of_pytorch_without_pytorch(
     assert caught.value.remedy == pip_install("torch")
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("curves")
 def test_a_run_needs_no_optional_package(
     tmp_path: Path, hide: Any, capsys: pytest.CaptureFixture[str]

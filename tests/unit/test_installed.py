@@ -51,6 +51,7 @@ def test_a_clone_hides_no_package_of_others() -> None:
     assert found is None or found.loader is None
 
 
+@pytest.mark.ci
 def test_the_listing_finder_agrees_with_python() -> None:
     finder, compared = ListingFinder(), 0
     for name in sorted(sys.modules):
@@ -65,6 +66,7 @@ def test_the_listing_finder_agrees_with_python() -> None:
     assert all(name.endswith(installed.RANK_SUFFIXES) for name in RANK_VARIABLES)
 
 
+@pytest.mark.ci
 @pytest.mark.static
 def test_every_page_that_the_source_names_opens_from_another_folder(tmp_path, monkeypatch):
     sources = "".join(path.read_text() for path in (ROOT / "mpidl").rglob("*.py"))
@@ -75,6 +77,7 @@ def test_every_page_that_the_source_names_opens_from_another_folder(tmp_path, mo
     assert installed.locate_pages("docs/mine/notes.md") == "docs/mine/notes.md"
 
 
+@pytest.mark.slow
 def test_an_installed_package_has_its_manual(tmp_path):
     clone = tmp_path / "clone"
     copy_package(clone)

@@ -35,6 +35,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
         _ = mpidl.Trainr
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("program", "loaded"),
     [
@@ -50,6 +51,7 @@ def test_importing_mpidl_does_not_import_mpi4py(program: str, loaded: list[str])
     assert done.stdout.strip() == str(loaded), done.stderr
 
 
+@pytest.mark.ci
 def test_mpi4py_works_after_hdf5_with_one_mpi_library() -> None:
     program = """import mpidl.data.storage.hdf5
 from mpi4py import MPI

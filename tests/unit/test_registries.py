@@ -29,7 +29,7 @@ from mpidl.sync import STRATEGIES, Strategy
 from tests.paths import ROOT
 from tests.support.requirements import needs_torch
 
-pytestmark = pytest.mark.static
+pytestmark = [pytest.mark.static, pytest.mark.ci]
 
 REGISTRIES: dict[str, Registry[Any]] = {
     registry.kind: registry

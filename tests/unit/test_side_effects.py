@@ -47,6 +47,7 @@ def describe_process(folder, autoload):
     return json.loads(subprocess.check_output(command, cwd=folder, env=variables))
 
 
+@pytest.mark.slow
 def test_importing_torch_only_registers_the_backend(tmp_path):
     pytest.importorskip("torch")
     installed, absent = (describe_process(tmp_path, autoload) for autoload in "10")
@@ -56,6 +57,7 @@ def test_importing_torch_only_registers_the_backend(tmp_path):
     assert installed == absent
 
 
+@pytest.mark.ci
 def test_loading_mpi_restores_the_options_of_mpi4py(tmp_path):
     program = (
         "import mpi4py, mpidl.comm.mpi as mpi; before = mpi4py.rc.initialize, mpi4py.rc.finalize\n"
@@ -84,6 +86,7 @@ print(json.dumps([pages, sum(type(each) is FlatParameters for each in gc.get_obj
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("model", ["mlp", "module"])
 @pytest.mark.usefixtures("curves")
@@ -95,6 +98,7 @@ def test_repeated_fits_do_not_accumulate_memory(model, tmp_path):
     assert pages[-1] <= 1.1 * pages[1]
 
 
+@pytest.mark.ci
 def test_closing_a_trainer_removes_its_hooks_and_patches(tmp_path, monkeypatch):
     torch = pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)

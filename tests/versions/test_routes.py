@@ -1,9 +1,10 @@
 """Each way to use PyTorch with mpidl gives the results of plain PyTorch in one process.
 
-`make test-versions` runs this file on 2 ranks, once for each environment.
+This file runs on 2 ranks, once for each environment.
 """
 
 import copy
+import os
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -31,7 +32,13 @@ from tests.support.jobs.small_run import blobs, write  # noqa: E402
 from tests.support.pytorch.ddp import batch, network, train, weights  # noqa: E402
 from tests.support.pytorch.process_group import world  # noqa: E402, F401
 
-pytestmark = [pytest.mark.mpi, pytest.mark.usefixtures("world")]
+VERSIONS = os.environ.get("MPIDL_TEST_VERSIONS", "oldest 2.8@3.12 2.14@3.13").split()
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.usefixtures("world"),
+    pytest.mark.environments(*(f"torch-{version}" for version in VERSIONS)),
+    pytest.mark.slow,
+]
 BLOCKS = "batch norm 2d", "tied", "unused", "bool and int buffers", "extra state"
 CALLS = "checkpoint", "reentrant", "once", "once", "once"
 STATEFUL = {"blocks": BLOCKS, "calls": CALLS, "samples": 25, "optimizer": "adamw", "resume_at": 1}

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = [pytest.mark.environments("real-cupy"), pytest.mark.slow]
+
 PREFIXES = {
     "DataType": "CUDA_",
     "Compute": "CUBLAS_",

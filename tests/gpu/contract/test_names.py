@@ -6,12 +6,15 @@ import ast
 import importlib
 import inspect
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 import pytest
 
 from mpidl.backend.array import Array
 from tests.paths import ROOT
+
+pytestmark = [pytest.mark.environments("real-cupy"), pytest.mark.slow]
 
 SHORT = {"cp": "cupy", "cupy": "cupy", "cupyx": "cupyx", "xp": "cupy"}
 # Only the `xp` of the PyTorch backend has these
@@ -34,8 +37,9 @@ def dotted(node: ast.AST) -> str | None:
 def uses() -> Iterator[tuple[str, str, ast.Call | None]]:
     """(name, where, call) of everything that is taken from CuPy."""
     for path in FILES:
+        file = path.relative_to(ROOT)
         for node in ast.walk(ast.parse(path.read_text())):
-            where = f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
+            where = f"{file}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("cupy"):
                 for alias in node.names:
                     yield f"{node.module}.{alias.name}", where, None
@@ -45,8 +49,10 @@ def uses() -> Iterator[tuple[str, str, ast.Call | None]]:
                 yield name, where, None
 
 
-OF_CUPY = [use for use in uses() if "." in use[0] and use[0] not in OF_TENSORS]
-USED = sorted({(name, where): call for name, where, call in OF_CUPY}.items())
+@cache
+def list_used() -> list[tuple[tuple[str, str], ast.Call | None]]:
+    of_cupy = [use for use in uses() if "." in use[0] and use[0] not in OF_TENSORS]
+    return sorted({(name, where): call for name, where, call in of_cupy}.items())
 
 
 def find(name: str) -> Any:
@@ -62,17 +68,17 @@ def find(name: str) -> Any:
 
 def test_all_names_are_there() -> None:
     missing = []
-    for (name, where), _ in USED:
+    for (name, where), _ in list_used():
         try:
             find(name)
         except (AttributeError, ImportError) as error:
             missing.append(f"{where}: {name}: {error}")
-    assert len(USED) > 60 and missing == []
+    assert len(list_used()) > 60 and missing == []
 
 
 def test_functions_take_the_arguments_that_they_are_given() -> None:
     refused = []
-    for (name, where), call in USED:
+    for (name, where), call in list_used():
         if call is None or any(isinstance(arg, ast.Starred) for arg in call.args):
             continue
         try:

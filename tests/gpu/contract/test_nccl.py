@@ -13,6 +13,8 @@ from mpidl.comm import objects
 from mpidl.comm.device import nccl as used
 from tests.gpu.mock_cupy.nccl import NcclCommunicator as Played
 
+pytestmark = [pytest.mark.environments("real-cupy"), pytest.mark.slow]
+
 CODES = {
     "i1": "INT8",
     "u1": "UINT8",

@@ -7,7 +7,10 @@ import sys
 import pytest
 
 EXPECTED = os.environ.get("MPIDL_TEST_WHEELS")
-pytestmark = pytest.mark.skipif(not EXPECTED, reason="needs PyTorch's wheels: make test-wheels")
+pytestmark = [
+    pytest.mark.skipif(not EXPECTED, reason="needs PyTorch's wheels: make test-wheels"),
+    pytest.mark.slow,
+]
 
 PROGRAM = """
 import {imports}

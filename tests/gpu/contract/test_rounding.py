@@ -6,7 +6,10 @@ import re
 
 import pytest
 
+pytestmark = pytest.mark.environments("real-cupy")
 
+
+@pytest.mark.slow
 def test_int8_packets_are_rounded_as_in_c(monkeypatch: pytest.MonkeyPatch) -> None:
     from cupy.cuda import compiler
 

@@ -14,6 +14,8 @@ from tests.gpu.mock_cupy.counters import counted
 from tests.gpu.mock_cupy.kernels import CompileException
 from tests.gpu.mock_cupy.settings import configured
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture
 def cp() -> Iterator[Any]:
@@ -170,6 +172,7 @@ def test_a_wrong_current_device_is_refused(cp: Any) -> None:
     assert len(problems) == 4, problems
 
 
+@pytest.mark.ci
 def test_old_gpus_have_no_bfloat16(cp: Any) -> None:
     code, options = 'extern "C" __global__ void f(int n) {}', ("-DREAL=bf16",)
     cp.RawModule(code=code, options=options).get_function("f")

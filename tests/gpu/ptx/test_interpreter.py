@@ -9,6 +9,8 @@ from tests.gpu.ptx.launch import launch
 from tests.gpu.ptx.memory import Fault, counts, heap
 from tests.gpu.ptx.ptx import Module
 
+pytestmark = pytest.mark.core
+
 KERNEL = """
 .visible .entry kernel(.param .u64 data) {{
     .shared .align 16 .b8 tile[512];

@@ -66,6 +66,7 @@ def check(tmp_path, monkeypatch, capfd):
     return run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found_and_named(check, fault):
     command, name, term = FAULTS[fault]
@@ -75,6 +76,7 @@ def test_planted_fault_is_found_and_named(check, fault):
     assert term in explanation, explanation
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("script", CORRECT)
 def test_correct_script_has_no_finding(check, script):
     if script.startswith("with_") and not find_spec(script[5:]):
@@ -86,6 +88,7 @@ def test_correct_script_has_no_finding(check, script):
     assert {result["status"] for result in checks.values()} <= {"passed", "not checked"}, checks
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "grade", "term"),
     [
@@ -102,6 +105,7 @@ def test_fresh_random_numbers_are_graded_by_their_harm(check, command, grade, te
     assert term in checks["kill"]["cause"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("repairs", "grade", "terms"),
     [
@@ -116,12 +120,14 @@ def test_advice_repairs_a_loop_that_evaluates_and_saves_at_its_top(check, repair
     assert all(term in result["remedy"] for term in terms), result
 
 
+@pytest.mark.exhaustive
 def test_finished_run_of_the_user_is_hidden_and_kept(check):
     subprocess.run([sys.executable, "one_process.py"], check=True)
     status, checks = check("--nproc-per-node", "1", "one_process.py")
     assert status == 0 and "8 steps" in checks["repeat"]["detail"]
 
 
+@pytest.mark.exhaustive
 def test_unseeded_script_is_still_checked(check):
     script = Path("one_process.py")
     script.write_text(script.read_text().replace("torch.manual_seed(0)", ""))
@@ -133,6 +139,7 @@ def test_unseeded_script_is_still_checked(check):
     )
 
 
+@pytest.mark.slow
 def test_torch_save_outside_is_stopped_before_it_writes(check, tmp_path):
     (real := tmp_path / "last.pt").write_text("the real run")
     Path("save.py").write_text("import sys\nfrom torch import save\nsave(1, sys.argv[1])")
@@ -140,6 +147,7 @@ def test_torch_save_outside_is_stopped_before_it_writes(check, tmp_path):
     assert status == 1 and "{scratch}" in message and "save.py:3" in message
 
 
+@pytest.mark.slow
 def test_failure_of_one_rank_is_reported_once_with_its_arguments(check):
     Path("fail.py").write_text(
         "import os, sys, time\nif os.environ['RANK'] == '1':\n"
@@ -151,6 +159,7 @@ def test_failure_of_one_rank_is_reported_once_with_its_arguments(check):
     assert str(Path.cwd() / "fail.py") in message and "status 1" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "term"),
     [

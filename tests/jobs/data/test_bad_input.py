@@ -92,6 +92,7 @@ SETTINGS: dict[str, tuple[list[str], list[str]]] = {
 }
 
 
+@pytest.mark.slow("truncated shard")
 @pytest.mark.parametrize("name", DATA)
 def test_bad_data(run_folder: Path, name: str) -> None:
     damage, words = DATA[name]
@@ -150,6 +151,7 @@ def test_a_shard_that_breaks_while_training(run_folder: Path) -> None:
     expect(job, "error: rank ", "shard-00002.h5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_disk_full_while_checkpointing(run_folder: Path, ranks: int) -> None:
     """A file-size limit stands for a full disk.
@@ -204,6 +206,7 @@ def test_bad_data_behind_mpio(run_folder: Path, driver: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
 def test_a_flipped_bit_in_a_large_shared_file_stops_all_ranks(run_folder, driver):
     arrays = blobs(500, 0)
@@ -254,6 +257,8 @@ STRATEGIES = [
 ]
 
 
+@pytest.mark.ci("ModelPasses.run_pass-ValueError('a bug')-allreduce")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "error", "strategy"),
     [
@@ -310,6 +315,7 @@ def test_manifest_from_json_tools_still_loads(run_folder: Path) -> None:
     assert mpidl(1, "train", str(run_folder / "run.toml"), "--set", "train.max_steps=1").status == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [[], ["--shared"], ["--compress", "gzip"]], ids=["shards", "shared", "gzip"]
 )
@@ -334,6 +340,7 @@ def test_disk_full_while_sharding(run_folder: Path, options: list[str]) -> None:
     assert job.status == 1 and "Segmentation" not in job.err and not list(run_folder.glob("new*"))
 
 
+@pytest.mark.slow
 def test_full_disk_while_predicting_and_exporting(run_folder: Path) -> None:
     toml, out = str(run_folder / "run.toml"), run_folder / "out"
     wide = ("--set", "model.name=mlp", "--set", "model.hidden=[200]")
@@ -383,6 +390,7 @@ def test_settings_from_the_command_line_are_named(run_folder: Path) -> None:
     assert has_line(job.err, "optim.gamma", "no effect")
 
 
+@pytest.mark.slow
 def test_a_rank_bound_to_a_part_of_its_cores_is_told_so(run_folder: Path) -> None:
     """As a plain `mpirun` binds: to one core."""
     bound = finish(
@@ -403,6 +411,7 @@ def test_a_rank_bound_to_a_part_of_its_cores_is_told_so(run_folder: Path) -> Non
     assert bound.err.count("--bind-to none") == (1 if cores > 1 else 0), bound.err
 
 
+@pytest.mark.slow
 def test_a_bad_sample_ends_the_writing_of_a_shared_file(tmp_path):
     values = np.ones((120, 4), "f4")
     values[90] = np.nan

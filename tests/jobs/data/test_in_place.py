@@ -50,6 +50,7 @@ def write_config(folder: Path, window: int, epochs: int = 1) -> str:
     return str(path)
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_by_the_window(tmp_path: Path) -> None:
     """1 GiB, of which the disk holds nothing, in windows of 64 MiB on four ranks.
 
@@ -102,6 +103,7 @@ def test_any_number_of_ranks_finds_the_same(tmp_path: Path) -> None:
     assert len(sums) == 1
 
 
+@pytest.mark.slow
 def test_all_ranks_end_when_a_file_changes_under_them(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     path = tmp_path / "a.h5"

@@ -9,6 +9,8 @@ import pytest
 from tests.jobs.helpers import finish, start
 from tests.support.data.simulations import read_dataset
 
+pytestmark = pytest.mark.needs("solver")
+
 SOLVER = Path(sys.prefix, "solver")
 PROGRAM = f"""
 import sys
@@ -43,6 +45,7 @@ if MPI.COMM_WORLD.size == 1:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not SOLVER.exists(), reason="needs mpi4py-fft: scripts/setup.sh solver")
 def test_pencils_equal_one_process(tmp_path):
     for name, ranks, steps in (("one", 1, 7), ("many", 4, 3), ("many", 3, 7)):

@@ -130,6 +130,9 @@ def test_every_importer_is_covered():
     assert {case.partition(":")[0] for case in WRITERS} == set(IMPORTERS)
 
 
+@pytest.mark.ci("csv")
+@pytest.mark.slow("csv:mixed", "netcdf", "text", "images")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", WRITERS)
 def test_shard(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)
@@ -152,6 +155,7 @@ def test_shard(case, run, tmp_path):
                 assert_same_dataset(tmp_path / f"data{ranks}" / part, tmp_path / "data1" / part)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["hdf5", "netcdf"])
 @pytest.mark.parametrize("options", [(), ("--sample", "0.4", "--checksum")])
 def test_index(case, options, run, tmp_path):
@@ -166,6 +170,9 @@ def test_index(case, options, run, tmp_path):
             assert_same_dataset(tmp_path / f"data{ranks}", tmp_path / "data1")
 
 
+@pytest.mark.ci("csv")
+@pytest.mark.slow("csv:mixed", "netcdf", "text", "images")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", WRITERS)
 def test_evaluate_and_predict(case, run, tmp_path):
     inputs = write_inputs(case, tmp_path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.data import Reader
@@ -25,6 +26,7 @@ def serial(folder: Path, ranks: int, *args: str) -> Job:
     return finish(start(ranks, "python", str(script), *args))
 
 
+@pytest.mark.slow
 def test_the_same_run_with_and_without_parallel_hdf5(run_folder: Path) -> None:
     np.savez(run_folder / "raw.npz", **blobs(57, 3))
     job = serial(

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from tests.jobs.helpers import finish, mpidl, start
 
@@ -53,6 +54,7 @@ def test_a_url_without_a_folder_for_copies(run_folder: Path) -> None:
     assert job.status == 1 and "--set stage.folder" in job.err
 
 
+@pytest.mark.slow
 def test_the_rank_that_copies_is_lost(run_folder: Path) -> None:
     """The others take over what it has begun, and train on."""
     settings = f"stage.folder={run_folder}/disk", "fault.mode=shrink", "train.epochs=1"

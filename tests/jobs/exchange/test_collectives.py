@@ -13,7 +13,10 @@ from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import finish, has_line, mpidl, start
 from tests.support.jobs.programs import job
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.ci
 def test_the_watchdog_names_a_rank_that_has_not_arrived() -> None:
     code = """
 def elsewhere():
@@ -73,6 +76,7 @@ print("came back")
     assert has_line(guarded.err, "disagree", "rank 0: all_reduce (sum) of 40000"), guarded.err
 
 
+@pytest.mark.ci
 def test_an_exception_on_one_rank_ends_the_job() -> None:
     ended = job(
         3,
@@ -145,6 +149,7 @@ sys.exit(main(["train", "{run_folder}/run.toml", *sets]))
     assert ended.status == 1 and "broken layer" in ended.err, ended.err
 
 
+@pytest.mark.ci("topk")
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_compressed_training_learns(run_folder: Path, name: str) -> None:
     options = [
@@ -202,6 +207,7 @@ def test_bench_prints_the_documented_json(tmp_path: Path) -> None:
     assert planned["machine"]["ranks_per_node"] == 2 and planned["steps"][0]["nodes"] == 4
 
 
+@pytest.mark.ci
 def test_measuring_alone_is_refused() -> None:
     for command in (["bench", "collectives"], ["tune"]):
         ended = mpidl(1, *command)

@@ -22,6 +22,7 @@ def end(folder: Path) -> ckpt.Checkpoint:
     return ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "checkpoints")[0])
 
 
+@pytest.mark.slow
 def test_a_run_goes_on_over_other_meshes_with_the_same_bits(run_folder: Path) -> None:
     """Two stages; then two replicas of two stages, one rank, and ZeRO over replicas of stages."""
     straight, output = run_folder / "straight", run_folder / "run"
@@ -47,6 +48,7 @@ def test_a_run_goes_on_over_other_meshes_with_the_same_bits(run_folder: Path) ->
         np.testing.assert_allclose(array, one.buffers[name], atol=1e-3, err_msg=name)
 
 
+@pytest.mark.slow
 def test_ranks_go_on_with_the_state_of_their_own_part(run_folder: Path) -> None:
     """Factors and residuals of compressed gradients; on another mesh they begin anew."""
     settings = "parallel.pipeline=2", "sync.compression=powersgd"
@@ -63,6 +65,7 @@ def test_ranks_go_on_with_the_state_of_their_own_part(run_folder: Path) -> None:
     assert resumed.status == 0 and "other parts" in resumed.err, resumed.err
 
 
+@pytest.mark.slow("4-settings1-4 stages")
 @pytest.mark.parametrize(
     ("ranks", "settings", "wanted"),
     [
@@ -106,11 +109,13 @@ def test_a_loss_that_is_not_finite_is_said_once(run_folder: Path) -> None:
     expect(train(run_folder, 2, "parallel.pipeline=2", flags=simulated), "not finite")
 
 
+@pytest.mark.slow
 def test_an_error_in_one_stage_ends_all(run_folder: Path) -> None:
     job = train(run_folder, 4, "parallel.pipeline=4", flags=("--simulate", "error:2@step=9"))
     assert job.status not in (0, 124) and "simulated" in job.err.lower(), job.err
 
 
+@pytest.mark.slow
 def test_a_killed_rank_ends_all(run_folder: Path) -> None:
     """Some wait for it in shared memory, others for its messages."""
     settings = "parallel.pipeline=2", "parallel.tensor=2"

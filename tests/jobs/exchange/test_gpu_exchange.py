@@ -5,6 +5,8 @@ On the stand-in for CuPy and NCCL.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.jobs.faults.scripts import SHORT_WATCHDOG
 from tests.jobs.helpers import Job, finish, has_line, start
 
@@ -28,6 +30,7 @@ def job(code: str, ranks: int = 3) -> Job:
     return finish(start(ranks, "python", "-c", HEAD + code, **settings))
 
 
+@pytest.mark.slow
 def test_a_rank_that_never_sums_is_named() -> None:
     """The others have queued their sums, and wait for a copy of the result."""
     ended = job("""

@@ -61,6 +61,8 @@ ENDINGS = {
 }
 
 
+@pytest.mark.ci("no batch", "window", "recv")
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_rank_that_has_ended_is_named(ending):
     ended = run(3, ENDINGS[ending], MPIDL_WATCHDOG="0")
@@ -151,11 +153,13 @@ if world.rank == 1:
     assert (ended.status, ended.out.strip()) == (0, "end"), ended.err
 
 
+@pytest.mark.slow
 def test_the_first_collective_obeys_the_time_limit():
     ended = run(2, "if world.rank == 0: ring(world)", MPIDL_WATCHDOG="0.5")
     assert ended.status != 0 and has_line(ended.err, "for rank 1"), ended.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["pool", "pools.default"])
 def test_a_destructor_may_release_the_other_ranks(owner, tmp_path):
     pools = "class Pool:\n    def __del__(self):\n        self.send('end', 1)\n"
@@ -227,12 +231,14 @@ assert (dist.size(), mpidl.init().size) == (1, 2)
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_correct_program_ends_normally(program):
     ended = run(2, PROGRAMS[program])
     assert ended.status == 0, ended.err
 
 
+@pytest.mark.slow
 def test_ranks_with_different_thread_levels_end():
     code = """
 import mpi4py
@@ -243,6 +249,7 @@ mpi4py.rc.thread_level = "funneled" if launcher.rank() else "multiple"
     assert ended.status == 0 and len(set(ended.out) - {"\n"}) == 2, ended.err
 
 
+@pytest.mark.slow
 def test_changing_teams_start_a_limited_number_of_watchdogs():
     code = """
 watchdog.MAX_WATCHDOGS = 1
@@ -256,12 +263,14 @@ assert len(watchdog._watchdogs) == (world.rank > 0)
     assert ended.status == 0, ended.err
 
 
+@pytest.mark.slow
 def test_a_rank_that_exits_without_finalizing_ends_the_job():
     code = "ring(world)\nsys.exit(3) if world.rank else world.recv(source=1)"
     ended = run(2, code, MPI4PY_RC_FINALIZE="0")
     assert ended.status not in (0, None), ended.err
 
 
+@pytest.mark.slow
 def test_a_callback_of_finalize_may_use_the_ring():
     code = """
 key = MPI.Comm.Create_keyval(delete_fn=lambda *_: (ring(world), print(x[0], flush=True)))

@@ -1,6 +1,6 @@
 """Trainings between hosts whose links are slow to answer, lossy or cut.
 
-`make test-full` plays the first row, `make test-links` all of them.
+Only the first row runs, unless MPIDL_TEST_LINKS=1.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ import pytest
 
 from tests.jobs.helpers import Job, wait_until
 from tests.support.hosts import Hosts
+
+pytestmark = pytest.mark.needs("cluster")
 
 KEEPALIVE = {  # as in mpidl/cluster/job.sh, but sooner
     "PRTE_MCA_oob_tcp_keepalive_time": "4",
@@ -125,6 +127,7 @@ def play(row: Row, hosts: Hosts, folder: Path) -> tuple[Job, float]:
         return job.result(), time.monotonic() - begun
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "row",
     ROWS + (MORE if os.environ.get("MPIDL_TEST_LINKS") else ()),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.jobs.helpers import finish, start
 
 SIZES = [5, 6, 7, 8, 9]
@@ -33,6 +35,7 @@ for size in map(int, sys.argv[1:]):
 """
 
 
+@pytest.mark.slow
 def test_all_reduce_is_exact() -> None:
     """One job checks all sizes, each on a communicator of its first ranks."""
     job = finish(start(max(SIZES), "python", "-c", CODE, *map(str, SIZES)))

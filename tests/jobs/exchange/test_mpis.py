@@ -1,7 +1,6 @@
 """The same job under each MPI: it trains, loses a rank, is stopped at its time limit, and goes on.
 
-`make test-mpis` installs all of them (`scripts/setup.sh mpi NAME...`) and runs these tests with
-each; `make test-full` with the one that MPIDL_TEST_MPIS names by default.
+MPIDL_TEST_MPIS names the MPIs to test; tests/suite/README.md has the whole list.
 """
 
 from __future__ import annotations
@@ -25,9 +24,14 @@ from tests.jobs.helpers import Job, environment, has_line, resumed_step, wait_un
 from tests.paths import ROOT
 from tests.support.jobs.small_run import CONFIG, blobs
 
+WANTED = os.environ.get("MPIDL_TEST_MPIS", "mpich@5.0.2").split()
+pytestmark = [
+    pytest.mark.needs(*(f"mpi {name}" for name in WANTED if name != "openmpi5")),
+    pytest.mark.slow,
+]
+
 VENV = Path(os.environ.get("MPIDL_VENV") or sys.prefix).absolute()
 NAMES = {"openmpi": "Open MPI", "mpich": "MPICH", "impi": "Intel MPI"}
-WANTED = os.environ.get("MPIDL_TEST_MPIS", "mpich@5.0.2").split()
 LIMIT = 300  # seconds of a job, which may start ranks several times
 EPOCHS = 12
 STEPS = 20 * EPOCHS

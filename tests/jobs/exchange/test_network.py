@@ -13,6 +13,8 @@ from tests.paths import ROOT
 from tests.support.hosts import Hosts
 from tests.support.jobs.network import two_hosts  # noqa: F401
 
+pytestmark = [pytest.mark.needs("cluster"), pytest.mark.slow]
+
 BENCH = str(ROOT / "scripts/bench/collectives/network_bound.py")
 STAGING = str(ROOT / "scripts/bench/data/staging.py")
 
@@ -125,6 +127,7 @@ def echo(hosts: Hosts, packets: int = 10, timeout: float = 30) -> tuple[int, flo
     return int(came), float(seconds)
 
 
+@pytest.mark.needs("cluster")
 def test_links_are_cut_delayed_and_lossy(hosts: Hosts) -> None:
     assert hosts.on(2, "python", "-c", ANSWER).status == 0
     assert echo(hosts)[0] == 10

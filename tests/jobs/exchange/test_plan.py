@@ -12,6 +12,8 @@ from mpidl.cli.main import main
 from mpidl.observe.metrics import read_metrics
 from tests.jobs.helpers import mpidl
 
+pytestmark = pytest.mark.slow
+
 STEPS = 8
 
 
@@ -24,6 +26,7 @@ def train(folder: Path, ranks: int, global_batch: int, *settings: str) -> Path:
     return output
 
 
+@pytest.mark.ci("allreduce")
 @pytest.mark.parametrize(
     "sync",
     [

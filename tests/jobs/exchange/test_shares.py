@@ -18,6 +18,8 @@ def losses(folder: Path, ranks: int, *options: str) -> list[float]:
     return [record["loss"] for record in records if record["kind"] == "step"]
 
 
+@pytest.mark.ci("[3,1,2]")
+@pytest.mark.slow
 @pytest.mark.parametrize("shares", ["[3,1,2]", "measured", "[3,1,2] of PyTorch"])
 def test_the_loss_curve_is_that_of_equal_shares(run_folder: Path, shares: str) -> None:
     shares, _, module = shares.partition(" of ")
@@ -53,6 +55,7 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
+@pytest.mark.slow
 def test_a_slow_rank_is_named(run_folder: Path) -> None:
     sets = ("--set", "train.epochs=4", "--set", "train.global_batch=15")
     command = "train", str(run_folder / "run.toml"), "--simulate", "slow:1x30", *sets

@@ -13,6 +13,8 @@ from mpidl.sync import STRATEGIES, AsynchronousStrategy
 from tests.jobs.helpers import MODULE, Job, mpidl, mpidl_until, require, resumed_step
 from tests.support.jobs.failures import expect
 
+pytestmark = pytest.mark.slow
+
 VARIANTS = {name: [f"strategy={name}"] for name in STRATEGIES} | {
     "zero1": ["strategy=zero", "stage=1"],
     "zero3": ["strategy=zero", "stage=3", "bucket_mib=0.001"],
@@ -39,6 +41,7 @@ def train(folder: Path, ranks: int, name: str, *more: str, flags: tuple[str, ...
     return mpidl(ranks, "train", str(folder / "run.toml"), "--json", *flags, *options(name, *more))
 
 
+@pytest.mark.ci("hogwild", "local")
 @pytest.mark.parametrize("name", VARIANTS)
 def test_each_strategy_learns_stops_half_way_and_goes_on(run_folder: Path, name: str) -> None:
     """On 3 ranks, then resumed on 4: checkpoints know nothing of the ranks."""
@@ -87,6 +90,7 @@ def test_zero_is_resumed_where_it_was(run_folder: Path) -> None:
             )
 
 
+@pytest.mark.ci("allreduce")
 @pytest.mark.parametrize(
     "name",
     [*STRATEGIES, "zero3", "stale-synchronous"],
@@ -130,6 +134,7 @@ def test_compare(run_folder: Path) -> None:
     assert steps and all("seconds" in record and "sent_bytes" in record for record in steps)
 
 
+@pytest.mark.ci
 def test_what_cannot_work_is_refused(run_folder: Path) -> None:
     toml = str(run_folder / "run.toml")
 

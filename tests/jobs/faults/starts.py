@@ -1,6 +1,5 @@
 """Starts and ends many small jobs, and looks for what they leave behind.
 
-    make test-starts, or
     python -m tests.jobs.faults.starts [--repeats 1000] [--minutes 60] [--log FILE]
 
 Each job ends in another way, at a random moment. Afterwards there must be no process of it, and

@@ -64,6 +64,7 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("absent", WAITS)
 def test_an_absent_rank_is_named(absent: str, reports: Path) -> None:
     """tests/jobs/exchange/test_collectives.py checks that such a report ends the job."""
@@ -71,6 +72,7 @@ def test_an_absent_rank_is_named(absent: str, reports: Path) -> None:
     assert has_line(report, "rank 2 ", "not arrived", "elsewhere"), report
 
 
+@pytest.mark.slow
 def test_a_rank_whose_program_ends_before_the_others_is_named() -> None:
     """As of a loop that stops early by a loss that each rank has for itself."""
     code = "from mpidl.comm import watchdog\nwatchdog.LEFT = 0.5\n"
@@ -79,6 +81,7 @@ def test_a_rank_whose_program_ends_before_the_others_is_named() -> None:
     assert has_line(ended.err, "rank 0", "rank 1 waits", "all_reduce"), ended.err
 
 
+@pytest.mark.slow
 def test_a_stopped_coordinator_is_named_once() -> None:
     code = f"""{SHORT_WATCHDOG}
 import signal
@@ -110,11 +113,13 @@ MPI.COMM_WORLD.Barrier()  # the first rank that exits ends the others
     assert has_line(ended.err, "never waited", "'nonsense'"), ended.err
 
 
+@pytest.mark.slow
 def test_an_error_of_one_rank_that_nobody_waited_for_ends_the_job_at_exit() -> None:
     ended = job(2, "handle = dist.all_reduce(x, 'avg', async_op=True) if rank == 1 else None")
     assert ended.status != 0 and has_line(ended.err, "error", "rank 1"), ended.err
 
 
+@pytest.mark.slow
 def test_operations_that_nobody_waited_for_are_done_at_exit() -> None:
     code = """
 y = np.ones(5)
@@ -126,11 +131,12 @@ mpi._hooks.insert(0, lambda: print("sum", y[0], flush=True))
     assert ended.status == 0 and ended.out.count("sum 2.0") == 2, ended.err
 
 
+@pytest.mark.slow
 def test_a_message_of_more_than_two_gib() -> None:
     """Two ranks with 2^31 + 5 bytes each: Open MPI 5 refuses to count them.
 
     tests/ranks/collectives/test_counts.py sees that no collective sends more than a limit at once.
-    Here one does so with the limit of MPI, in `make test-fresh` four.
+    Here one does so with the limit of MPI, and four with MPIDL_TEST_POOL=0.
     """
     factors = (1, 2, 4, 4) if FRESH else (1,)
     code = f"""
@@ -157,6 +163,7 @@ for move in moves[:{len(factors)}]:
         assert ended.out.count(str(values)) >= 2, ended.out
 
 
+@pytest.mark.core
 def test_a_loop_of_ones_own_does_not_wait_for_ever() -> None:
     code = f"""{SHORT_WATCHDOG}
 from mpidl import fleet

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from tests.jobs.helpers import resumed_step
 from tests.support.jobs.fault_tolerance import (
@@ -15,6 +16,8 @@ from tests.support.jobs.fault_tolerance import (
     train,
     train_undisturbed,
 )
+
+pytestmark = pytest.mark.slow
 
 COPIES = "fault.copy_steps=4"
 

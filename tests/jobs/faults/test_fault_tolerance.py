@@ -14,11 +14,14 @@ from tests.gpu.mock_cupy.compiler import require_compiler
 from tests.jobs.helpers import MODULE, has_line, require
 from tests.support.jobs.fault_tolerance import SHRINK, SPARE, parameters, train, train_undisturbed
 
+pytestmark = pytest.mark.slow
+
 
 def kinds(folder: Path) -> list[str]:
     return [one["kind"] for one in read_metrics(folder / "run" / "metrics.jsonl")]
 
 
+@pytest.mark.ci("cnn")
 @pytest.mark.parametrize("settings", [(), (MODULE,)], ids=["cnn", "PyTorch"])
 def test_a_spare_takes_the_place_of_rank_0_and_changes_no_bit(
     run_folder: Path, settings: tuple[str, ...]

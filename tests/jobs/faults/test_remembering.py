@@ -6,11 +6,14 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from mpidl.checkpoint import read_checkpoint
 from mpidl.collectives.shared import FOLDER
 from tests.jobs.helpers import Job, finish, mpidl, resumed_step, start
 from tests.support.hosts import Hosts
+
+pytestmark = pytest.mark.needs("cluster")
 
 
 def command(folder: Path, run: str, *more: str) -> tuple[str, ...]:
@@ -49,6 +52,7 @@ def test_a_crashed_run_goes_on_from_memory_and_changes_no_bit(run_folder: Path) 
         np.testing.assert_array_equal(found.buffers[name], array, err_msg=name)
 
 
+@pytest.mark.slow
 def test_a_lost_node_leaves_its_state_with_its_partner(run_folder: Path) -> None:
     with Hosts(run_folder) as hosts:
         local = "--set", "checkpoint.local=$TMPDIR"

@@ -1,4 +1,4 @@
-"""A sample of what `make test-starts` does a thousand times."""
+"""A sample of what starts.py does a thousand times."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ import pytest
 
 from tests.jobs.helpers import environment
 
+pytestmark = pytest.mark.needs("cluster")
 
+
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give jobs a /dev/shm of their own")
 def test_jobs_that_are_killed_leave_nothing_behind() -> None:
     command = [sys.executable, "-m", "tests.jobs.faults.starts", "--repeats=2"]

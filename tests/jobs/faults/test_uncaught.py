@@ -24,6 +24,7 @@ def test_an_error_of_all_ranks_ends_them_in_order() -> None:
     assert ended.err.count("nothing fits") == 1 and "MPI_ABORT" not in ended.err, ended.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "then", ["context.barrier()", "time.sleep(60)", "dist.all_reduce(x)"], ids=str
 )

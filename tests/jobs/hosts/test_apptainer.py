@@ -18,7 +18,7 @@ from tests.paths import ROOT
 from tests.support.cluster.slurm import until
 from tests.support.hosts import LOGIN, Hosts
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("cluster", "apptainer")]
 # Rank 1 is killed at step 5. After the restart, both ranks wait at step 10 for the warning.
 CALLBACK = """
 import os, signal, time
@@ -99,6 +99,7 @@ def survive(hosts, container, arguments, is_ready):
     return log
 
 
+@pytest.mark.slow
 def test_a_module_survives_a_killed_rank_and_the_time_limit(container, tmp_path):
     for name in ("net.py", "net.toml", "plants.csv"):
         shutil.copy(ROOT / "examples/routes" / name, tmp_path)

@@ -1,7 +1,7 @@
 """A node of a SLURM job loses power: the job must finish without a person, with the same result.
 
-Each trial has its own cluster with one idle node, and mostly waits for SLURM. MPIDL_TEST_CLUSTER,
-which `make test-cluster` sets, is the number of trials for each kind of job.
+Each trial has its own cluster with one idle node, and mostly waits for SLURM. MPIDL_TEST_CLUSTER
+is the number of trials for each kind of job.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "1"))
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.needs("cluster"), pytest.mark.exhaustive]
 PAUSE = """
 import time
 class Pause:

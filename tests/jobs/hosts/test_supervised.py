@@ -1,6 +1,6 @@
 """Jobs under a real SLURM on two hosts finish despite faults, with the undisturbed result.
 
-`make test-cluster` draws more faults. Each test has its own cluster and mostly waits, so several
+MPIDL_TEST_CLUSTER draws more faults. Each test has its own cluster and mostly waits, so several
 can run at once. A time limit is SLURM's warning signal, sent by scancel at the chosen step.
 """
 
@@ -25,7 +25,7 @@ from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 
 TRIALS = int(os.environ.get("MPIDL_TEST_CLUSTER", "1"))
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.timeout(1500), pytest.mark.needs("cluster"), pytest.mark.exhaustive]
 ON_RANK_0 = ("limit in a save", "truncation")
 FAULTS = (
     *ON_RANK_0,

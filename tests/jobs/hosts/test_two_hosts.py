@@ -1,6 +1,6 @@
 """One short job of each kind on two hosts that share only a directory with the caching of NFS.
 
-`make test-cluster` repeats them on the other kinds of file system.
+MPIDL_TEST_CLUSTER=1 repeats them on the other kinds of file system.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from tests.jobs.helpers import Job, epochs_done, has_line, require, wait_until
 from tests.jobs.hosts.inputs import read_parameters, write_inputs
 from tests.support.hosts import LOGIN, Hosts
 from tests.unit.security.site import make_site
+
+pytestmark = pytest.mark.needs("cluster")
 
 IS_WHOLE = bool(os.environ.get("MPIDL_TEST_CLUSTER"))
 # A file system and the scope of its locks
@@ -56,6 +58,7 @@ def run_commands(hosts: Hosts, *commands: str, ranks: int = 2) -> Job:
     return job
 
 
+@pytest.mark.slow
 def test_shard(hosts: Hosts) -> None:
     shard = "shard many.npz --out"
     run_commands(hosts, f"{shard} shards", f"{shard} shared --shared", ranks=3)
@@ -65,6 +68,7 @@ def test_shard(hosts: Hosts) -> None:
             np.testing.assert_equal(reader.read([(0, len(reader))]), dict(source))
 
 
+@pytest.mark.slow
 def test_train_resume_and_check(hosts: Hosts) -> None:
     """ZeRO shards the optimizer state at offsets that are not multiples of the page size."""
     zero = "train run.toml --set sync.strategy=zero --set train.output"
@@ -74,6 +78,7 @@ def test_train_resume_and_check(hosts: Hosts) -> None:
         assert read_parameters(hosts.folder / run) == read_parameters(hosts.folder / reference)
 
 
+@pytest.mark.slow
 def test_predict(hosts: Hosts) -> None:
     run_commands(hosts, "predict one many.npz --out two.h5")
     assert (hosts.folder / "two.h5").read_bytes() == (hosts.folder / "one.h5").read_bytes()
@@ -91,6 +96,7 @@ for folder in ("loop", "again", "/tmp/loop"):
 """
 
 
+@pytest.mark.slow
 def test_a_loop_resumes_and_rejects_a_node_local_folder(hosts: Hosts) -> None:
     require("torch")
     job = hosts.run(2, "python", "-c", REPEATED_LOOP)
@@ -108,11 +114,13 @@ print(len(mpidl.load("saved").predict(data["x"])))
 """
 
 
+@pytest.mark.exhaustive
 def test_fit_and_save(hosts: Hosts) -> None:
     job = hosts.run(2, "python", "-c", FIT)
     assert job.status == 0 and job.out.split() == ["640", "640"], job.err
 
 
+@pytest.mark.exhaustive
 def test_encrypted_messages_and_results(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     (hosts.folder / "site").mkdir()
     site = make_site(hosts.folder / "site", monkeypatch)
@@ -129,6 +137,7 @@ def test_encrypted_messages_and_results(hosts: Hosts, monkeypatch: pytest.Monkey
         np.testing.assert_array_equal(file["probability"], one["probability"])
 
 
+@pytest.mark.exhaustive
 def test_a_watched_folder_gets_files_from_another_host(hosts: Hosts) -> None:
     inbox = hosts.folder / "inbox"
     inbox.mkdir()
@@ -145,6 +154,7 @@ def test_a_watched_folder_gets_files_from_another_host(hosts: Hosts) -> None:
             np.testing.assert_array_equal(file["probability"], one["probability"])
 
 
+@pytest.mark.slow
 def test_the_handshake_names_the_node_before_any_work(hosts: Hosts) -> None:
     shutil.copytree(hosts.folder / "data", hosts.local_tmp(1) / "data")
     for host in (1, 2):
@@ -184,6 +194,7 @@ if mpidl.init().rank:
 """
 
 
+@pytest.mark.slow
 def test_nodes_adopt_the_settings_of_rank_0_and_need_its_versions(hosts: Hosts) -> None:
     assert hosts.run(2, "python", "-c", PROGRAM).out.split() == ["on", "-", "none"]
     job = hosts.run(2, "python", "-c", PROGRAM, SUFFIX=".post1")
@@ -200,6 +211,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.slow
 def test_launch(hosts: Hosts) -> None:
     require("torch")
     for folder in (hosts.folder, hosts.local_tmp(1), hosts.local_tmp(2)):
@@ -214,11 +226,13 @@ def test_launch(hosts: Hosts) -> None:
     assert job.status and has_line(job.err, "/tmp/nets.py", "node n2") and not job.out, job.err
 
 
+@pytest.mark.exhaustive
 def test_launch_names_a_node_local_run_directory(hosts: Hosts) -> None:
     job = hosts.run(2, "mpidl", "launch", "--run-dir", "/tmp/launched", "loop.py")
     assert job.status and has_line(job.err, "/tmp/launched", "node n2", "local disk"), job.err
 
 
+@pytest.mark.slow
 def test_jobs_are_ordered_although_a_clock_is_ahead(hosts: Hosts) -> None:
     train = "mpidl", "train", "run.toml", "--set", "train.output=skewed", "--auto-resume"
     hosts.shift_clock(2, 900)
@@ -231,6 +245,7 @@ def test_jobs_are_ordered_although_a_clock_is_ahead(hosts: Hosts) -> None:
     assert nodes == ["n2", "n1"]
 
 
+@pytest.mark.slow
 def test_submit_and_doctor(hosts: Hosts) -> None:
     hosts.start_slurm()
     job = hosts.on(LOGIN, "mpidl", "doctor", "--cluster")

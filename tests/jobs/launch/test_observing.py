@@ -4,11 +4,14 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.jobs.helpers import LIMIT, environment, require
 
 SCRIPT = Path(__file__).with_name("counting_script.py")
 
 
+@pytest.mark.slow
 def test_a_script_and_its_restart_make_the_calls_of_plain_python(tmp_path):
     require("torch")
     launch = "mpidl", "launch", "--run-dir", "run", "--checkpoints", "launched/*.pt"

@@ -9,7 +9,10 @@ import pytest
 
 from mpidl.cli.main import main
 
-pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
+pytestmark = [
+    pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed"),
+    pytest.mark.exhaustive,
+]
 PROGRAMS = Path(__file__).parents[1] / "check" / "programs"
 CRASH = """
 import itertools, os, runpy, sys
@@ -48,6 +51,7 @@ def run_python(folder, *words):
     return done.stderr
 
 
+@pytest.mark.slow("optimizer")
 @pytest.mark.parametrize(
     ("ranks", "program", "fault", "term"),
     [

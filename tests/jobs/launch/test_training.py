@@ -14,6 +14,8 @@ from mpidl.fault.diagnosis import diagnose
 from mpidl.observe.metrics import read_history
 from tests.jobs.helpers import LIMIT, Job, environment, has_line, require
 
+pytestmark = pytest.mark.exhaustive
+
 SCRIPT = str(Path(__file__).with_name("plain_script.py"))
 LAUNCH = ("mpidl", "launch", "--run-dir", "run")
 TWO = ("--nproc-per-node", "2")
@@ -44,6 +46,7 @@ def verdict(job: int = -1) -> tuple[str, tuple[int, ...]]:
     return diagnosis.what, diagnosis.ranks
 
 
+@pytest.mark.slow
 def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -67,6 +70,7 @@ def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     assert "Interruptions" in Path("run/report.html").read_text()
 
 
+@pytest.mark.slow("raise")
 @pytest.mark.parametrize(
     ("fault", "status", "what", "terms"),
     [
@@ -148,6 +152,7 @@ os.write(1, f"result {os.environ['RANK']} {[p.tolist() for p in model.parameters
 """
 
 
+@pytest.mark.slow("horovod", "compiled")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_steps_of_libraries_are_counted(library: str) -> None:
     is_trainer = library in ("pytorch_lightning", "transformers")

@@ -22,11 +22,13 @@ def count_equal_ranks(folder, *command):
     return done.stdout.count("all-equal")
 
 
+@pytest.mark.slow
 def test_state_resumes_under_torchrun(tmp_path):
     assert count_equal_ranks(tmp_path, HERE / "state_script.py") == 2
     assert (tmp_path / "left/step-00000002.h5").is_file()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.peer
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not find_spec("lightning"), reason="run make setup-peers")

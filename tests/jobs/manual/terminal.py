@@ -118,7 +118,7 @@ class Terminal:
     def run_pooled(self, source: Block | str) -> str:
         """Like `run`, but give plain mpidl commands to ranks that have their libraries loaded.
 
-        Each line must be a complete command. `make test-fresh` runs them all in fresh processes.
+        Each line must be a complete command. MPIDL_TEST_POOL=0 runs them in fresh processes.
         """
         if FRESH:
             return self.run(source)

@@ -26,6 +26,7 @@ def write_records(count, width):
             print(json.dumps({"id": f"r{number}", "x": number, "text": text}), file=file)
 
 
+@pytest.mark.slow
 def test_output_is_complete_and_ordered_after_three_kills():
     write_records(400, 0)
     command = "predict", f"{MODULES}:Killed", "in.jsonl", "--batch-size=4", "--out=out.jsonl"
@@ -44,6 +45,7 @@ def test_output_is_complete_and_ordered_after_three_kills():
     assert Path("computed").read_text().split().count("21") == 1
 
 
+@pytest.mark.exhaustive
 def test_memory_does_not_grow_with_ten_times_the_input():
     peaks = []
     for count in (1_000, 10_000):
@@ -53,6 +55,7 @@ def test_memory_does_not_grow_with_ten_times_the_input():
     assert peaks[1] - peaks[0] < 0.2 * Path("in.jsonl").stat().st_size
 
 
+@pytest.mark.slow
 def test_hanging_rank_is_reported_and_diagnosed(monkeypatch, capsys):
     write_records(400, 0)
     monkeypatch.setenv("MPIDL_WATCHDOG", "3")

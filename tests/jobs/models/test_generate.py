@@ -52,6 +52,7 @@ def test_ranks_share_the_prompts(run: str, tmp_path: Path) -> None:
     assert len({each["text"] for each in found[0]}) == 6
 
 
+@pytest.mark.slow
 def test_a_quantized_model_writes_with_a_small_cache(run: str, tmp_path: Path) -> None:
     small, data = str(tmp_path / "small.h5"), str(Path(run).parent / "data")
     job = mpidl(2, "quantize", run, "--out", small, "--data", data, "--json")
@@ -67,6 +68,7 @@ def test_a_quantized_model_writes_with_a_small_cache(run: str, tmp_path: Path) -
     assert job.result["texts"][0]["text"] == "fghabcdefghabcd"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -90,6 +92,7 @@ def test_a_classifier_writes_no_texts(run_folder: Path) -> None:
     assert job.status == 1 and "cannot generate" in job.err
 
 
+@pytest.mark.slow
 def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
     (tmp_path / "models.toml").write_text(f'[models.gpt]\npath = "{run}"\n')
     server = Serving(tmp_path / "models.toml", ranks=3)
@@ -111,6 +114,8 @@ def test_a_server_writes_texts(run: str, tmp_path: Path) -> None:
     assert job.status == 75, job.err
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium")
 def test_the_page_generates_text(run: str, tmp_path: Path) -> None:
     server = Serving(Path(run), ranks=1)

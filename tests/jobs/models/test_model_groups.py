@@ -16,6 +16,8 @@ from tests.support.jobs.language_model import CONFIG
 from tests.support.serving.job import Serving
 from tests.support.serving.posting import post
 
+pytestmark = pytest.mark.slow
+
 STUCK = """
 import sys
 from pathlib import Path

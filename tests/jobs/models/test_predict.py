@@ -102,6 +102,7 @@ def ranks_at_work(job: int, out: Path) -> list[int]:
     return [pid for pid in children_of(job) if b"predict" in _command(pid)]
 
 
+@pytest.mark.slow
 def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path: Path) -> None:
     out = tmp_path / "p.h5"
     command = "predict", str(trained / "run"), str(trained / "many"), "--json", "--out", str(out)
@@ -112,6 +113,7 @@ def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path:
     assert job.status == STOPPED and job.result["done"] < job.result["chunks"], job.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1 to all"])
 def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: str) -> None:
     run, data, out = str(trained / "run"), str(trained / "many"), tmp_path / "p.h5"
@@ -137,6 +139,7 @@ def test_an_interrupted_prediction_goes_on(trained: Path, tmp_path: Path, how: s
     assert not list(tmp_path.glob("*.partial"))
 
 
+@pytest.mark.slow
 def test_files_are_scored_as_they_arrive(trained: Path, tmp_path: Path) -> None:
     """Each once, bad ones are reported; an interrupted one is gone on with by the next job."""
     run, inbox, out = str(trained / "run"), tmp_path / "in", tmp_path / "out"

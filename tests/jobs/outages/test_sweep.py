@@ -9,7 +9,10 @@ import pytest
 from tests.jobs.outages.injector import call_with_injector
 from tests.jobs.outages.sweep import start
 
-pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler"),
+    pytest.mark.slow,
+]
 
 
 def test_no_failed_read_looks_like_damage():

@@ -14,7 +14,10 @@ from tests.support.data.simulations import Simulation
 from tests.support.hosts import Hosts
 from tests.support.security.keys import keys  # noqa: F401
 
-pytestmark = pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+pytestmark = [
+    pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler"),
+    pytest.mark.needs("cluster"),
+]
 FAULTS = (["kill"], ["error"], ["kill"], ["outage"], ["kill", "rekill"], ["error"], ["kill"])
 
 
@@ -70,12 +73,14 @@ def test_a_sample_of_faults(keys):
     disturb([2, 3], keys)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", range(10, 100, 10))
 def test_seeded_faults(first, keys):
     disturb(range(first, first + 10), keys)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", [100, 105])
 def test_faults_on_two_hosts_with_nfs(first, keys):
@@ -83,6 +88,7 @@ def test_faults_on_two_hosts_with_nfs(first, keys):
         disturb(range(first, first + 5), keys, hosts.run, fewest=2)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_no_single_error_ends_a_writer():
     assert call_with_injector("writing", "fail_each_call()") == 0
@@ -106,6 +112,7 @@ print("file calls:", calls)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_a_thousand_commits_leave_few_files(tmp_path):
     command = "env", f"LD_PRELOAD={build_injector(tmp_path)}", f"PYTHONPATH={ROOT}", "python"

@@ -24,6 +24,8 @@ from tests.support.security.job_site import (
 )
 from tests.unit.security.site import Site
 
+pytestmark = [pytest.mark.needs("cluster"), pytest.mark.slow]
+
 pytest.importorskip("cryptography")
 MARK = "-".join(("clear", "text", "of", "a", "rank"))  # not in any source as it travels
 
@@ -70,6 +72,7 @@ def test_shrinking_is_rejected_under_the_variable(run_folder: Path, keys: dict[s
     assert ended.status != 0 and "MPIDL_CHANNEL" in ended.err
 
 
+@pytest.mark.ci
 def test_a_run_without_a_certificate_does_not_begin(run_folder: Path) -> None:
     words = [word for text in CHANNEL for word in ("--set", text)]
     ended = finish(start(2, "mpidl", "train", str(run_folder / "run.toml"), *words))
@@ -187,6 +190,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.ci("a flipped bit")
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_message_that_is_not_genuine_ends_the_job(change: str, keys: dict[str, str]) -> None:
     ended = script(2, ATTACK % CHANGES[change], MPIDL_CHANNEL="all", **keys)

@@ -147,6 +147,7 @@ def test_commands_obey_the_site(
         assert wanted in kinds
 
 
+@pytest.mark.slow
 def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Equal bits on other rank counts, also after a resume; what differs is said."""
     write_key(run_folder / "ada.pem", new_ec())
@@ -178,6 +179,7 @@ def test_reproduce(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None
     assert not (run_folder / "forged").exists()
 
 
+@pytest.mark.slow
 def test_served_answers_are_counted(
     secured: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

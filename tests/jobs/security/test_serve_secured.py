@@ -114,6 +114,7 @@ def test_rest(server: Serving, site: Site) -> None:
     assert get("/v2/models/run", {"Authorization": f"Bearer {forged}"}) == 401
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_the_openai_client(server: Serving, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     openai = pytest.importorskip("openai")
@@ -127,6 +128,7 @@ def test_the_openai_client(server: Serving, site: Site, monkeypatch: pytest.Monk
         assert caught.value.code == "invalid_api_key"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", ["http", "grpc"])
 def test_nothing_but_tls_1_3(server: Serving, site: Site, port: str) -> None:
     address = getattr(server, port).split(":")
@@ -185,6 +187,8 @@ def own_browser(own_site: Site, tmp_path_factory: pytest.TempPathFactory) -> Ite
     yield from open_browser(own_site, tmp_path_factory.mktemp("home"))
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -> None:
     browser.open(f"https://{server.http}/ui/")
     browser.wait("document.getElementById('login')?.checkVisibility()")
@@ -194,6 +198,8 @@ def test_browser_opens_the_page(server: Serving, site: Site, browser: Browser) -
     browser.wait("document.querySelectorAll('#models tr').length === 1")
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 def test_who_may_only_use_a_model_gets_its_form(
     server: Serving, site: Site, browser: Browser
 ) -> None:
@@ -252,6 +258,7 @@ def renew_keys(endpoint: Path) -> None:
     wait_until(lambda: json.loads(endpoint.read_bytes())["fingerprint"] != before)
 
 
+@pytest.mark.slow
 def test_renewals_need_no_restart(own_server: Serving, own_site: Site, tmp_path: Path) -> None:
     """New roots, new keys of a client and of the server itself, while it runs."""
     server, site = own_server, own_site
@@ -281,6 +288,8 @@ def test_renewals_need_no_restart(own_server: Serving, own_site: Site, tmp_path:
         wait_until(is_refused)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 def test_browser_goes_on_after_the_renewal(
     own_browser: Browser, own_server: Serving, tmp_path: Path
 ) -> None:

@@ -67,6 +67,7 @@ def site(tmp_path, monkeypatch):
     return site
 
 
+@pytest.mark.slow
 def test_the_groups_of_a_launched_script_are_encrypted(site, tmp_path):
     require("torch")
     (tmp_path / "train.py").write_text(SCRIPT)
@@ -76,6 +77,7 @@ def test_the_groups_of_a_launched_script_are_encrypted(site, tmp_path):
     assert job.err.count("encrypted") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("certificate", ["j1", ""])
 def test_the_file_of_the_site_applies_from_the_start(site, certificate):
     job = finish(start(2, "python", "-c", PROGRAM, MPIDL_JOB_CERTIFICATE=certificate))

@@ -58,6 +58,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made
 
 
+@pytest.mark.ci("2-")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "parallel"), [(2, ""), (3, "tensor=2"), (4, "pipeline=3"), (5, "tensor=2,pipeline=2")]
 )

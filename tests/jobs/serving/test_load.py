@@ -37,6 +37,7 @@ def answered(server: Serving, model: str) -> int:
     return sum(one["inference_stats"]["success"]["count"] for one in found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["rest", "grpc"])
 def test_both_loops(server: Serving, tmp_path: Path, protocol: str) -> None:
     before = answered(server, "cnn")
@@ -57,6 +58,7 @@ def test_both_loops(server: Serving, tmp_path: Path, protocol: str) -> None:
     assert imread(tmp_path / "load.png").std() > 0.05
 
 
+@pytest.mark.slow
 def test_table_and_refusals(server: Serving) -> None:
     job = bench(server.http, "--model", "single", "--clients", "2", "--seconds", "0.2")
     assert job.returncode == 0 and "2 client(s)" in job.stdout and "p99" in job.stdout
@@ -77,6 +79,8 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     made.close()
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @needs_chromium
 def test_page_shows_models_and_answers_a_sample(
     server: Serving,
@@ -116,6 +120,8 @@ def test_page_shows_models_and_answers_a_sample(
     _shoot(browser, "light")
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @needs_chromium
 def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -128,6 +134,8 @@ def test_page_is_light_or_dark_as_the_browser(server: Serving, browser: Browser)
         _shoot(browser, scheme)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @needs_chromium
 def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -140,6 +148,8 @@ def test_page_says_what_is_wrong(server: Serving, browser: Browser) -> None:
     assert "16" in browser.run("document.getElementById('took').innerText")
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @needs_chromium
 def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     browser.open(f"http://{server.http}/ui/")
@@ -160,6 +170,8 @@ def test_percentiles_of_the_page(server: Serving, browser: Browser) -> None:
     assert call("bytes", 1536) == "1.5 KiB" and call("bytes", 0) == "0 bytes"
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @needs_chromium
 def test_a_site_with_the_address_of_this_machine_learns_nothing(
     server: Serving, browser: Browser

@@ -68,6 +68,7 @@ def predicted(folder: Path) -> dict[str, np.ndarray]:
         return {name: archive[name] for name in ("label", "probability")}
 
 
+@pytest.mark.slow
 def test_a_server_is_found_and_asked(trained: Path, tmp_path: Path) -> None:
     run, images = trained / "run", blobs(101, 1)["image"]
     np.save(tmp_path / "x.npy", images)

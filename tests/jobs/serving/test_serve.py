@@ -39,6 +39,7 @@ def close(found: Any, expected: np.ndarray) -> None:
     np.testing.assert_allclose(found.as_numpy("probability"), expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.core
 def test_http(server: Serving, expected: np.ndarray) -> None:
     with http_client.InferenceServerClient(server.http, concurrency=4) as client:
         assert client.is_server_live() and client.is_server_ready()
@@ -68,6 +69,7 @@ def test_http(server: Serving, expected: np.ndarray) -> None:
             client.infer("cnn", [tensor(http_client, IMAGES[:, :9])])
 
 
+@pytest.mark.core
 def test_grpc(server: Serving, expected: np.ndarray) -> None:
     with grpc_client.InferenceServerClient(server.grpc) as client:
         assert client.is_server_live() and client.is_server_ready() and client.is_model_ready("cnn")
@@ -141,6 +143,7 @@ class Ask {
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("javac"), reason="there is no JDK")
 def test_java(server: Serving, expected: np.ndarray, tmp_path: Path) -> None:
     (tmp_path / "Ask.java").write_text(JAVA)
@@ -176,6 +179,8 @@ def test_what_the_client_of_kserve_reads(server: Serving, expected: np.ndarray) 
     check_answer(ask("/models/cnn/infer", infer_json(8)), expected)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 def test_the_client_of_kserve(server: Serving, expected: np.ndarray) -> None:
     python = Path(sys.prefix, "kserve", "bin", "python")
     if not python.exists():
@@ -205,6 +210,7 @@ def test_broken_connections_touch_nobody(server: Serving, expected: np.ndarray) 
     assert host == "127.0.0.1"
 
 
+@pytest.mark.slow
 def test_one_rank_serves_and_drains_under_load(folder: Path, expected: np.ndarray) -> None:
     made = Serving(folder / "run", ranks=1)
     done: queue.Queue[Any] = queue.Queue()
@@ -233,6 +239,7 @@ def test_it_does_not_listen_for_everybody(folder: Path) -> None:
     assert job.status == 1 and "no checkpoint" in job.err
 
 
+@pytest.mark.slow
 def test_a_rank_that_dies_is_replaced_by_the_others(folder: Path, expected: np.ndarray) -> None:
     made = Serving(folder / "models.toml", "--with-ft", "ulfm", ranks=3)
     done: queue.Queue[Any] = queue.Queue()

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.jobs.helpers import environment
 from tests.paths import ROOT
 from tests.support.serving.job import folder  # noqa: F401
@@ -13,6 +15,7 @@ from tests.support.serving.job import folder  # noqa: F401
 SCRIPT = ROOT / "scripts" / "soak_serve.py"
 
 
+@pytest.mark.slow
 def test_a_server_neither_grows_nor_leaks(folder: Path) -> None:
     done = subprocess.run(
         [sys.executable, str(SCRIPT), str(folder / "models.toml"), "--seconds", "12"],

@@ -38,6 +38,8 @@ def workspace(tmp_path_factory):
         close_pools()
 
 
+@pytest.mark.slow("*25", "*50", "*75", "*00")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(400)  # a case with spares starts up to four new jobs
 @pytest.mark.parametrize("seed", sorted(SEEDS, key=lambda seed: job_of(draw(seed))))
 def test_generated_run(workspace, monkeypatch, seed):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from tests.jobs.helpers import has_line, mpidl
 from tests.support.jobs.regression import folder as field_folder  # noqa: F401 (a fixture)
@@ -19,6 +20,7 @@ mixup = { alpha = 0.4 }
 """
 
 
+@pytest.mark.slow
 def test_rank_counts_and_resumed_runs_give_the_same_bits(run_folder: Path) -> None:
     config = run_folder / "run.toml"
     plain, text = run_folder / "plain.toml", config.read_text()
@@ -47,6 +49,7 @@ def test_rank_counts_and_resumed_runs_give_the_same_bits(run_folder: Path) -> No
         assert final(run_folder, name).buffers["parameters"].tobytes() == parameters.tobytes()
 
 
+@pytest.mark.slow
 def test_fields_are_moved_and_mixed_with_their_targets(field_folder: Path) -> None:
     text = (field_folder / "run.toml").read_text()
     runs = {

@@ -34,6 +34,7 @@ def newest(folder: Path) -> ckpt.Checkpoint:
     return ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "run/checkpoints")[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "lamb"])
 def test_residual_networks_learn_and_resume(run_folder: Path, optimizer: str) -> None:
     """Batch norm over the ranks, running statistics in the checkpoint.
@@ -55,6 +56,7 @@ def test_residual_networks_learn_and_resume(run_folder: Path, optimizer: str) ->
     assert evaluated.status == 0 and evaluated.result["accuracy"] > 0.9, evaluated.err
 
 
+@pytest.mark.slow
 def test_a_rank_without_samples_takes_part_in_statistics(run_folder: Path) -> None:
     """500 samples in batches of 3: the last one has none for a rank. No hang."""
     options = ("--set", "train.global_batch=3", "--set", "train.epochs=1")

@@ -12,6 +12,8 @@ from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import has_line, mpidl
 from tests.jobs.resuming import check_resumed
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """
 [data]
 train = "{folder}/{data}"

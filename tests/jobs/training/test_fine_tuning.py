@@ -33,12 +33,14 @@ def expected(tmp_path):
     return bases.train_plainly(reference, bases.encode_chats(chats), 3, 0.1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_a_lora_run_passes_mpidl_check(tmp_path, expected):
     checked = mpidl(2, "check", f"{tmp_path}/run.toml", "--set", "model.lora_rank=2")
     assert checked.status == 0, checked.out + checked.err
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_ranks_zero_and_resume(tmp_path, expected):
     def job(command, *settings, flags=()):

@@ -22,6 +22,8 @@ from tests.jobs.pool import Pools
 from tests.support.commands import series
 from tests.support.jobs.small_run import blobs, write
 
+pytestmark = pytest.mark.slow
+
 CONFIG = """
 [data]
 train = "{folder}/{data}"
@@ -167,6 +169,9 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
     made.pools.close()
 
 
+@pytest.mark.core("cnn-2")
+@pytest.mark.slow("cnn-1", "resnet18-2", "gpt-2", "unet-1", "fno-1", "lstm-2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "ranks"), CASES)
 def test_gpus_train_as_cpus(gpus: Gpus, model: str, ranks: int) -> None:
     gpus.check(model, ranks)

@@ -8,6 +8,8 @@ import pytest
 from tests.jobs.helpers import environment, finish, mpidl, start
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.slow
+
 PREDICT_FIRST = """
 import os, sys, numpy as np, mpidl
 from mpidl.comm import context
@@ -58,6 +60,7 @@ def test_only_parallel_commands_warn_without_a_launcher(run_folder):
     assert "mpirun" not in exported.stderr
 
 
+@pytest.mark.ci("on one rank")
 @pytest.mark.parametrize(
     ("program", "status", "term"),
     [

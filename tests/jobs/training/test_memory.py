@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.jobs.helpers import finish, start
 
 SCRIPT = """
@@ -66,6 +68,7 @@ def measure(folder: Path, kind: str, ranks: int = 2) -> dict[str, float]:
     return found
 
 
+@pytest.mark.slow
 def test_stage_3_trains_a_model_that_exceeds_the_budget_of_a_rank(tmp_path: Path) -> None:
     """Parameters, gradients and optimizer state of 385 MiB on two ranks that may have 290 each.
 

@@ -54,6 +54,8 @@ def train(folder: Path, ranks: int, *settings: str, resume: bool = False) -> Job
     return mpidl(ranks, "train", str(folder / "run.toml"), "--json", *flags, *["--resume"] * resume)
 
 
+@pytest.mark.ci("6000")
+@pytest.mark.slow
 @pytest.mark.parametrize("window_bytes", [1 << 30, 6000])
 def test_a_mixture_is_resumed_on_other_ranks_bit_for_bit(folder: Path, window_bytes: int) -> None:
     window = f"data.window_bytes={window_bytes}"

@@ -17,6 +17,8 @@ from tests.support.jobs.regression import (
 )
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.slow
+
 
 def train(folder: Path, ranks: int, *args: str) -> Job:
     return mpidl(ranks, "train", str(folder / "run.toml"), "--json", *args)
@@ -51,6 +53,7 @@ def test_a_regression_is_resumed_bit_for_bit(folder: Path) -> None:
     check_resumed(str(folder / "run.toml"), folder, 30, 40)
 
 
+@pytest.mark.ci("settings0-compares classes", "settings2-both")
 @pytest.mark.parametrize(
     ("settings", "words"),
     [

@@ -21,6 +21,7 @@ def run(tmp_path: Path) -> str:
     return str(configure(tmp_path, "lstm", "units = 16\ndepth = 1", epochs=10))
 
 
+@pytest.mark.slow
 def test_an_lstm_learns_series_on_one_and_two_ranks(tmp_path: Path, run: str) -> None:
     losses = []
     for ranks in (1, 2):

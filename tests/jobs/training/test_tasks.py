@@ -149,6 +149,8 @@ def _finish(name: str, folder: Path) -> None:
     save_manifest(folder, replace(manifest, fields=fields))
 
 
+@pytest.mark.ci("multilabel")
+@pytest.mark.slow
 def test_a_task_learns_evaluates_predicts_and_resumes(task: str, tmp_path: Path) -> None:
     case, config = TASKS[task], str(tmp_path / "run.toml")
     job = mpidl(2, "train", config, "--json", curves=True)

@@ -16,6 +16,8 @@ from tests.jobs.helpers import Job, finish, mpidl, resumed_step, signal_mpirun, 
 from tests.support.jobs.results import children_of, final, losses
 from tests.support.jobs.small_run import write_run
 
+pytestmark = pytest.mark.environments("host", "fresh")
+
 STOPPED = 75
 
 
@@ -111,6 +113,9 @@ def straight(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.core("kill -9 of one rank")
+@pytest.mark.ci("SIGUSR1")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill -9 of one rank", "SIGUSR1", "SIGTERM to mpirun"])
 def test_killed_and_resumed_equals_uninterrupted(straight: Path, how: str) -> None:
     run = how.partition(" ")[0]
@@ -171,6 +176,7 @@ def test_a_damaged_checkpoint_is_passed_over(run_folder: Path) -> None:
     assert not list(older.parent.glob("*.superseded*"))
 
 
+@pytest.mark.slow
 def test_a_shared_file_through_mpio(run_folder: Path) -> None:
     from mpidl.data.storage.hdf5 import is_parallel
     from tests.support.jobs.small_run import blobs, write

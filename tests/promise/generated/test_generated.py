@@ -20,6 +20,7 @@ from tests.promise.generated.programs import draw_program, find_family
 from tests.promise.stored import RESULTS
 
 
+@pytest.mark.core
 def test_the_last_release_is_that_of_the_stored_files():
     assert max(RESULTS, key=Version) == LAST_RELEASE
 
@@ -37,6 +38,8 @@ def check_programs(seeds, tmp_path):
     assert any(each.has_succeeded for each in outcomes.values())
 
 
+@pytest.mark.ci("1-8")
+@pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "programs"), [(1, 8), (3, 3)])
 def test_a_sample_of_programs_is_unchanged(ranks, programs, tmp_path):
     def has_ranks(seed):
@@ -52,6 +55,7 @@ def test_a_loop_a_job_and_edits_after_init_are_unchanged(tmp_path):
     check_programs([3, 6, 9], tmp_path)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("old", "new", "differs"),
     [

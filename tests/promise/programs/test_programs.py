@@ -15,10 +15,12 @@ def needed_package(name):
     return PACKAGES.get(name.split("_")[0])
 
 
+@pytest.mark.core
 def test_the_programs_are_those_that_were_recorded():
     assert {name for results in RESULTS.values() for name in results} == set(PROGRAMS)
 
 
+@pytest.mark.core("subclass_step")
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_gives_the_results_of_its_releases(name, run_on_ranks, tmp_path, monkeypatch):
     if package := needed_package(name):
@@ -30,6 +32,7 @@ def test_a_program_gives_the_results_of_its_releases(name, run_on_ranks, tmp_pat
             assert job.result == approximately(results[name], 2e-4), release
 
 
+@pytest.mark.core
 def test_a_correction_needs_a_reason():
     results = {"r": {"p": {"k": 1}}}
     text = 'correction = [{release = "r", program = "p", key = "k", value = 2, reason = "%s"}]'

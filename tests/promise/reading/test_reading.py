@@ -19,6 +19,7 @@ RESULTS = {path.stem: json.loads(path.read_text()) for path in sorted(HERE.glob(
 PAGE = (HERE.parents[2] / "docs/reference/compatibility.md").read_text()
 
 
+@pytest.mark.core("regression", "watts", "some units", "west", "fractions")
 @pytest.mark.parametrize("name", CASES)
 def test_samples_are_unchanged_or_the_change_is_listed(name, tmp_path, context):
     case, now = CASES[name], shard(CASES[name], tmp_path)

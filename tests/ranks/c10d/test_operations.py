@@ -14,6 +14,8 @@ pytestmark = [
     pytest.mark.mpi,
     pytest.mark.filterwarnings("ignore::FutureWarning"),
     pytest.mark.default_device,
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
 ]
 
 FLOATS = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
@@ -148,6 +150,7 @@ def compare(operation, shape, dtype, gloo, async_op=False, **options):
     )
 
 
+@pytest.mark.core("broadcast")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("operation", REDUCING + COPYING)
 def test_dtypes_and_shapes(gloo, operation):
@@ -156,12 +159,24 @@ def test_dtypes_and_shapes(gloo, operation):
         compare(operation, shape, dtype, gloo, async_op=bool(index % 2))
 
 
+@pytest.mark.slow(
+    "all_reduce",
+    "reduce_scatter",
+    "broadcast",
+    "all_gather",
+    "gather",
+    "scatter",
+    "all_to_all_uneven",
+)
+@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("operation", REDUCING + COPYING)
 def test_large_tensors(gloo, operation):
     compare(operation, (600_001,), torch.float32, gloo)
 
 
+@pytest.mark.ci("all_reduce")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("operation", REDUCING)
 def test_reductions(gloo, operation):
@@ -173,6 +188,7 @@ def test_reductions(gloo, operation):
         compare(operation, (7,), dtype, gloo, op=op)
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_the_average_of_integers_is_rounded_toward_zero(world):
     rank, size = world.rank(), world.size()
@@ -202,6 +218,7 @@ def test_complex_and_strided_tensors(gloo):
     assert torch.equal(x, expected)
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_sparse_all_reduce(gloo):
     dense = sample((5, 2), torch.float32) * c10d.get_rank()  # rank 0 has no entries
@@ -211,6 +228,7 @@ def test_sparse_all_reduce(gloo):
     assert torch.equal(actual.to_dense(), expected.to_dense())
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_uneven_lists(world):
     """Gloo rejects these calls, and NCCL supports them."""
@@ -253,6 +271,7 @@ def test_short_forms_of_the_methods(world):
     assert x == (world.size() - 1) * world.size()
 
 
+@pytest.mark.slow
 @pytest.mark.host_only
 def test_functional_and_coalesced_collectives(world, gloo):
     from torch.distributed import _functional_collectives as functional
@@ -308,6 +327,7 @@ def mismatched_calls(is_odd, size):
     ]
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_mismatches_raise_on_all_ranks(world, monkeypatch):
     if not torch.empty(0).is_cpu:  # by default, NCCL's calls are not compared

@@ -18,10 +18,11 @@ import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch import processes  # noqa: E402
 from mpidl.torch.backend import mailbox  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 SHORT = timedelta(milliseconds=20)
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_synchronous_and_asynchronous_calls_share_one_order(world):
     choices = random.Random(world.rank())
@@ -32,6 +33,7 @@ def test_synchronous_and_asynchronous_calls_share_one_order(world):
     assert [float(tensor[0]) for tensor in tensors] == [i * world.size() for i in range(40)]
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_callbacks_issue_collectives_in_program_order(world):
     delays, size = random.Random(world.rank()), world.size()
@@ -79,6 +81,7 @@ def test_a_posted_receive_progresses_during_a_collective(world):
     assert (large == 1).all()
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_tags_and_any_source(world):
     x = torch.zeros(1)
@@ -119,6 +122,7 @@ def test_a_message_of_another_dtype_or_size_is_rejected(world):
         assert x.all()
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_monitored_barrier_reports_missing_ranks(world):
     c10d.monitored_barrier()
@@ -130,6 +134,7 @@ def test_monitored_barrier_reports_missing_ranks(world):
     c10d.destroy_process_group(group)
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_subgroups_have_names_and_can_be_destroyed(world):
     last = world.size() - 1

@@ -9,7 +9,7 @@ import torch.distributed as c10d  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 nn, data = torch.nn, torch.utils.data
 SAMPLES = torch.randn(48, 5, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 

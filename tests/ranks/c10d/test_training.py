@@ -117,6 +117,7 @@ def compiled(backend, folder):
 METHODS = [fsdp, tensor_parallel, two_axes, pipeline, checkpoints, uneven_inputs, power_sgd]
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("method", [*METHODS, compiled])
 def test_weights_equal_gloo(world, tmp_path, method):

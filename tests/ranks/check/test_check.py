@@ -9,7 +9,7 @@ from mpidl.config import load_on_root
 from mpidl.optim import AdamW
 from tests.support.jobs.small_run import CONFIG, blobs, write
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 MODELS = Path(__file__).with_name("models.py")
 EXACT = dict.fromkeys(("ranks", "resume", "reload", "evaluation"), "passed")
 ONE_PASS = "train.micro_batches=1"
@@ -53,6 +53,7 @@ def statuses(findings):
     return {name: finding.status for name, finding in findings.items()}
 
 
+@pytest.mark.ci("allreduce")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     "settings",
@@ -119,6 +120,7 @@ def test_state_that_advances_per_micro_batch(check):
         assert "state" in finding.cause and finding.settings == ("train.micro_batches = 1",)
 
 
+@pytest.mark.ci
 def test_loss_that_is_not_a_mean(check):
     findings = check(f"loss.name={MODELS}:root_entropy")
     assert statuses(findings) == EXACT | {"pytorch": "failed"}

@@ -18,7 +18,7 @@ from mpidl.train.trainer import Trainer
 from tests.paths import ROOT
 
 pytest.importorskip("torch")
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 JOBS = ROOT / "tests/unit/inference/custom/jobs.py"
 EXACT = dict.fromkeys(("pytorch", "batch", "ranks", "resume", "reload", "evaluation"), "passed")
 GROUPS = {"groups": [{"params": "*.bias", "lr": 0.1, "beta1": 0.5}], "ema": 0.7, "clip_norm": 0.5}
@@ -45,6 +45,9 @@ def check(config, context):
     return {name: finding.status for name, finding in findings.items()}, findings
 
 
+@pytest.mark.ci("groups")
+@pytest.mark.slow("zero")
+@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     ("name", "sections"),

@@ -63,6 +63,8 @@ class Blocked:
         self._handle.wait()
 
 
+@pytest.mark.core("float32-mean")
+@pytest.mark.slow
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("op", ["sum", "mean", "max", "product"])
 @pytest.mark.parametrize(

@@ -28,6 +28,9 @@ def wanted(size: int, length: int, dtype: Any) -> np.ndarray:
     return sum(draw(rank, length, dtype).astype(np.complex128) for rank in range(size))
 
 
+@pytest.mark.core("uint8-auto", "bfloat16-hierarchical", "complex64-nccl")
+@pytest.mark.ci
+@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("algorithm", ["auto", *ALL_REDUCE])
 @pytest.mark.parametrize("dtype", DTYPES)
@@ -41,6 +44,9 @@ def test_all_reduce(context: Any, algorithm: str, dtype: Any) -> None:
             )
 
 
+@pytest.mark.ci("auto")
+@pytest.mark.slow
+@pytest.mark.core("auto", on="ranks2")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "rabenseifner"])
 def test_large_messages(context: Any, algorithm: str) -> None:
@@ -274,6 +280,8 @@ def test_an_integer_mean_rejects_negative_overflow(context: Any) -> None:
     assert caught.value.agreed
 
 
+@pytest.mark.core("float32")
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, np.float16])
 def test_a_message_in_memory_that_all_map_is_reduced_where_it_lies(

@@ -88,6 +88,7 @@ def test_empty_arrays_do_not_affect_the_joined_dtype(context: Any) -> None:
     assert arrays["ids"].dtype == np.int64 and arrays["ids"].tolist() == [2**60 + 1]
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2)
 def test_a_group_frees_the_subgroups_of_a_program(context):
     group = Group(context.comm)
@@ -97,6 +98,7 @@ def test_a_group_frees_the_subgroups_of_a_program(context):
     assert part.is_freed
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("algorithm", ["auto", "ring"])
 def test_long_long_is_summed_as_int64(context, algorithm):

@@ -308,6 +308,8 @@ def test_reduce_scatter_rounds_a_16_bit_sum_once(context: Any, group: Group, dty
     np.testing.assert_array_equal(block.astype(np.float64), expected.astype(np.float64))
 
 
+@pytest.mark.slow
+@pytest.mark.core("by messages", on="ranks2")
 @pytest.mark.ranks(2, 3)
 def test_a_mean_has_the_bits_of_sum_and_division(context: Any, group: Group) -> None:
     for dtype in (np.float32, np.float64, np.complex64):

@@ -36,6 +36,8 @@ def test_the_limit_is_one_that_fits_32_bits() -> None:
     assert transport.MAX_COUNT < 2**31
 
 
+@pytest.mark.core("uint8-rabenseifner")
+@pytest.mark.ci
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("algorithm", ALL_REDUCE)
 @pytest.mark.parametrize("dtype", [np.uint8, np.float64, np.float16, ml_dtypes.bfloat16])
@@ -101,6 +103,8 @@ def test_messages_between_pairs(context: Any, group: Group) -> None:
         np.testing.assert_array_equal(buffer, sent)
 
 
+@pytest.mark.core("sign")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["fp16", "int8", "sign", "topk", "powersgd"])
 def test_compressed(context: Any, group: Group, name: str) -> None:
     options = {"ratio": 0.5} if name == "topk" else {}

@@ -56,6 +56,8 @@ def parts_of(group: Group, length: int, dtype: Any) -> list[Any]:
     return [draw(rank, length, dtype) for rank in range(group.size)]
 
 
+@pytest.mark.core("aware-u1")
+@pytest.mark.ci
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
@@ -69,6 +71,11 @@ def test_all_reduce(group: Group, cupy: Any, dtype: Any) -> None:
         np.testing.assert_array_equal(array.get().astype("c16"), wanted)
 
 
+@pytest.mark.core(
+    "aware-ring", "aware-doubling", "aware-native", "host-rabenseifner", "host-direct"
+)
+@pytest.mark.ci("nccl-rabenseifner", "nccl-direct")
+@pytest.mark.exhaustive
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("algorithm", ["ring", "rabenseifner", "doubling", "direct", "native"])
 def test_algorithms_by_name(group: Group, cupy: Any, algorithm: str) -> None:
@@ -80,6 +87,8 @@ def test_algorithms_by_name(group: Group, cupy: Any, algorithm: str) -> None:
         assert (array.get() == group.size * (group.size + 1) / 2).all(), length
 
 
+@pytest.mark.core("aware-*", "host-*", "nccl-min", "nccl-max")
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("op", ["mean", "product", "min", "max"])
 def test_operations(group: Group, cupy: Any, op: str) -> None:
@@ -112,6 +121,8 @@ def test_exact_sums_follow_the_tree(group: Group, cupy: Any) -> None:
     assert array.get().tobytes() == tree_reduce([part.copy() for part in parts], "sum").tobytes()
 
 
+@pytest.mark.core("aware", "host")
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 def test_half_sums_are_rounded_once(group: Group, cupy: Any) -> None:
     """1 + P small numbers, each too small for the 8 bits of bfloat16 alone."""
@@ -126,6 +137,8 @@ def test_float16_overflow_is_told_on_all_ranks(group: Group, cupy: Any) -> None:
         all_reduce(cupy.full(10, 60_000, np.float16), comm=group)
 
 
+@pytest.mark.core("nccl-f4")
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["f4", "f2", "i2", "c8"])
 def test_blocks(group: Group, cupy: Any, dtype: Any) -> None:
@@ -152,6 +165,8 @@ def test_blocks(group: Group, cupy: Any, dtype: Any) -> None:
         np.testing.assert_array_equal(own.get(), parts[root][low:high])
 
 
+@pytest.mark.core("host-f4")
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("dtype", ["f4", "f2"])
 def test_rooted(group: Group, cupy: Any, dtype: Any) -> None:

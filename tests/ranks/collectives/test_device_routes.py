@@ -202,6 +202,8 @@ def test_asynchronous_operations(context: Any, cupy: Any, world: None) -> None:
         assert gathered.shape == (context.size, 3)
 
 
+@pytest.mark.core("0")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("first_seed", range(0, 200, 10))
 def test_synchronous_and_asynchronous_operations_interleave(context, cupy, world, first_seed):

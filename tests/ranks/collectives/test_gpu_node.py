@@ -17,7 +17,7 @@ from tests.ranks.gpus import fresh_gpus
 from tests.support.devices import forms
 from tests.support.strategies.devices import ROUTES
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 
 
 @pytest.fixture(autouse=True)
@@ -84,6 +84,7 @@ def world(cupy):
     dist.shutdown()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("route", ROUTES)
 def test_all_forms_agree(route, group, world, monkeypatch):
@@ -112,6 +113,7 @@ def check_each_call(ops, group, run=lambda call, x: call(x)):
         np.testing.assert_array_equal(actual, call(x), name)
 
 
+@pytest.mark.ci(on="ranks2")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("lost", [0, 1])
 @pytest.mark.parametrize("cause", ["full", "full after a helper", "numpy"])
@@ -214,6 +216,7 @@ def trace_ring(length, dtype, group, cupy, monkeypatch):
     return sizes, counts.waits.total()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 def test_the_ring_moves_whole_blocks(group, cupy, monkeypatch):
     sizes, waits = trace_ring(25_557_032, "f4", group, cupy, monkeypatch)  # ResNet-50: 102 MB

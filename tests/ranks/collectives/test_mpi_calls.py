@@ -43,6 +43,8 @@ def counting(group):
         group.comm = plain
 
 
+@pytest.mark.core("0")
+@pytest.mark.ci
 @pytest.mark.parametrize("piece", [0, tcp.PIECE])
 def test_ring_sends_everything_with_sendrecv(group, piece):
     group.piece = piece

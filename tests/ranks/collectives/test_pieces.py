@@ -46,6 +46,9 @@ def with_and_without_pieces(group: Group, operation: Any, values: Any) -> list[b
     return results
 
 
+@pytest.mark.core("bfloat16")
+@pytest.mark.ci("float32")
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, ml_dtypes.bfloat16])
 def test_pieces_do_not_change_a_bit(
     group: Group, dtype: Any, monkeypatch: pytest.MonkeyPatch

@@ -127,6 +127,8 @@ def test_communicators_of_some_ranks(secure: Context) -> None:
         comm.Free()
 
 
+@pytest.mark.core("native-float32")
+@pytest.mark.slow
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("dtype", [np.float32, np.int8, np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("algorithm", [*algorithms.ALL_REDUCE, "auto"])
@@ -290,6 +292,8 @@ AVERAGING: dict[str, Any] = {
 }
 
 
+@pytest.mark.core("powersgd")
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", SYNCHRONOUS)
 def test_strategies_have_the_bits_of_plain_ranks(
     plain: Context, secure: Context, strategy: str
@@ -302,6 +306,8 @@ def test_strategies_have_the_bits_of_plain_ranks(
     assert_same(results)
 
 
+@pytest.mark.core("local_sgd")
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("strategy", AVERAGING)
 def test_averaging_has_the_bits_of_plain_ranks(
@@ -330,6 +336,8 @@ def assert_same(results: list[Any]) -> None:
     np.testing.assert_allclose(results[1], results[0], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.core("unbounded")
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("staleness", [0, 2, "unbounded"])
 def test_parameter_servers(secure: Context, staleness: Any) -> None:

@@ -8,7 +8,7 @@ from mpidl import checkpoint as ckpt
 from mpidl.errors import ConfigError, MpidlError, NumericsError
 from tests.ranks.custom_step import runs
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 
 
 def fails(train, kind, module="Broken", /, **sections):
@@ -18,6 +18,7 @@ def fails(train, kind, module="Broken", /, **sections):
     return caught.value
 
 
+@pytest.mark.ci("nan-NumericsError-'ratio'", 'raises-MpidlError-raise KeyError("unknown species")')
 @pytest.mark.parametrize(
     ("fault", "kind", "term"),
     [
@@ -56,6 +57,7 @@ def test_a_step_without_a_loss(train):
     assert "loss" in fails(train, ConfigError, "Forgetful", data={"validation": None}).what
 
 
+@pytest.mark.ci
 def test_evaluation_is_tried_before_training(train, folder):
     assert "KeyError" in fails(train, MpidlError, model={"fault": "validation"}).what
     assert not ckpt.list_checkpoints(folder / "run" / "checkpoints")

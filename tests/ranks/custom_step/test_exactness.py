@@ -11,7 +11,12 @@ from mpidl.errors import ConfigError  # noqa: E402
 from tests.gpu import mock_torch  # noqa: E402
 from tests.ranks.custom_step import runs  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3, 4)]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2, 3, 4),
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.slow,
+]
 EXACT = ["Forces", "Chained", "make_job", "Contrastive", "Ignoring"]
 
 
@@ -23,6 +28,7 @@ def check_against_one_rank(run, context, folder, module):
         context.on_root(check, "training on one rank")
 
 
+@pytest.mark.ci("Forces", "Chained")
 @pytest.mark.parametrize("module", EXACT)
 def test_equals_the_whole_batch_and_one_rank(train, context, folder, module):
     run = train(module)
@@ -30,6 +36,7 @@ def test_equals_the_whole_batch_and_one_rank(train, context, folder, module):
     check_against_one_rank(run, context, folder, module)
 
 
+@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
 @pytest.mark.parametrize(
     "sync", [{"strategy": "zero", "stage": 2}, {"overlap": "layers", "bucket_mib": 1e-5}]
@@ -38,6 +45,7 @@ def test_strategies_that_send_during_backward(train, module, sync):
     train(module, sync=sync).check_against_pytorch()
 
 
+@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.parametrize("module", ["Weighted", "Chained"])
 @pytest.mark.parametrize("bucket_mib", [0, 1e-5])
 def test_zero_stage_3(train, module, bucket_mib):
@@ -46,6 +54,7 @@ def test_zero_stage_3(train, module, bucket_mib):
     train(module, **sections).check_against_pytorch()
 
 
+@pytest.mark.ci
 def test_batch_norm_spans_ranks_without_samples(train):
     run = train("Normalized", train={"micro_batches": 1})
     expected = run.check_against_pytorch().net[2]
@@ -94,6 +103,7 @@ def test_repeated_passes_and_the_trial_leave_no_trace(train, context):
     assert tried.steps == run.steps[:1]
 
 
+@pytest.mark.ci
 def test_terms_are_logged_and_evaluated(train, context, folder):
     task = {"best": "epoch_index", "maximize": ["epoch_index"]}
     run = train("Metrics", task=task)

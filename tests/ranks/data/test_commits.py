@@ -17,7 +17,7 @@ from tests.support.data.simulations import Simulation, read_dataset
 from tests.support.raising import raises
 from tests.support.security.keys import keys  # noqa: F401
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3), pytest.mark.ci]
 ONES = np.ones((2, 4))
 
 
@@ -49,11 +49,13 @@ def continue_on_other_ranks(seed, folder, context):
                 simulation.check_finished(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 3])
 def test_jobs_continue_from_the_last_commit(seed, folder, context):
     continue_on_other_ranks(seed, folder, context)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4, 24))
 def test_further_jobs_continue(seed, folder, context):
     continue_on_other_ranks(seed, folder, context)
@@ -158,6 +160,7 @@ def test_parts_and_values_on_a_gpu(folder, context):
         assert writer.resume()["u"].sum() * context.size == read_dataset(folder)[0]["u"].sum()
 
 
+@pytest.mark.slow
 def test_no_rank_holds_a_whole_sample(folder, context):
     peaks = []
     for rows in (4, 4, 40):  # MiB; the first imports modules
@@ -172,6 +175,7 @@ def test_no_rank_holds_a_whole_sample(folder, context):
     assert writer.manifest.fields["u"].statistics.mean == pytest.approx((context.size - 1) / 2)
 
 
+@pytest.mark.core
 def test_a_loop_without_an_optimizer_stops(context, monkeypatch, capfd):
     monkeypatch.setattr(stopping, "stops", stopping.Stops())
     monkeypatch.setattr(stopping.StopRequest, "install", lambda request: None)

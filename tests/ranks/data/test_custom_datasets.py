@@ -30,6 +30,9 @@ def folder(tmp_path, context, monkeypatch):
     monkeypatch.chdir(context.bcast_object(str(tmp_path), str))
 
 
+@pytest.mark.ci("step")
+@pytest.mark.slow
+@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("job", JOBS)
 def test_ranks_train_as_one_rank_does(context, folder, job):
@@ -44,6 +47,8 @@ def test_ranks_train_as_one_rank_does(context, folder, job):
         np.testing.assert_array_equal(values, expected_values)
 
 
+@pytest.mark.core("read")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "job",
     [
@@ -81,6 +86,7 @@ def test_lengths_must_agree(context, folder):
         train(settings("run", data={"train_args": {"size": 26 + context.rank}}), context)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", [True, False])
 def test_fit_counts_a_random_dataset_once(context, folder, store):
     run = mpidl.fit(Images(), model="mlp", epochs=1, batch_size=8, store=store, verbose=False)
@@ -98,6 +104,8 @@ def test_one_rank_with_other_samples_is_reported(context, folder, monkeypatch):
     assert [f"rank {last}" in note for note in notes] == [True]
 
 
+@pytest.mark.core("curriculum_part")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("name", ["nested", "curriculum_part", "generate"])
 def test_owned_generators_and_epochs_do_not_depend_on_the_ranks(context, folder, name):

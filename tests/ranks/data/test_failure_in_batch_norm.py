@@ -22,6 +22,8 @@ def backend(request, torch_backend):
     return {"name": torch_backend if request.param == "device" else "numpy"}
 
 
+@pytest.mark.core("numpy")
+@pytest.mark.slow
 def test_a_failed_read_of_a_stored_dataset_reaches_every_rank(
     context, tmp_path, monkeypatch, backend
 ):

@@ -29,6 +29,7 @@ def counted(run: mpidl.Run) -> int:
     return len(reader) + int(run.metrics["samples"][-1] or 0)
 
 
+@pytest.mark.slow
 def test_the_same_samples_count_once(context: Any, quick: dict[str, Any]) -> None:
     run = mpidl.fit(X, Y, **quick)
     assert counted(run) == 80
@@ -39,6 +40,7 @@ def test_the_same_samples_count_once(context: Any, quick: dict[str, Any]) -> Non
     assert mpidl.load(target).metrics == run.metrics
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_parts_are_joined(context: Any, quick: dict[str, Any]) -> None:
     rank, size = context.rank, context.size

@@ -18,7 +18,7 @@ from mpidl.data.storage.locations import StageConfig
 from tests.support.data.hdf5_groups import assert_stored, molecule, write_groups
 from tests.unit.data.molecules import NAME, assert_samples, shard
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.slow]
 
 
 @pytest.fixture
@@ -27,6 +27,7 @@ def folder(context, tmp_path):
     context.barrier()
 
 
+@pytest.mark.core("False-1")
 @pytest.mark.parametrize("count", [1, 40])
 @pytest.mark.parametrize("shared", [False, True])
 def test_the_output_is_that_of_one_rank(context, folder, count, shared):
@@ -38,6 +39,7 @@ def test_the_output_is_that_of_one_rank(context, folder, count, shared):
     assert manifest == with_origins(expected, manifest.origins)  # only the command plans origins
 
 
+@pytest.mark.ci("mpio-collective")
 @pytest.mark.parametrize("driver", ["posix", "mpio", "mpio-collective"])
 def test_drivers(context, folder, driver, monkeypatch):
     monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", 0)  # verify on first read

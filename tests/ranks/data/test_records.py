@@ -12,9 +12,10 @@ from mpidl.data.records.files import RecordFiles
 from mpidl.data.records.record import count_bytes
 from tests.support.data.records import FILES, draw_rows
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 
 
+@pytest.mark.ci("plain.csv")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["plain.csv", "windows.jsonl", "array.json", "groups.parquet"])
 def test_parallel_scan_equals_a_serial_one(context, tmp_path, monkeypatch, name):
@@ -33,6 +34,7 @@ def test_parallel_scan_equals_a_serial_one(context, tmp_path, monkeypatch, name)
     assert [record.checked() for record in records] == rows
 
 
+@pytest.mark.ci("plain.csv")
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize("name", ["plain.csv", "array.json", "packed.jsonl.gz"])
 def test_ranks_share_the_reading_for_shard(context, tmp_path, monkeypatch, name):

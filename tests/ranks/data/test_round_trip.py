@@ -9,6 +9,7 @@ from tests.roundtrip.check import PASSED, round_trip
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_ranks_read_generated_tables_exactly(context, tmp_path):
     outcomes = {seed: round_trip(seed, tmp_path, context) for seed in range(200, 220)}

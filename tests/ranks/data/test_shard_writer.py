@@ -37,6 +37,11 @@ def draw_batches(seed, rank):
         yield {"x": x, "mask": x[:, 0] > 0, "label": np.arange(count) % 3}
 
 
+@pytest.mark.core("0-shared, serial h5py", "2-shared, serial h5py", "3-shared, serial h5py")
+@pytest.mark.slow("0-shards")
+@pytest.mark.ci
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.ci(on="ranks1")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("layout", ["shards", "gzip", "shared", "shared, serial h5py"])
 @pytest.mark.parametrize("seed", range(4))
@@ -61,6 +66,7 @@ def test_the_dataset_has_the_samples_of_all_ranks(seed, layout, folder, context,
     assert fields["label"].classes == 3
 
 
+@pytest.mark.ci(on="ranks2")
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("follows_good", [False, True])
 @pytest.mark.parametrize(
@@ -94,6 +100,7 @@ def test_a_fault_of_one_rank_keeps_the_dataset(batch, follows_good, shared, fold
     assert len(read_all(folder)["y"]) == 2 * context.size
 
 
+@pytest.mark.ci(on="ranks2")
 def test_a_failed_rank_stops_the_others(folder, context, monkeypatch):
     monkeypatch.setattr(meeting, "POLL_SECONDS", 0)
     with raises(MpidlError, match="diverged"), ShardWriter(folder) as writer:
@@ -102,6 +109,7 @@ def test_a_failed_rank_stops_the_others(folder, context, monkeypatch):
         raise FloatingPointError("diverged")
 
 
+@pytest.mark.ci(on="ranks2")
 def test_misuse_is_rejected(folder, context):
     with raises(DataError, match="no samples"), ShardWriter(folder) as writer:
         pass
@@ -113,6 +121,8 @@ def test_misuse_is_rejected(folder, context):
         writer.append(GOOD)
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="ranks2")
 def test_cupy_batches_with_missing_values(folder, context):
     with fresh_gpus() as cupy, ShardWriter(folder, labels="b", missing=True) as writer:
         writer.append(a=cupy.asarray(np.array([[1.0], [np.nan]])) * 2, b=GOOD["y"])
@@ -120,6 +130,7 @@ def test_cupy_batches_with_missing_values(folder, context):
     assert writer.manifest.fields["b"].role == "label"
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("shared", [False, True])
 def test_ten_times_the_samples_need_the_same_memory(shared, folder):
@@ -134,6 +145,8 @@ def test_ten_times_the_samples_need_the_same_memory(shared, folder):
     assert peaks[1] < 1.1 * peaks[0]
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="ranks2")
 def test_write_dataset_compares_the_sources(folder, context, capfd):
     def write(x):
         options = WriteOptions(context.size, overwrite=True)
@@ -149,6 +162,8 @@ def test_write_dataset_compares_the_sources(folder, context, capfd):
     assert read_all(folder)["x"].all()
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="ranks2")
 def test_fit_ignores_no_folder(folder, context):
     local = folder / str(context.rank)
     with ShardWriter(local, comm=context.alone()) as writer:

@@ -16,6 +16,8 @@ from mpidl.data.schema.manifest import load_manifest
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.core("False")
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("stratify", [False, True])
 def test_parts_and_statistics_for_any_ranks(context: Any, tmp_path: Path, stratify: bool) -> None:

@@ -66,6 +66,7 @@ def size_of(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.glob("*.h5"))
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2, 3, 4)
 def test_every_byte_is_read_by_one_node(
     context: Context, data: Path, begin: Callable[..., Staging]
@@ -80,6 +81,7 @@ def test_every_byte_is_read_by_one_node(
     staging.close()
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 def test_a_node_that_lost_its_copy_gets_it_from_the_others(
     context: Context, data: Path, begin: Callable[..., Staging]
@@ -112,6 +114,7 @@ def fail(self, name, offset, out):
     raise DataError("injected failure", where=name, remedy="wait")
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(1)
 def test_a_source_that_fails_on_the_only_node_raises_at_the_start(data, begin, monkeypatch):
     monkeypatch.setattr(LocalSource, "read_into", fail)

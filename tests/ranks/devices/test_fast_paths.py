@@ -26,7 +26,7 @@ from tests.support.devices.loops import one_order_of_calls  # noqa: E402
 from tests.support.devices.meter import Meter  # noqa: E402
 from tests.support.devices.runs import FILE, TORCH, train  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.ci]
 on_gpus = pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 with_stage_3 = pytest.mark.parametrize("sync", [{}, STAGE_3], ids=["allreduce", "zero3"])
 BFLOAT16 = {"precision": "bfloat16", "micro_batches": 1}
@@ -53,6 +53,8 @@ def measure(context, folder, sections, steps=5):
     return start, meter.costs[-2]
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @with_stage_3
 def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     sections = model("Demanding") | {"sync": sync, "train": BFLOAT16 | {"global_batch": 2}}
@@ -60,6 +62,8 @@ def test_the_dry_run_is_like_a_step(context, shared_path, sync):
     assert len(history.steps) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 def test_a_module_that_needs_bfloat16_predicts(context, shared_path):
     path, _ = train(context, shared_path, TORCH, model("HalfOnly") | {"train": BFLOAT16}, steps=2)
     predictor = mpidl.Predictor(path, context, backend=TORCH)
@@ -85,6 +89,7 @@ def update(ops, name, layers, dtype, options):
     return [ops.to_host(array) for array in (parameters.values, *optimizer.state.values())], cost
 
 
+@pytest.mark.ci(on="rocm")
 @on_gpus
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(
@@ -106,6 +111,7 @@ def test_an_update_costs_the_same_for_more_parameters(torch_ops, name, options, 
         assert many.operators <= 5
 
 
+@pytest.mark.ci(on="rocm")
 @on_gpus
 @pytest.mark.parametrize("name", ["reduce_scatter", "all_gather"])
 def test_unequal_blocks_need_one_call(context, xp, name):
@@ -125,6 +131,7 @@ def test_unequal_blocks_need_one_call(context, xp, name):
     assert cost.collectives.total() == 1
 
 
+@pytest.mark.slow(on="cuda")
 @on_gpus
 @pytest.mark.parametrize("frozen", [0, 24])
 def test_stage_3_keeps_no_16_bit_copy_of_the_model(context, shared_path, frozen):
@@ -136,6 +143,7 @@ def test_stage_3_keeps_no_16_bit_copy_of_the_model(context, shared_path, frozen)
     assert start.peak < 1.5 * copy or not frozen  # a rank's shard is as large as `copy`
 
 
+@pytest.mark.slow(on="cuda")
 @on_gpus
 def test_stage_3_repeats_only_unchanged_casts(context, shared_path):
     sections = model("ChangingCasts") | {"train": BFLOAT16}
@@ -144,6 +152,7 @@ def test_stage_3_repeats_only_unchanged_casts(context, shared_path):
     assert_same(expected, actual, 1e-6)
 
 
+@pytest.mark.slow(on="cuda")
 @on_gpus
 @pytest.mark.parametrize("name", ["Deep", "Stepping"])
 def test_a_compiled_module_sends_during_backward(context, shared_path, monkeypatch, name):
@@ -181,6 +190,7 @@ def move_into_one_block(rnn):
             weight.set_(part.view(weight.shape))
 
 
+@pytest.mark.slow(on="cuda")
 @on_gpus
 @with_stage_3
 def test_flatten_parameters_costs_nothing(context, shared_path, monkeypatch, sync):
@@ -192,6 +202,8 @@ def test_flatten_parameters_costs_nothing(context, shared_path, monkeypatch, syn
     assert torch.nn.RNNBase.flatten_parameters is move_into_one_block
 
 
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("0", on="rocm")
 @on_gpus
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])
 def test_batch_norm_and_gradients_have_one_order(context, shared_path, monkeypatch, stage):

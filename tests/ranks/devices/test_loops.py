@@ -24,6 +24,8 @@ pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
     pytest.mark.usefixtures("world"),
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
 ]
 
 
@@ -59,10 +61,13 @@ def reference():
     return step_costs("torch")[-1]
 
 
+@pytest.mark.ci(on="rocm")
 def test_the_backend_adds_no_copies_or_waits(reference):
     assert not reference.waits and not reference.to_host and reference.collectives["allreduce"]
 
 
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("use_all_ranks", on="rocm")
 @pytest.mark.parametrize("route", ["ddp", "horovod", "use_all_ranks"])
 def test_a_step_costs_no_more_than_with_pytorchs_ddp(reference, route):
     _, *later, last = step_costs(route)  # the replicas are compared in the first three
@@ -72,12 +77,14 @@ def test_a_step_costs_no_more_than_with_pytorchs_ddp(reference, route):
     assert last.collectives["broadcast"] == (route == "ddp")
 
 
+@pytest.mark.slow(on="cuda")
 def test_synchronized_batch_norm_needs_two_collectives_and_no_wait(reference):
     last = step_costs("synchronized")[-1]
     assert not last.waits and last.collectives.total() <= 2 * 53 + 2
     assert last.operators <= reference.operators + 53 * 10
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("options", [{}, {"algorithm": "ring"}, {"compression": "bf16"}], ids=str)
 def test_a_loop_matches_one_process(options):
     torch.manual_seed(0)
@@ -98,6 +105,7 @@ def test_a_loop_matches_one_process(options):
     torch.testing.assert_close(*states, check_device=False, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.ci(on="rocm")
 @one_order_of_calls()
 def test_ranks_may_use_different_layers_between_batch_norms():
     """Buckets are then complete at different points between the collectives of batch norm."""
@@ -126,6 +134,7 @@ def test_ranks_may_use_different_layers_between_batch_norms():
     torch.testing.assert_close(*(model.state_dict() for model in models), check_device=False)
 
 
+@pytest.mark.ci(on="rocm")
 @one_order_of_calls()
 def test_ranks_may_run_two_models_in_either_order():
     models = [hvd.DistributedDataParallel(nn.Linear(8, size).cuda()) for size in (3, 40)]
@@ -133,6 +142,7 @@ def test_ranks_may_run_two_models_in_either_order():
         sum(each(filled(8, 1)).sum() for each in models[:: -1 if hvd.rank() else 1]).backward()
 
 
+@pytest.mark.ci(on="rocm")
 @one_order_of_calls()
 def test_ranks_may_reach_two_optimizers_in_either_order():
     models = [nn.Linear(8, size).cuda() for size in (3, 40)]
@@ -144,6 +154,7 @@ def test_ranks_may_reach_two_optimizers_in_either_order():
             optimizer.zero_grad()
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("strategy", ["local_sgd", "gossip"])
 def test_strategies_that_average_parameters_match_the_cpu(strategy):
     torch.manual_seed(0)
@@ -159,6 +170,7 @@ def test_strategies_that_average_parameters_match_the_cpu(strategy):
     torch.testing.assert_close(*(model.state_dict() for model in models), check_device=False)
 
 
+@pytest.mark.ci(on="rocm")
 def test_diverging_replicas_are_reported_a_step_later():
     model = hvd.DistributedDataParallel(nn.Linear(200, 200).cuda())
     model.module.weight.data[3, 4] += hvd.rank()
@@ -167,6 +179,7 @@ def test_diverging_replicas_are_reported_a_step_later():
         model(torch.ones(200, device="cuda")).sum().backward()
 
 
+@pytest.mark.ci(on="rocm")
 def test_buffers_of_any_dtype_and_layout_are_broadcast():
     module = nn.Linear(1, 1)
     buffers = torch.zeros(3).bool(), torch.zeros(2, 3).T, torch.zeros(()).long(), torch.zeros(0)
@@ -179,6 +192,7 @@ def test_buffers_of_any_dtype_and_layout_are_broadcast():
     assert all(buffer.all() for buffer in module.buffers())
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("sizes", [(3, 2), (0, 4), (3, 1), (0, 0)], ids=str)
 @pytest.mark.parametrize("order", [1, 2])
 @pytest.mark.parametrize("options", [{}, {"affine": False, "track_running_stats": False}], ids=str)
@@ -217,6 +231,7 @@ def filled(length, value, dtype=torch.float32):
     return torch.full((length,), value, dtype=dtype, device="cuda")
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int16], ids=str)
 @pytest.mark.parametrize("is_async", [False, True])
 def test_collectives_of_the_backend_stay_on_the_gpu(is_async, dtype):
@@ -250,6 +265,7 @@ def test_collectives_of_the_backend_stay_on_the_gpu(is_async, dtype):
     c10d.destroy_process_group(group)
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("uses_nccl", [True, False])
 @pytest.mark.parametrize("is_async", [False, True])
 def test_mpidl_distributed(is_async, uses_nccl, monkeypatch):
@@ -265,6 +281,7 @@ def test_mpidl_distributed(is_async, uses_nccl, monkeypatch):
     group.free()
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("how", ["blocking", "synchronized", "polled", "late"])
 def test_horovod(how, monkeypatch):
     monkeypatch.setattr(negotiation, "HOLD_SECONDS", 0.0 if how == "late" else 100.0)
@@ -298,6 +315,7 @@ def test_horovod(how, monkeypatch):
     hvd.remove_process_set(pair)
 
 
+@pytest.mark.ci(on="rocm")
 def test_a_rank_that_has_joined_takes_part():
     model = nn.Linear(300, 1, bias=False).cuda()
     optimizer = torch.optim.SGD(model.parameters(), 1.0)

@@ -21,6 +21,8 @@ from tests.support.raising import raises  # noqa: E402
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
+    pytest.mark.environments("cuda", "rocm"),
+    pytest.mark.slow,
 ]
 SMALL_GPU = 1 << 18  # holds less than a rank's half of the module `Wide`
 

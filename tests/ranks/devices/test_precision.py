@@ -20,6 +20,8 @@ from tests.ranks.large.runs import STAGE_3, assert_same, make_job
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
 ]
 
 
@@ -40,6 +42,8 @@ def train(config, context):
     return trainer.parts.model.layers[0].module
 
 
+@pytest.mark.ci("benchmark", "tf32", on="rocm")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize(
     ("backend", "flags"),
     [
@@ -53,11 +57,14 @@ def test_settings_reach_the_module(context, shared_path, backend, flags):
     assert train(configure(shared_path, "ReadingFlags", backend=backend), context).flags == flags
 
 
+@pytest.mark.ci(on="rocm")
 def test_parameters_that_are_created_on_the_gpu_follow_the_seed(context, shared_path):
     first, second = (train(configure(shared_path / name, "CreatedOnGpu"), context) for name in "ab")
     assert first[1].weight.tolist() == second[1].weight.tolist()
 
 
+@pytest.mark.slow("bfloat16", on="cuda")
+@pytest.mark.ci("float16", on="rocm")
 @pytest.mark.parametrize("precision", ["bfloat16", "float16"])
 def test_16_bits_with_every_zero_stage(context, shared_path, precision):
     def run(stage, precision):
@@ -73,6 +80,7 @@ def test_16_bits_with_every_zero_stage(context, shared_path, precision):
         assert_same(expected, run(0, "float32"), 1e-5)
 
 
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize(
     ("model", "optimizer"), [("Wide", "sgd"), ("Wide", "adam"), ("Tall", "sgd")]
 )
@@ -90,6 +98,7 @@ def test_check_needs_little_more_memory_than_the_job(context, shared_path, model
     assert ratio <= 1.5
 
 
+@pytest.mark.slow("counts", on="cuda")
 @pytest.mark.parametrize(
     ("model", "precision", "optim"),
     [
@@ -106,6 +115,7 @@ def test_check_scales_gradients_like_the_optimizer(context, shared_path, model, 
     assert report.has_passed, format_table(report.rows)
 
 
+@pytest.mark.slow(on="cuda")
 def test_doctor_checks_a_module(context, shared_path, monkeypatch):
     monkeypatch.chdir(shared_path)
     monkeypatch.setattr(device, "VARIANTS", {"ZeRO 3": device.VARIANTS["ZeRO 3"]})

@@ -28,6 +28,8 @@ from tests.unit.finetune import bases  # noqa: E402
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
+    pytest.mark.environments("cuda", "rocm"),
+    pytest.mark.slow,
 ]
 
 

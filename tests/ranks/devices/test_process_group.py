@@ -20,7 +20,7 @@ from tests.gpu import mock_torch
 from tests.support.devices.arrays import xp  # noqa: F401
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.ci]
 on_gpus = pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 DTYPES = "f4", "f8", "f2", BFLOAT16, "c8", "i1", "u1", "i2", "i4", "u4", "i8"
 
@@ -36,6 +36,9 @@ def summed(comm, xp):
     return route
 
 
+@pytest.mark.ci("host", "aware")
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("transport", ["group", "host", "aware"])
 def test_collectives_match_those_of_host_arrays(context, xp, transport, monkeypatch):
@@ -69,6 +72,7 @@ def test_collectives_match_those_of_host_arrays(context, xp, transport, monkeypa
     group.free()
 
 
+@pytest.mark.core
 @pytest.mark.ranks(3)
 def test_a_subgroup_has_its_own_process_group(context, xp):
     comm = context.comm.Split(min(context.rank, 1), -context.rank)
@@ -78,11 +82,13 @@ def test_a_subgroup_has_its_own_process_group(context, xp):
     comm.Free()
 
 
+@pytest.mark.ci(on="rocm")
 def test_no_store_server_is_started(context, xp, monkeypatch):
     monkeypatch.delattr(torch.distributed, "TCPStore")
     assert summed(context.comm, xp).by_nccl is not None
 
 
+@pytest.mark.ci(on="rocm")
 def test_a_failure_on_one_rank_makes_all_use_mpi(context, xp, monkeypatch):
     def fail(*_, **__):
         raise RuntimeError("no network")
@@ -94,6 +100,7 @@ def test_a_failure_on_one_rank_makes_all_use_mpi(context, xp, monkeypatch):
     assert route.by_nccl is None and "no network" in route.words
 
 
+@pytest.mark.ci(on="rocm")
 def test_an_aborted_group_is_rebuilt(context, xp, monkeypatch):
     """Rank 0 waits for a rank that never arrives, until its communicator is revoked."""
     monkeypatch.setattr(losses, "end_ranks", lambda ranks: None)
@@ -123,6 +130,7 @@ def test_an_aborted_group_is_rebuilt(context, xp, monkeypatch):
     group.free()
 
 
+@pytest.mark.ci(on="rocm")
 @on_gpus
 @pytest.mark.parametrize("has_ids", [True, False])
 def test_ranks_that_share_a_gpu_use_mpi(context, xp, monkeypatch, has_ids):
@@ -133,6 +141,7 @@ def test_ranks_that_share_a_gpu_use_mpi(context, xp, monkeypatch, has_ids):
     assert route.by_nccl is None and ("share" if has_ids else "Duplicate") in route.words
 
 
+@pytest.mark.ci(on="rocm")
 @on_gpus
 def test_a_rank_can_use_a_second_gpu(context, xp):
     group = Group(context.comm, name="tensors")
@@ -143,6 +152,7 @@ def test_a_rank_can_use_a_second_gpu(context, xp):
     group.free()
 
 
+@pytest.mark.ci(on="rocm")
 @on_gpus
 def test_the_watchdog_sees_a_collective_until_the_gpu_completes_it(context, xp):
     group, values = Group(context.comm, name="tensors"), xp.zeros(4)

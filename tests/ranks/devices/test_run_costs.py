@@ -20,6 +20,7 @@ pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
     pytest.mark.usefixtures("world"),
+    pytest.mark.environments("host", "cuda", "rocm"),
 ]
 FILE = resnet.__file__
 CASES = {
@@ -57,6 +58,10 @@ def count_on_host(monkeypatch, owner, name):
     monkeypatch.setattr(owner, name, counted)
 
 
+@pytest.mark.ci
+@pytest.mark.slow("lightning", on="cuda")
+@pytest.mark.ci("module", on="rocm")
+@pytest.mark.slow("loss", "step", on="rocm")
 @pytest.mark.parametrize(
     "case", [pytest.param(case, marks=[pytest.mark.peer] * ("lightning" in case)) for case in CASES]
 )

@@ -19,7 +19,11 @@ from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 from tests.support.devices.runs import FILE, TORCH, model, train  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2),
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 ADAM = {"name": "adam", "lr": 0.01, "eps": 1e-3}
 IGNORING = {"train": f"{FILE}:PartlyLabeled", "shuffle": False}
 
@@ -29,6 +33,7 @@ def compressed(name):
 
 
 RECIPE = {"recipe": True, "warmup_steps": 2}
+WITH_CUPY = pytest.mark.environments("host", "cuda", "rocm", "cupy")
 CASES = {
     "sgd": {"optim": {"nesterov": True, "weight_decay": 0.1, "clip_norm": 0.5, "ema": 0.5}},
     "adamw": {"optim": ADAM | {"name": "adamw", "weight_decay": 0.1}},
@@ -68,7 +73,14 @@ def folder(context, tmp_path):
     return context.bcast_object(tmp_path, Path)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.ci("sgd", "step_configured")
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("sgd", "step_configured", on="rocm")
+@pytest.mark.slow(on="cupy")
+@pytest.mark.parametrize(
+    "case", [pytest.param(c, marks=WITH_CUPY if c == "topk" else ()) for c in CASES]
+)
 def test_equals_numpy(context, folder, case):
     expected, wanted = train(context, folder / "numpy", "numpy", CASES[case])
     actual, got = train(context, folder / "torch", TORCH, CASES[case])
@@ -80,6 +92,8 @@ def test_equals_numpy(context, folder, case):
     assert got.evaluations[-1].loss == pytest.approx(wanted.evaluations[-1].loss, rel=1e-3)
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("case", ["unused", "step_configured"])
 def test_resumes_on_the_other_backend(context, folder, case):
     expected, _ = train(context, folder / "whole", "numpy", CASES[case])
@@ -90,6 +104,8 @@ def test_resumes_on_the_other_backend(context, folder, case):
     assert ["PyTorch" in device for device in devices] == [True, False, True]
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 def test_predicts(context, folder):
     path, _ = train(context, folder, TORCH, {})
     outputs = []
@@ -101,6 +117,8 @@ def test_predicts(context, folder):
     np.testing.assert_allclose(*outputs, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("overlap", [False, True])
 def test_a_parameter_server_learns(context, folder, overlap):
     sync = {"strategy": "parameter_server", "overlap": overlap}
@@ -109,6 +127,8 @@ def test_a_parameter_server_learns(context, folder, overlap):
     assert evaluations[-1].loss < 0.8 * evaluations[0].loss
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("strategy", ["hogwild", "async_gossip", "one_sided_server"])
 def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
     sections = {"sync": {"strategy": strategy}, "train": {"epochs": 3}}
@@ -118,6 +138,8 @@ def test_asynchronous_strategies_learn_and_resume(context, folder, strategy):
     assert last[0].loss < first[0].loss and last[-1].loss < 0.8 * first[0].loss
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("teacher", ["mlp", "cnn", f"{FILE}:Plain"], ids=["mlp", "cnn", "module"])
 def test_distillation(context, folder, teacher):
     train(context, folder / "teacher", "numpy", {"model": {"name": teacher}})
@@ -135,6 +157,8 @@ STEPS = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("case", STEPS)
 def test_custom_step_resumes(context, folder, case):
     module, sections = STEPS[case]
@@ -150,6 +174,8 @@ def test_custom_step_resumes(context, folder, case):
         assert actual.evaluations[-1][name] == pytest.approx(value, rel=1e-4), name
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive"])
 def test_zero_stage_3(context, folder, name):
     train = {"epochs": 1, "seed": 3, "micro_batches": 1 if name == "Normalized" else 4}
@@ -163,6 +189,10 @@ def test_zero_stage_3(context, folder, name):
     assert gpu.trainer.parts.model.parameters.on_demand
 
 
+@pytest.mark.ci("nan")
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("nan", on="rocm")
 @pytest.mark.parametrize(
     ("fault", "kind", "word"),
     [
@@ -180,6 +210,8 @@ def test_late_errors_reach_all_ranks(context, folder, fault, kind, word):
     assert ckpt.read_checkpoint(path).meta.step == runs.STEPS
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="rocm")
 @pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 @pytest.mark.parametrize("place", ["step", "optimizer"])
 def test_out_of_memory_on_one_rank(context, folder, place):
@@ -193,6 +225,10 @@ def test_out_of_memory_on_one_rank(context, folder, place):
     assert ckpt.read_checkpoint(ckpt.list_checkpoints(folder / "checkpoints")[0]).meta.step == 3
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="rocm")
+@pytest.mark.slow(on="cupy")
+@WITH_CUPY
 @pytest.mark.skipif(bool(mock_torch.mode), reason="needs a PyTorch without GPUs")
 @pytest.mark.parametrize("backend", ["torch", "cupy"])
 def test_a_module_requires_a_gpu_of_pytorch(context, folder, backend):
@@ -203,12 +239,16 @@ def test_a_module_requires_a_gpu_of_pytorch(context, folder, backend):
     assert caught.value.agreed
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="rocm")
 @pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 def test_each_rank_has_its_own_gpu(context, folder):
     train(context, folder, TORCH, {}, steps=1)
     assert context.allgather_object(torch.cuda.current_device(), int) == [*range(context.size)]
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="rocm")
 @pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device")
 @pytest.mark.parametrize("sync", [{}, STAGE_3], ids=["allreduce", "zero3"])
 def test_the_dry_run_uses_the_gpu(context, folder, sync):
@@ -216,6 +256,10 @@ def test_the_dry_run_uses_the_gpu(context, folder, sync):
     assert len(history.steps) == 2
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="rocm")
+@pytest.mark.slow(on="cupy")
+@WITH_CUPY
 @pytest.mark.skipif(mock_torch.mode != "cupy", reason="needs the emulated device with CuPy")
 def test_a_built_in_model_with_a_pytorch_loss_keeps_cupy(context, folder):
     sections = CASES["weighted_loss"] | {"model": {"name": "mlp"}}
@@ -223,6 +267,8 @@ def test_a_built_in_model_with_a_pytorch_loss_keeps_cupy(context, folder):
     assert_same(*paths, 2e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
 def test_a_late_optimizer_error_reaches_all_ranks(context, folder):
     with raises(MpidlError, match="such group"):
         train(context, folder, TORCH, model("Failing"))

@@ -13,6 +13,9 @@ from tests.support.pytorch.restarts import restart  # noqa: E402, F401
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not mock_torch.mode, reason="needs the emulated device"),
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
+    pytest.mark.ci(on="rocm"),
 ]
 
 

@@ -15,6 +15,8 @@ from tests.support.devices.runs import model, train  # noqa: E402
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(mock_torch.mode not in ("cuda", "rocm"), reason="needs the emulated device"),
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
 ]
 
 
@@ -70,6 +72,7 @@ def take_races():
     return mock_torch.order.take_races()
 
 
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize("is_safe", [True, False])
 @pytest.mark.parametrize(
     "pattern",
@@ -95,6 +98,7 @@ REMOVED = {
 }
 
 
+@pytest.mark.slow(on="cuda")
 @pytest.mark.parametrize("name", REMOVED)
 def test_a_wait_that_is_removed_from_mpidl_is_missed(context, shared_path, monkeypatch, name):
     stage, owner = REMOVED[name]

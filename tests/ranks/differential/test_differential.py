@@ -35,18 +35,25 @@ def assert_acceptable(seed, context, folder):
     assert outcome.is_acceptable, str(outcome)
 
 
+@pytest.mark.core("0", "1", "2", "3")
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("seed", QUICK_SEEDS)
 def test_generated_cases_equal_pytorch(seed, context, folder):
     assert_acceptable(seed, context, folder)
 
 
+@pytest.mark.slow("0", "3", "5", "6", "9", "10", "12", "15")
+@pytest.mark.exhaustive
+@pytest.mark.slow("1", "2", "4", "7", "8", "11", "13", "14", on="ranks2")
+@pytest.mark.exhaustive(on="ranks2")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("index", range(FULL_CASES))
 def test_further_generated_cases_equal_pytorch(index, context, folder):
     assert_acceptable(100 * context.size + index, context, folder)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_cases_that_found_faults_equal_pytorch(name, context, folder):
@@ -54,6 +61,7 @@ def test_cases_that_found_faults_equal_pytorch(name, context, folder):
     assert outcome.verdict == "equal", str(outcome)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 def test_third_derivatives_of_batch_norm_get_a_warning(context, folder):
     recipe = Recipe(1005, "loop", ("forces with batch norm",), ONCE, step="penalty")
@@ -70,6 +78,8 @@ def test_local_batch_statistics_count_as_a_silent_difference(context, folder, mo
     assert outcome.verdict == "silently different"
 
 
+@pytest.mark.slow("0", "3")
+@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("index", range(25))
 def test_generated_jobs_are_right_or_fail_the_check(index, context, folder):
@@ -77,12 +87,14 @@ def test_generated_jobs_are_right_or_fail_the_check(index, context, folder):
     assert outcome.is_acceptable, str(outcome)
 
 
+@pytest.mark.slow
 def test_a_step_that_gathers_is_not_skipped_if_its_last_micro_batch_is_empty(context, folder):
     job = Job(1001, "Steps", loss="gathered", samples=38, micro_batches=8, synchronized=True)
     outcome = run_job(job, context, folder)
     assert outcome.verdict == "equal", str(outcome)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(1)
 def test_empty_micro_batches_leave_batch_statistics_alone(context, folder):
     job = Job(1002, "Steps", "batch norm", samples=50, micro_batches=4, is_faulty=True)
@@ -90,6 +102,7 @@ def test_empty_micro_batches_leave_batch_statistics_alone(context, folder):
     assert "check: batch:" in outcome.detail  # equal to PyTorch on the same micro-batches
 
 
+@pytest.mark.slow
 def test_micro_batches_of_one_class_count_as_a_silent_difference(context, folder):
     outcome = run_job(Job(1000, is_sorted=True, order="lanes"), context, folder)
     assert outcome.verdict == "silently different" and "class mix" in outcome.detail

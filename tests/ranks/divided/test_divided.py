@@ -62,6 +62,8 @@ def meshes(size: int, name: str) -> list[dict[str, int]]:
 RANKS = {"mlp": (1, 2, 4), "gpt": (1, 2, 3), "gpt, tied": (2, 4), "gpt_moe": (2, 4), "fno": (2, 4)}
 
 
+@pytest.mark.ci("mlp", "cnn", "gpt")
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [on_ranks(key, *RANKS.get(key, (2, 3))) for key in CASES])
 def test_every_mesh_equals_one_rank(context: Any, key: str) -> None:
     case = CASES[key]
@@ -85,6 +87,7 @@ def test_every_mesh_equals_one_rank(context: Any, key: str) -> None:
         check_outputs(model, whole, division, case)
 
 
+@pytest.mark.slow
 def test_gpus_divide_products_with_their_activations(context: Any, gpu_ops: Any) -> None:
     """A gradient goes through the activation before it is summed over the ranks."""
     case, found = CASES["gpt"], []
@@ -112,6 +115,7 @@ def check_outputs(model: Model, whole: Model, division: Division, case: Case) ->
     np.testing.assert_allclose(found, wanted, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(
     ("schedule", "chunks"), [(name, 1) for name in SCHEDULES] + [("interleaved", 2), ("gpipe", 2)]
@@ -128,6 +132,7 @@ def test_every_schedule_computes_the_same_bits(context: Any, schedule: str, chun
     check_equal(model, whole, 0)
 
 
+@pytest.mark.ci
 def test_recomputed_blocks_need_another_schedule(context: Any) -> None:
     """The next block overwrites what postponed work would read."""
     case = Case("gpt", (24,), {**FEW, "depth": 4, "recompute": True})
@@ -138,6 +143,7 @@ def test_recomputed_blocks_need_another_schedule(context: Any) -> None:
         train(make_model(case, division), case, division, feed, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("synchronized", [True, False])
 def test_batch_norm_takes_all_positions(context: Any, synchronized: bool) -> None:
@@ -152,6 +158,7 @@ def test_batch_norm_takes_all_positions(context: Any, synchronized: bool) -> Non
     np.testing.assert_allclose(model.parameters.state, whole.parameters.state, rtol=1e-3)
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2, 4)
 def test_ranks_without_samples_help_those_with_some(context: Any) -> None:
     """As in the last batch of an epoch, where one rank has all samples."""
@@ -173,6 +180,7 @@ def few(x: Any, y: Any, count: int | None = None) -> Iterator[StepBatch]:
     return repeat(StepBatch([(x, y)], len(x), count or len(x)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("activations", ["float16", "bfloat16", "int8"])
 def test_stages_may_send_less(context: Any, activations: Any) -> None:
     case, losses = CASES["mlp"], []
@@ -186,6 +194,8 @@ def test_stages_may_send_less(context: Any, activations: Any) -> None:
     np.testing.assert_allclose(losses[1], losses[0], rtol=0.05)
 
 
+@pytest.mark.ci("options0")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("options", [{"clip_norm": 0.05}, {"optimizer": LAMB}, {"strategy": Zero}])
 def test_norms_are_those_of_the_whole_model(context: Any, options: dict[str, Any]) -> None:
@@ -207,5 +217,6 @@ def test_norms_are_those_of_the_whole_model(context: Any, options: dict[str, Any
         check_equal(model, whole, 1e-4)
 
 
+@pytest.mark.ci
 def test_rules_of_models_fit_them() -> None:
     assert all(isinstance(MODELS[name].split, dict) for name in MODELS)

@@ -27,6 +27,7 @@ from tests.support.training.model_parallel import CASES, Case, make_model, own_b
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("axis", ["tensor", "expert"])
 @pytest.mark.parametrize("name", COMPRESSORS)
@@ -51,6 +52,7 @@ def test_compressed_gradients_keep_common_parameters_equal(
     assert [key for key in common if len({one[key] for one in every}) > 1] == []
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2, 4)
 def test_one_overflow_is_one_of_all(context: Any) -> None:
     """In a part of a tensor that one rank has."""
@@ -67,6 +69,7 @@ def test_one_overflow_is_one_of_all(context: Any) -> None:
         assert scaler.scale == 32768
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 def test_four_ranks_have_a_quarter_each(context: Any) -> None:
     """Of parameters, gradients and the state of the optimizer; norms are on two ranks."""
@@ -103,6 +106,7 @@ def test_divided_classes_have_the_loss_of_all(context: Any, shares: bool) -> Non
     np.testing.assert_array_equal(found.correct_mask, wanted.correct_mask)
 
 
+@pytest.mark.ci
 def test_small_batch_statistics_of_any_stage_are_noted(context: Any) -> None:
     layers = [BatchNorm()] if context.rank == context.size - 1 else []
     train: Any = SimpleNamespace(global_batch=8, micro_batches=4)
@@ -113,6 +117,7 @@ def test_small_batch_statistics_of_any_stage_are_noted(context: Any) -> None:
     assert len(notes) == 1 and " 2 samples" in notes[0]
 
 
+@pytest.mark.ci
 def test_slow_divisions_are_noted(context: Any) -> None:
     """Layers divided between nodes, and samples that most layers need whole."""
     apart = replace(context, node=context.rank)

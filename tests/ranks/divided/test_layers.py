@@ -12,7 +12,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import BatchNorm, Dense, Dropout, Model
 from mpidl.train.step.shared_state import SharedState
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 TOTAL = 12
 
 
@@ -24,6 +24,7 @@ def split_rows(size: int, *, uneven: bool) -> list[slice]:
     return [slice(low, high) for low, high in pairwise(edges)]
 
 
+@pytest.mark.core("*-numpy")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("backend", ["numpy", "cupy"])
 @pytest.mark.parametrize("uneven", [False, True])

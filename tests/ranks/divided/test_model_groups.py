@@ -87,6 +87,8 @@ def check_alike(found: Evaluation, wanted: Evaluation) -> None:
     assert found.metrics == pytest.approx(wanted.metrics, abs=1e-3)  # classes that are ties
 
 
+@pytest.mark.ci("values")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("name", RUNS)
 def test_each_rank_reads_and_compares_its_own_rows(context: Any, folder: Path, name: str) -> None:
@@ -106,6 +108,7 @@ def held() -> tuple[int, int]:
     return Path("/proc/self/maps").read_text().count("/mpidl-"), number
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 def test_a_group_goes_on_after_errors_and_reloads(
     context: Any, folder: Path, monkeypatch: pytest.MonkeyPatch

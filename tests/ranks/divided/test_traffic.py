@@ -82,6 +82,8 @@ def pass_layers(layers: Any, case: Case, division: Division) -> Model:
     return model
 
 
+@pytest.mark.core("mlp-tensor", "cnn-sequence")
+@pytest.mark.ci
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("name", "axis"),

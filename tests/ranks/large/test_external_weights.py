@@ -20,7 +20,7 @@ from tests.ranks.optimization.runs import batches  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 from tests.support.training.external_weights import SYNC, make_job  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 
 
 def train_conservatively(job, *args, **options):
@@ -39,6 +39,7 @@ def state_dict(path, context):
     return {name: tensor.cpu() for name, tensor in model.layers[0].module.state_dict().items()}
 
 
+@pytest.mark.ci("LoraStep-zero3")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("sync", SYNC)
 @pytest.mark.parametrize("name", ["Lora", "LoraStep"])
@@ -59,6 +60,7 @@ def test_base_keeps_its_dtype_and_trains_as_in_pytorch(context, shared_path, nam
     assert ckpt.read_checkpoint(last).buffers["state"].size < models.WIDTH**2
 
 
+@pytest.mark.ci("bfloat16-zero3")
 @pytest.mark.parametrize(
     ("dtype", "sync"), [("bfloat16", "allreduce"), ("bfloat16", "zero3"), ("float32", "zero3")]
 )
@@ -157,6 +159,9 @@ def constructions(monkeypatch):
     return take
 
 
+@pytest.mark.ci("lora_step-allreduce")
+@pytest.mark.slow("Lora-zero3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sync", SYNC)
 @pytest.mark.parametrize("name", ["Lora", "LoraStep", "lora", "lora_step"])
 def test_large_module_is_constructed_once(context, shared_path, constructions, name, sync):

@@ -19,7 +19,7 @@ from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 from tests.support.security.encrypted_run import folder as sealed_folder  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 FROZEN_BYTES = 2 * 256 * 256 * 4
 folder = sealed_folder
 
@@ -29,6 +29,7 @@ def frozen_file(checkpoint):
     return path
 
 
+@pytest.mark.ci("none")
 @pytest.mark.parametrize("change", ["none", "data", "version", "unfreeze"])
 def test_checkpoints_share_a_file_and_hold_what_changes(context, shared_path, monkeypatch, change):
     job = make_job(context, shared_path, "Adapted", {"change": change}, train={"epochs": 2})
@@ -97,6 +98,7 @@ def test_file_is_encrypted_and_signed_like_the_checkpoints(context, folder):
     assert ckpt.read_checkpoint(last).buffers["external"].nbytes > FROZEN_BYTES
 
 
+@pytest.mark.ci("missing")
 @pytest.mark.parametrize("fault", ["missing", "damaged"])
 def test_missing_or_damaged_file_is_named(context, shared_path, fault):
     job = make_job(context, shared_path, "Adapted")

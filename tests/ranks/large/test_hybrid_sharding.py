@@ -9,7 +9,11 @@ from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 from tests.support.training import external_weights  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 4)]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2, 4),
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 
 
 @pytest.fixture
@@ -17,6 +21,9 @@ def hybrid(context):
     return STAGE_3 | {"shard_ranks": context.size // 2}
 
 
+@pytest.mark.ci("Idioms")
+@pytest.mark.slow("Routed")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["Idioms", "Routed", "Normalized", "Clamped"])
 def test_run_equals_the_unsharded_run_and_resumes(context, shared_path, hybrid, name):
     sections = {
@@ -35,6 +42,7 @@ def test_run_equals_the_unsharded_run_and_resumes(context, shared_path, hybrid, 
     assert_same(expected, job.train("cut", resume=True))
 
 
+@pytest.mark.slow
 def test_frozen_weights_are_saved_once_and_resume_without_groups(context, shared_path, hybrid):
     job = external_weights.make_job(context, shared_path, "LoraStep", "zero3", {"epochs": 1})
     plain = job.tree["sync"]
@@ -46,6 +54,7 @@ def test_frozen_weights_are_saved_once_and_resume_without_groups(context, shared
     assert_same(expected, job.train("cut", resume=True), 1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 def test_groups_must_divide_the_ranks(context, shared_path):
     with raises(ConfigError, setting="sync.shard_ranks", match="divide"):

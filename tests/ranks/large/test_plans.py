@@ -14,7 +14,11 @@ from mpidl.nn.torch.sharded.requests import (  # noqa: E402
 )
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2, 3),
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 KINDS = ShardRequest.VALUES, ShardRequest.GRADIENTS
 DEVICE = {"name": "torch-cpu"}
 
@@ -67,6 +71,7 @@ def test_repeated_passes_need_two_host_collectives(context):
     assert recorder.hits == 3  # all gathers but the first
 
 
+@pytest.mark.ci
 def test_ranks_that_deviate_from_plans_get_all_requests_served(context):
     recorder, shared, local = (
         RecordingProtocol(context),
@@ -86,6 +91,7 @@ def test_ranks_that_deviate_from_plans_get_all_requests_served(context):
     assert all(performed == gathered[0] for performed in gathered)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Idioms", "Routed", "Normalized", "Contrastive"])
 def test_planned_run_equals_the_unsharded_run(context, shared_path, name):
     train = {"epochs": 2, "seed": 3, "micro_batches": 1}

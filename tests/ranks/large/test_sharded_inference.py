@@ -20,7 +20,7 @@ from tests.support.raising import raises  # noqa: E402
 from tests.support.tiny_models import draw_texts, save_tiny  # noqa: E402
 from tests.support.training.external_weights import make_job  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm")]
 CODE = f"{models.__file__}:Lora"
 
 
@@ -52,6 +52,7 @@ def check_uneven_batches(predictor, expected):
     np.testing.assert_allclose(predict(predictor, X), expected, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     ("name", "dtype", "sync"),
@@ -84,11 +85,13 @@ def test_module_with_weights_predicts_as_in_pytorch(context, shared_path):
         predictor.step_model()
 
 
+@pytest.mark.ci
 def test_group_size_must_divide_the_rank_count(context):
     with raises(ConfigError, option="--parallel"):
         ShardedPredictor(CODE, context, context.size + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.parametrize("architecture", ["LlamaForCausalLM", "GPT2LMHeadModel"])
 def test_language_model_generates_as_unsharded(context, shared_path, architecture):
@@ -114,6 +117,7 @@ def test_language_model_generates_as_unsharded(context, shared_path, architectur
         np.testing.assert_allclose(scores, expected[1], rtol=1e-5)
 
 
+@pytest.mark.ci
 def test_ranks_that_are_out_of_step_gather_each_tensor_once(context):
     requests, served = connect_shards(context), []
     requests.servers[ShardRequest.EXTERNAL] = lambda index, size, is_local: served.append(index)

@@ -9,9 +9,12 @@ from mpidl.errors import ConfigError, MpidlError  # noqa: E402
 from tests.ranks.large.runs import STAGE_3, assert_same, make_job  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 
 
+@pytest.mark.ci("Idioms")
+@pytest.mark.slow("Forces", "Clamped")
+@pytest.mark.exhaustive
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", ["Idioms", "Forces", "Normalized", "Contrastive", "Clamped"])
 def test_run_equals_the_unsharded_run(context, shared_path, name):
@@ -53,6 +56,7 @@ def test_run_starts_from_model_weights(context, shared_path):
     assert_same(*(job.train(f"run{n}", steps=2) for n, job in enumerate(jobs)), 1e-6)
 
 
+@pytest.mark.ci("forward-model.name-bad sample")
 @pytest.mark.parametrize(
     ("fault", "setting", "term"),
     [

@@ -28,7 +28,12 @@ from tests.support.tiny_decoders import (  # noqa: E402
 )
 from tests.support.tiny_models import draw_texts, save_tiny  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.peer]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.peer,
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.slow,
+]
 OPTIONS = ModelOptions(batch_size=2)  # so that few requests fill a pipeline
 REQUESTS = [
     Request(prompt, 2 + seed % 4, Sampling(seed % 2, seed=seed, repetition_penalty=1 + seed // 8))
@@ -189,6 +194,11 @@ WORKING = dict.fromkeys(["yarn", "linear", "dynamic", "gemma3", "mistral3", "mix
 WORKING |= {"gemma3n": ("tensor=2",), "cohere": ("pipeline=2",)}
 
 
+@pytest.mark.ci("longrope", "convolution")
+@pytest.mark.ci("longrope", "convolution", on="cuda")
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("convolution", on="rocm")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_drawn_split_equals_transformers_or_is_rejected(context, shared_path, family):
@@ -206,6 +216,8 @@ def test_a_drawn_split_equals_transformers_or_is_rejected(context, shared_path, 
                 assert ("pipeline=N" in caught.value.remedy) == ("pipeline=2" in working)
 
 
+@pytest.mark.slow(on="cuda")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.ranks(2)
 def test_rounding_does_not_hide_a_wrong_split(context, shared_path):
     sparse = {"activation_sparsity_pattern": [0.0, 0.0, 0.0, 0.95], "intermediate_size": 16384}
@@ -216,6 +228,8 @@ def test_rounding_does_not_hide_a_wrong_split(context, shared_path):
                 group.open(folder)
 
 
+@pytest.mark.slow(on="cuda")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.ranks(2)
 def test_a_tied_weight_may_be_stored_as_the_head(context, shared_path):
     from safetensors.torch import load_file, save_file

@@ -26,7 +26,7 @@ from tests.ranks.optimization.runs import (  # noqa: E402
 )
 from tests.support.raising import raises  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 GROUPS = [
     {"params": "head", "lr": 0.05, "beta1": 0.5},
     {"params": ["*.bias", "body.0"], "lr": 0.002, "weight_decay": 0},
@@ -58,6 +58,7 @@ def train_reference(net):
     return average.module, losses
 
 
+@pytest.mark.ci("zero2-True")
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize(
     ("strategy", "late"),
@@ -109,6 +110,7 @@ def test_group_without_parameters_is_rejected(context, shared_path, patterns):
         Job(context, shared_path, optim={"groups": groups}).train()
 
 
+@pytest.mark.core
 def test_model_parallel_prediction_uses_the_average(context, shared_path):
     last = Job(
         context, shared_path, model={"name": "mlp", "hidden": [6, 5]}, optim={"ema": 0.9}

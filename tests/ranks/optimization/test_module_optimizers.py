@@ -14,7 +14,7 @@ from tests.ranks.optimization import models  # noqa: E402
 from tests.ranks.optimization.runs import STEPS, Job, X, Y, assert_close, batches  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 
 
 def take_step(optimizer, net, compute_loss, clip=0.0):
@@ -48,6 +48,7 @@ def train_reference(net, clip):
     return rates
 
 
+@pytest.mark.ci("radam-Configured")
 @pytest.mark.parametrize(
     ("recipe", "module"),
     [(recipe, "Configured") for recipe in ("radam", "plateau", "lbfgs")]
@@ -63,6 +64,7 @@ def test_one_optimizer_equals_pytorch(context, shared_path, recipe, module):
     job.check_resume(last, starts_alone=not options["late"])
 
 
+@pytest.mark.ci("cycle-Custom-3-0.0001")
 @pytest.mark.parametrize(
     ("recipe", "module", "stage", "mib"),
     [
@@ -83,6 +85,7 @@ def test_zero_shards_the_optimizer(context, shared_path, recipe, module, stage, 
     job.check_resume(last, starts_alone=False)
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2, 4)
 def test_alternating_phases_equal_pytorch(context, shared_path):
     job = Job(context, shared_path, "Adversarial", optim={"clip_norm": 0.2, "ema": 0.7})
@@ -165,6 +168,7 @@ def test_error_of_user_code_reaches_all_ranks(context, shared_path, recipe):
         Job(context, shared_path, "Configured", model={"recipe": recipe}).train()
 
 
+@pytest.mark.ci("pytorch")
 @pytest.mark.parametrize("before", ["pytorch", "mpidl"])
 def test_auto_kernels_resume_with_the_choice_of_the_checkpoint(
     context, shared_path, before, monkeypatch

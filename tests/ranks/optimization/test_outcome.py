@@ -12,7 +12,11 @@ from mpidl.data.sources.source import source_from_arrays
 from mpidl.report.stored import PICTURES
 from tests.support.training.outcome import scores, train
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2, 3),
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 
 
 @pytest.fixture(autouse=True)
@@ -25,6 +29,12 @@ def datasets(context, tmp_path, monkeypatch):
         write_dataset(source, Path("data", split), WriteOptions(2), context, lambda count: None)
 
 
+@pytest.mark.slow
+@pytest.mark.core("data/tiny", on="ranks2")
+@pytest.mark.ci("data/tiny", on="cuda")
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("data/tiny", on="rocm")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize("validation", ["data/validation", "data/tiny"])
 def test_all_ranks_give_the_result_of_one(context, validation):
     data = {"validation": validation}
@@ -43,6 +53,10 @@ def test_all_ranks_give_the_result_of_one(context, validation):
     np.testing.assert_allclose(ours.y, theirs.y, atol=1e-5)
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.ci(on="cuda")
+@pytest.mark.ci(on="rocm")
 @pytest.mark.parametrize(
     "broken", ["modeling.baselines.scoring._pair", "report.pictures.keeper.SampleKeeper._cut"]
 )
@@ -53,6 +67,11 @@ def test_a_failure_on_the_last_rank_gives_one_note(context, broken, monkeypatch)
     assert lines.count("NoneType") == 1 and not result.stopped
 
 
+@pytest.mark.ci("local_sgd", "parameter_server")
+@pytest.mark.slow
+@pytest.mark.slow(on="cuda")
+@pytest.mark.ci("zero", "local_sgd", on="rocm")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd", "parameter_server"])
 def test_fitted_transforms_do_not_depend_on_the_ranks(context, strategy):
     data = {"robust": True, "ramps": 4, "validation": "data/tiny"}

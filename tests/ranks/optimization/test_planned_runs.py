@@ -7,7 +7,11 @@ torch = pytest.importorskip("torch")
 from mpidl import checkpoint as ckpt  # noqa: E402
 from tests.ranks.optimization.runs import STEPS, Job  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.host_only]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.host_only,
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 
 
 def best_step(last):
@@ -26,6 +30,7 @@ def test_the_final_model_is_the_best_until_the_run_resumes(context, shared_path)
     assert best_step(job.train(resume=True)) == STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("first", "second", "passes"), [(0, 0, 1), (4, 0, 2), (0, 4, 1), (0, 7, 3)]
@@ -40,6 +45,7 @@ def test_a_resumed_run_keeps_its_split_unless_the_count_changes(
     assert job.trainer.parts.step.micro_batches == passes
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("module", "servers"), [("Net", 1), ("Normalized", 2)])
 def test_a_synchronous_server_equals_allreduce(context, shared_path, module, servers):
@@ -53,6 +59,7 @@ def test_a_synchronous_server_equals_allreduce(context, shared_path, module, ser
     torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("interval", "steps"), [({"every_steps": 5}, {5, 10}), ({"every_minutes": 1e-9}, {8, 9, 12})]
 )

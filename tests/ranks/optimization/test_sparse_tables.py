@@ -19,7 +19,12 @@ from tests.ranks.optimization import tables  # noqa: E402
 from tests.ranks.optimization.runs import SAMPLES, STEPS, Job, assert_close, batches  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Sparse invariant")]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.filterwarnings("ignore:Sparse invariant"),
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.slow,
+]
 IDS = torch.from_numpy(np.random.default_rng(0).integers(0, 13, (SAMPLES, 3)))
 EVEN = IDS[:24]  # all batches are full, as the mean of a server's round assumes
 OPTIONS = {
@@ -67,6 +72,7 @@ def sparse_names(job):
     return {name.split(".")[1] for name in parameters.tables.slots} - {"unused"}
 
 
+@pytest.mark.ci("sparse_adam")
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize("rule", OPTIONS)
 def test_all_reduce_equals_pytorch(context, shared_path, rule):
@@ -145,6 +151,8 @@ def test_a_group_keeps_its_tables_sparse(context, shared_path):
     assert sparse_names(job) == {"bags"}
 
 
+@pytest.mark.core("sparse_adam")
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", ["sparse_adam", ""])
 def test_sparse_adam_rejects_dense_gradients(context, shared_path, rule):
     kind = tables.Tables if rule else tables.Configured
@@ -153,6 +161,8 @@ def test_sparse_adam_rejects_dense_gradients(context, shared_path, rule):
         job.train()
 
 
+@pytest.mark.core("13")
+@pytest.mark.ci
 @pytest.mark.parametrize("bad", [13, -1])
 def test_id_outside_the_table_fails_on_all_ranks(context, shared_path, bad):
     ids = IDS.clone()
@@ -170,6 +180,7 @@ def test_hogwild_on_one_rank_equals_pytorch(context, shared_path, rule, sparse):
     assert sparse_names(job) == {"words", "bags"}
 
 
+@pytest.mark.ci("sparse_adam-Tables")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("rule", "kind"), [("sparse_adam", tables.Tables), ("adagrad", tables.Stepping)]
@@ -198,6 +209,7 @@ def test_traffic_does_not_depend_on_the_table(context, shared_path, sync):
     assert sent[0] == sent[1] > 0
 
 
+@pytest.mark.core
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("is_adaptive", [False, True])
 def test_nodes_average_only_changed_rows(context, is_adaptive):

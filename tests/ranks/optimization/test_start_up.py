@@ -16,7 +16,7 @@ from tests.ranks.optimization import fragile
 from tests.ranks.optimization.runs import STEPS, Job
 from tests.support.raising import raises
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.environments("host", "cuda", "rocm"), pytest.mark.slow]
 
 
 def make_job(context, folder, module, micro_batches=None, **options):
@@ -36,6 +36,7 @@ def assert_same_bits(first, second):
     np.testing.assert_equal(dict(first), dict(second))
 
 
+@pytest.mark.core
 def test_unset_value_reads_as_four_and_stays_unset():
     config = build_config({"data": {"train": "data"}}, "test")
     assert config.train.micro_batches == 4 and f"{config.train.micro_batches!r}" == "4"
@@ -44,6 +45,7 @@ def test_unset_value_reads_as_four_and_stays_unset():
     assert build_config(explicit.to_tree(), "test").train.sets_micro_batches
 
 
+@pytest.mark.ci("counter-1-Step")
 @pytest.mark.parametrize("module", ["Net", "Step"])
 @pytest.mark.parametrize(
     ("kind", "count"), [("plain", 4), ("record", 4), ("norm", 1), ("spectral", 1), ("counter", 1)]
@@ -80,6 +82,7 @@ def test_resumed_run_keeps_its_value(context, shared_path):
     assert unset.trainer.config.train.micro_batches == 4
 
 
+@pytest.mark.ci("Step")
 @pytest.mark.parametrize("module", ["Net", "Step"])
 def test_falls_back_to_four_without_memory(context, shared_path, module):
     job = make_job(context, shared_path, module, kind="large")
@@ -90,6 +93,7 @@ def test_falls_back_to_four_without_memory(context, shared_path, module):
     )
 
 
+@pytest.mark.core("norm-5-Step")
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("module", ["Net", "Step"])
 @pytest.mark.parametrize(("kind", "batch"), [("norm", 5), ("squeeze", 5)])
@@ -116,6 +120,7 @@ def test_trials_leave_no_trace(context, shared_path, monkeypatch, module, sync):
     assert_same_bits(tried, job.train("untried"))
 
 
+@pytest.mark.ci("zero")
 @pytest.mark.parametrize("sync", [{}, {"strategy": "zero"}], ids=["allreduce", "zero"])
 def test_resume_repeats_a_failed_evaluation(context, shared_path, sync):
     jobs = [make_job(context, shared_path, "Validated", 4, fails=f) for f in (True, False, False)]

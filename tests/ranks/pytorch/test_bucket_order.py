@@ -21,7 +21,7 @@ from mpidl.options import Place  # noqa: E402
 from mpidl.sync import RunInfo  # noqa: E402
 from mpidl.train.step.engine import StepBatch, TrainingStep  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.slow]
 WIDTH, DEPTH, STEPS, LR = 16, 6, 6, 0.1
 OPTIONS = {"overlap": "thread", "bucket_mib": 4 * WIDTH * WIDTH / 2**20, "algorithm": "ring"}
 events = []
@@ -103,6 +103,7 @@ def recording(monkeypatch):
     mpidl.torch.shutdown()
 
 
+@pytest.mark.ci("0-run", "1-loop")
 @pytest.mark.parametrize("train", [run, loop])
 @pytest.mark.parametrize("seed", range(4))
 def test_buckets_leave_during_the_backward_pass(train, seed, context, monkeypatch):

@@ -19,7 +19,7 @@ pytest.importorskip("torch")
 from mpidl.nn.torch.module import TorchModule
 from tests.unit.nn import dynamic_modules as modules
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 STRATEGIES = {
     "allreduce": {},
     "thread": {"overlap": "thread", "bucket_mib": 1e-5},
@@ -35,6 +35,8 @@ def make_step(context):
     return partial(modules.make_step, ops=NumpyOps(), context=context)
 
 
+@pytest.mark.ci("thread", "zero3")
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["allreduce", "thread", "zero1", "zero2", "zero3"])
 def test_steps_equal_pytorch(make_step, strategy, capsys):
     for name in ("Branches", "Staged", "Constrained", "Tables", "Reentrant"):
@@ -57,6 +59,7 @@ def test_zero_2_holds_few_gradients_and_equals_zero_1(make_step):
     assert 0 < report["window_bytes"] < report["whole_bytes"] / 4
 
 
+@pytest.mark.slow
 def test_masked_sums_wait_for_all_parts_of_a_gradient(make_step):
     step = make_step(modules.Reentrant, strategy=STRATEGIES["masked"], optimizer="sgd")
     modules.assert_close(modules.train(step), modules.train_with_pytorch(modules.Reentrant, "sgd"))
@@ -68,6 +71,8 @@ def test_changes_that_differ_between_ranks_are_named_and_merged(make_step, conte
     assert ("torch1.block.bias" in capsys.readouterr().err) == context.is_root
 
 
+@pytest.mark.ci("sign")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["sign", "local_sgd", "gossip", "robust"])
 def test_unused_parameters_keep_their_values(make_step, name):
     strategy = {"name": name}

@@ -17,7 +17,11 @@ from tests.support.pytorch.datasets import KEPT, Augmented, Counting  # noqa: E4
 from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
 from tests.support.pytorch.state import seed  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*(worker processes|fork)")]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.filterwarnings("ignore:.*(worker processes|fork)"),
+    pytest.mark.ci,
+]
 DataLoader = torch.utils.data.DataLoader
 
 
@@ -171,6 +175,16 @@ def check_resuming(folder, build, wrapper, stops=(1, 4, 5, 7), **options):
     assert attempt(folder / "parts", build, wrapper, **options) == expected
 
 
+@pytest.mark.ci("shared-tqdm-True")
+@pytest.mark.slow(
+    "shared-enumerate-False",
+    "shared-prefetch-True",
+    "shared-slices-True",
+    "shared-look-False",
+    "stream-filter-True",
+    "scaling-bare-True",
+)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_given", [True, False])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("loader", LOADERS)
@@ -181,12 +195,15 @@ def test_a_wrapped_loader_resumes_exactly(loader, wrapper, is_given, shared_fold
     assert wrapper not in ("bare", "tqdm") or "discarding" not in printed
 
 
+@pytest.mark.core("seeding-bare")
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ["bare", "tqdm"])
 @pytest.mark.parametrize("loader", CUSTOM)
 def test_a_custom_state_resumes_with_and_without_a_position(loader, wrapper, shared_folder):
     check_resuming(shared_folder, CUSTOM[loader], wrapper, (1, 2, 5))
 
 
+@pytest.mark.slow
 def test_a_state_that_only_looks_like_a_position_is_reported(shared_folder, capfd, monkeypatch):
     attempt(shared_folder / "default", BatchCounter, "bare", 2)
     attempt(shared_folder / "default", BatchCounter, "bare")
@@ -196,6 +213,7 @@ def test_a_state_that_only_looks_like_a_position_is_reported(shared_folder, capf
     check_resuming(shared_folder, BatchCounter, "bare", [2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", ["tqdm", "prefetch"])
 def test_a_position_of_version_3_loses_no_batch(wrapper, shared_folder, monkeypatch):
     def capture(self):

@@ -14,7 +14,12 @@ torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch.gradients.tracking import owner_of  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.default_device]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2, 3),
+    pytest.mark.default_device,
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 REFERENCES = {
     hvd.Sum: lambda stack: stack.sum(0),
     hvd.Average: lambda stack: stack.sum(0) / len(stack),
@@ -51,6 +56,8 @@ def assert_equal(actual, expected):
     assert actual.tolist() == expected.tolist()
 
 
+@pytest.mark.core("dtype3")
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", [torch.int32, torch.bfloat16, torch.float16, torch.float64])
 def test_reductions_keep_their_dtype(dtype):
     for op, reference in REFERENCES.items():
@@ -266,6 +273,8 @@ def test_joined_ranks_count_as_zeros_without_an_optimizer():
         assert hvd.allgather(torch.tensor([hvd.rank()])).tolist() == list(range(size))
 
 
+@pytest.mark.core("thread")
+@pytest.mark.ci
 @pytest.mark.parametrize("overlap", ["off", "thread"])
 def test_ranks_join_at_any_point_of_a_loop_with_two_optimizers(overlap):
     weights = [torch.nn.Parameter(torch.zeros(3).double()) for _ in range(2)]
@@ -285,6 +294,10 @@ def test_ranks_join_at_any_point_of_a_loop_with_two_optimizers(overlap):
         torch.testing.assert_close(weight.detach(), -sum(gradients) / hvd.size())
 
 
+@pytest.mark.ci
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.slow(on="cuda")
+@pytest.mark.slow(on="rocm")
 @pytest.mark.parametrize("as_dense", [False, True])
 def test_ranks_with_sparse_gradients_join(as_dense):
     tables = []
@@ -307,6 +320,8 @@ def test_sparse_tensors_are_averaged():
     torch.testing.assert_close(result.to_dense(), sum(inputs) / hvd.size())
 
 
+@pytest.mark.core("SGD-True")
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "as_dense"), [("SGD", False), ("SGD", True), ("Adagrad", False), ("SparseAdam", True)]
 )
@@ -326,6 +341,10 @@ def test_sparse_gradients_train_like_one_process(name, as_dense):
     assert tables[1].weight.grad.is_sparse == (name == "SparseAdam" or not as_dense)
 
 
+@pytest.mark.slow
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.slow(on="cuda")
+@pytest.mark.slow(on="rocm")
 def test_a_sparse_table_is_sent_as_rows_until_it_gets_a_dense_gradient():
     tables = [torch.nn.Embedding.from_pretrained(draw(0, 99, 2), False, sparse=True) for _ in "ab"]
     plain, shared = (torch.optim.SGD(table.parameters(), 0.1) for table in tables)

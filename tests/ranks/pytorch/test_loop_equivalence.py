@@ -18,7 +18,12 @@ from torch.utils.data import DataLoader, Subset, TensorDataset  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.default_device]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.default_device,
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
+]
 OVERLAP = {"overlap": "thread", "bucket_mib": 1e-5}
 
 
@@ -244,6 +249,8 @@ def assigned_gradients(share):
 IN_BOTH = [gan, reentrant_checkpoints, staged_freezing, sparse_gradients, horovod_calls]
 
 
+@pytest.mark.core("sparse_gradients-0")
+@pytest.mark.slow("*-2", "later_layers_and_optimizers-0")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("options", [{}, OVERLAP], ids=len)
 @pytest.mark.parametrize(
@@ -259,6 +266,8 @@ def test_use_all_ranks_equals_one_process(loop, options, capsys):
     assert "warning" not in capsys.readouterr().err
 
 
+@pytest.mark.ci("*-2")
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, OVERLAP], ids=len)
 @pytest.mark.parametrize("loop", [*IN_BOTH, scaling_before_the_step, unversioned_edits])
 def test_distributed_optimizer_equals_one_process(loop, options):
@@ -294,6 +303,7 @@ def test_nested_backward_passes_share_one_exchange():
     assert sent[1] == 2 * sent[0] > 0
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_ranks_draw_different_noise_after_each_seeding():
     def seed():

@@ -13,7 +13,7 @@ from tests.support.raising import raises
 torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -10,7 +10,7 @@ from tests.unit.train.modules.runs import train
 pytest.importorskip("torch")
 from tests.unit.train.modules import plain
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 SYNC = {"allreduce": {"overlap": "layers", "bucket_mib": 5e-5}} | {
     f"zero{stage}": {"strategy": "zero", "stage": stage, "bucket_mib": 5e-5} for stage in (1, 2, 3)
 }
@@ -21,6 +21,7 @@ def shared_path(tmp_path, context):
     return Path(context.bcast_object(str(tmp_path), str))
 
 
+@pytest.mark.ci("Balanced-zero3")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     ("name", "sync"),

@@ -29,6 +29,7 @@ def train(context, tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_custom_dataset(train):
     expected, expected_loss = train("cpu", train={"micro_batches": 4})
     with fresh_gpus("devices=8,seed=7"):
@@ -37,6 +38,7 @@ def test_custom_dataset(train):
     np.testing.assert_allclose(loss, expected_loss, rtol=1e-4)
 
 
+@pytest.mark.ci
 def test_gpus_use_one_micro_batch_by_default(train):
     with fresh_gpus("devices=8,seed=7"):
         default = train("default", **GPU)[0]

@@ -12,6 +12,7 @@ from mpidl.nn.verify.attributes import sandbox  # noqa: E402
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.ci
 def test_every_rank_learns_that_a_module_cannot_be_saved(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     hvd.init()

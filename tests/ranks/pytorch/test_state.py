@@ -21,7 +21,7 @@ from mpidl.torch.values import split_tensors  # noqa: E402
 from tests.support.pytorch.loops import shared_folder, world  # noqa: E402, F401
 from tests.support.pytorch.state import parameters_of, seed  # noqa: E402
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 nn, data, schedulers = torch.nn, torch.utils.data, torch.optim.lr_scheduler
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 SAMPLES = data.TensorDataset(X, X[:, :1].sin())
@@ -139,6 +139,8 @@ EXCHANGES = {
 }
 
 
+@pytest.mark.ci("topk", "local_sgd")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler")
 def test_compressors_strategies_and_schedulers_resume_exactly(name, shared_folder):

@@ -19,7 +19,7 @@ from tests.support.pytorch.restarts import (  # noqa: E402
 )
 from tests.support.pytorch.state import parameters_of, seed  # noqa: E402
 
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*lr_scheduler")]
+pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:.*lr_scheduler"), pytest.mark.ci]
 nn, data, schedulers = torch.nn, torch.utils.data, torch.optim.lr_scheduler
 
 
@@ -91,6 +91,8 @@ def at(step, event):
     return lambda: next(ticks) == step and event()
 
 
+@pytest.mark.ci("epochs")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_loop_resumes_exactly_after_signals_and_kills(name, shared_folder, restart, capfd):
     script, folder = SCRIPTS[name], shared_folder / "parts"
@@ -175,6 +177,7 @@ def test_should_stop_waits_for_the_end_of_an_epoch(shared_folder):
     assert [*answers, hvd.should_stop()] == [False, False, True]
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_augmented_samples_do_not_depend_on_the_ranks():
     seed(0)

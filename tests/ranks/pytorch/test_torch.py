@@ -88,6 +88,7 @@ def train_together(context: Any, model: Model, name: str, **options: Any) -> lis
     return losses
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2, 3)
 def test_steps_equal_those_of_pytorch_alone(context: Any) -> None:
     layer, model = make_model()
@@ -100,6 +101,7 @@ def test_steps_equal_those_of_pytorch_alone(context: Any) -> None:
         np.testing.assert_allclose(tensor, state[name], rtol=1e-4, atol=1e-5, err_msg=name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_partitioned_modules_learn_the_same(context: Any, stage: int) -> None:
     layer, model = make_model(norm=False)
@@ -109,6 +111,7 @@ def test_partitioned_modules_learn_the_same(context: Any, stage: int) -> None:
     np.testing.assert_allclose(found, train_alone(alone)[0], rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options"),
     [("local_sgd", {"steps": 2}), ("gossip", {}), ("allreduce", {"compression": "topk"})],

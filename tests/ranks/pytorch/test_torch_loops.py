@@ -18,7 +18,12 @@ from tests.support.pytorch.loops import (  # noqa: E402
     world,  # noqa: F401
 )
 
-pytestmark = [pytest.mark.mpi, pytest.mark.default_device]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.default_device,
+    pytest.mark.environments("host", "cuda", "rocm"),
+    pytest.mark.ci,
+]
 SAMPLES, STEPS = 48, 10
 
 
@@ -125,6 +130,7 @@ def test_gradients_are_added_up_before_they_leave(context: Any) -> None:
         torch.testing.assert_close(one.grad, other.grad)
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_unused_parameters_do_not_hold_up_the_others() -> None:
     module = torch.nn.ModuleList([torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)])
@@ -165,6 +171,7 @@ def test_clipping_between_exchange_and_step_and_losses_that_are_computed_again()
     assert torch.equal(hvd.broadcast(flat(module), 0), flat(module))
 
 
+@pytest.mark.core
 @pytest.mark.ranks(1, 2, 3)
 def test_operations() -> None:
     rank, size = hvd.rank(), hvd.size()
@@ -198,6 +205,7 @@ def test_batch_norm_over_all_samples() -> None:
     torch.testing.assert_close(norm.running_var, reference.running_var)
 
 
+@pytest.mark.core
 @pytest.mark.ranks(2, 3)
 def test_ranks_share_the_batches_of_a_loader() -> None:
     """What one process would see, whatever the seeds; nobody is without samples."""
@@ -245,6 +253,7 @@ def test_one_call_trains_as_one_process(
     assert capsys.readouterr().out == ("" if hvd.rank() else "said\n")
 
 
+@pytest.mark.core
 @pytest.mark.ranks(3)
 def test_adasum_requires_a_power_of_two_of_ranks() -> None:
     with pytest.raises(CollectiveError, match="2, 4, 8"):
@@ -304,6 +313,8 @@ def test_what_cannot_be_done_is_refused(act: Callable[[Any], Any], said: str) ->
         act(sgd(make()))
 
 
+@pytest.mark.core("True")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("measures", [False, True])
 def test_ranks_that_run_out_of_batches_join(measures: bool) -> None:

@@ -23,7 +23,12 @@ from mpidl.nn.torch.batch_norm import (  # noqa: E402
     synchronized_pass,
 )
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.default_device]
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.ranks(2, 3),
+    pytest.mark.default_device,
+    pytest.mark.environments("host", "cuda", "rocm"),
+]
 
 
 class NormAct(nn.BatchNorm1d):
@@ -202,6 +207,7 @@ def test_one_value_in_the_global_batch_is_an_error_on_all_ranks(reduction):
         nn.BatchNorm1d(3)(torch.ones(1, 3))
 
 
+@pytest.mark.ci
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Converting a tensor")
 @pytest.mark.host_only
 def test_copies_exports_and_other_modules_use_no_collective(reduction):
@@ -247,6 +253,7 @@ def test_functional_calls_are_recorded():
     assert [*map(id, calls.buffers)] == [id(norm.running_mean), id(norm.running_var)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["subclass", "functional"])
 def test_compiled_modules_are_synchronized(name, reduction):
     module = MODULES[name]().double()
@@ -261,6 +268,7 @@ def test_compiled_modules_are_synchronized(name, reduction):
     assert_same_training(module, reference)
 
 
+@pytest.mark.slow
 def test_evaluation_compiles_to_one_graph(reduction):
     module, x = Net(nn.BatchNorm1d(3)).eval(), torch.randn(4, 3)
     synchronize_batch_norm(module, reduction)
@@ -292,6 +300,7 @@ COMPILED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMPILED)
 def test_other_modules_compile_to_one_graph_that_registered_modules_do_not_reuse(name, reduction):
     if name == "closure" and torch.__version__ < "2.6":

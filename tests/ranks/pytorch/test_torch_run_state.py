@@ -11,7 +11,7 @@ from mpidl.errors import ConfigError
 from tests.support.raising import raises
 
 pytest.importorskip("torch")
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2), pytest.mark.slow]
 
 CODE = """
 import numpy as np

@@ -17,7 +17,7 @@ from mpidl.train.trainer import Trainer
 from tests.support.raising import raises
 from tests.unit.nn.lightning_modules import CLASSIFIER
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.slow]
 
 
 @pytest.fixture
@@ -78,6 +78,7 @@ class Everywhere(Steps):
     all_ranks = True
 
 
+@pytest.mark.ci("on_step_end-allreduce")
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd"])
 @pytest.mark.parametrize("hook", ["on_step_end", "on_epoch_end", "on_checkpoint"])
 def test_a_failure_on_one_rank_is_raised_on_all_and_resumes(
@@ -95,6 +96,7 @@ def test_a_failure_on_one_rank_is_raised_on_all_and_resumes(
     assert result.quality.metrics["Steps"] == result.quality.metrics["Everywhere"] == 2
 
 
+@pytest.mark.core("allreduce")
 @pytest.mark.parametrize("strategy", ["allreduce", "gossip"])
 def test_one_rank_stops_all_at_its_step(context: Any, folder: Path, strategy: str) -> None:
     result = train(context, folder, Everywhere(stops=5), sync=strategy)

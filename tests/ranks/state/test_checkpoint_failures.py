@@ -19,6 +19,8 @@ from tests.support.training.resume import STOP, folder, train  # noqa: F401
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.slow
+@pytest.mark.core(on="ranks2")
 @pytest.mark.ranks(2, 3)
 def test_a_write_that_fails_on_one_rank_fails_on_all_and_leaves_nothing_open(
     context: Any, folder: Path, monkeypatch: pytest.MonkeyPatch

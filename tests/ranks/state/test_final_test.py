@@ -31,6 +31,8 @@ RANKS = {
 }
 
 
+@pytest.mark.core("bfloat16")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [on_ranks(name, *RANKS.get(name, (2,))) for name in SETTINGS])
 def test_the_final_test_equals_an_evaluation_of_the_best_checkpoint(context, folder, name):
     settings = SETTINGS[name]

@@ -82,6 +82,9 @@ def fail_late_reads(patch, context, code):
     patch.setattr(Loader, "_read", fail)
 
 
+@pytest.mark.slow
+@pytest.mark.ci("sections2", "sections3", on="ranks2")
+@pytest.mark.ci("sections1", "sections2", "sections3", "sections4", on="ranks1")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize(
     "sections",
@@ -104,6 +107,7 @@ def test_a_resume_after_a_missing_file_equals_the_whole_run(context, monkeypatch
     assert_same_weights("run", "whole")
 
 
+@pytest.mark.ci(on="ranks2")
 @pytest.mark.ranks(2, 3)
 def test_an_asynchronous_run_saves_after_a_missing_file(context, monkeypatch):
     fail_late_reads(monkeypatch, context, errno.ENOENT)
@@ -112,6 +116,7 @@ def test_an_asynchronous_run_saves_after_a_missing_file(context, monkeypatch):
     assert newest().meta.step >= 10
 
 
+@pytest.mark.ci
 def test_a_stop_request_during_an_outage_stops_the_run(context, monkeypatch):
     class StopOnceSaved(Observer):
         stop_requested = False
@@ -124,6 +129,9 @@ def test_a_stop_request_during_an_outage_stops_the_run(context, monkeypatch):
     assert result.stopped and result.steps == newest().meta.step
 
 
+@pytest.mark.slow
+@pytest.mark.ci("Job-*", on="ranks2")
+@pytest.mark.ci("Job-*", on="ranks1")
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize(
     ("name", "strategy"), [("Job", "allreduce"), ("Job", "zero"), ("Optimizing", "allreduce")]
@@ -162,6 +170,7 @@ def test_skipped_steps_equal_a_loop_without_their_batches(context, name, strateg
         np.testing.assert_allclose(value, plain.state_dict()[key], atol=1e-5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "sections", [{"privacy": {"clip": 1, "noise": 1}}, {"sync": {"strategy": "gossip"}}]
 )

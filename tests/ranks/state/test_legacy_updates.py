@@ -6,9 +6,10 @@ import mpidl
 from mpidl.config import build_config
 from tests.support.training.final_test import folder  # noqa: F401
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 
 
+@pytest.mark.core("True")
 @pytest.mark.parametrize("is_old", [False, True])
 def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):
     def train(epochs):
@@ -31,6 +32,7 @@ def test_only_new_runs_are_corrected(context, folder, monkeypatch, is_old):
     assert train(2) == train(3) == (not is_old)
 
 
+@pytest.mark.core("0.5.0")
 @pytest.mark.parametrize("release", ["", "0.4.0", "0.5.0", "0.6.0"])
 def test_the_variable_selects_the_update_rule(context, folder, monkeypatch, capfd, release):
     monkeypatch.setenv("MPIDL_COMPAT", release)

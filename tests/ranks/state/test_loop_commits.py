@@ -128,6 +128,8 @@ def train(folder, loader, last=0, *, saves_optimizer=True):
     return state.seen
 
 
+@pytest.mark.ci("list")
+@pytest.mark.slow
 @pytest.mark.parametrize("convert", [list, np.array])
 def test_sampler_with_state_in_its_attributes_resumes(convert, shared_folder, capfd):
     def loader():
@@ -142,6 +144,8 @@ def test_sampler_with_state_in_its_attributes_resumes(convert, shared_folder, ca
     assert hvd.rank() or capfd.readouterr().err.count("order match") == 4
 
 
+@pytest.mark.core("resumable")
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [hvd.resumable, list])
 def test_restart_names_a_lost_optimizer_and_another_split(wrap, shared_folder, capfd):
     for last, indices in (2, [0, 1, 2]), (3, [4, 1, 2]):

@@ -34,6 +34,7 @@ def make(context: Any, sizes: dict[str, int]) -> tuple[Model, Placement]:
     return model, Placement(model.parameters, division, of_state=False)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3, 4)
 def test_every_mesh_loads_what_another_has_saved(context: Any) -> None:
     whole = Model(build_layers("gpt_moe", SHAPE, 30, OPTIONS), SHAPE, NumpyOps()).parameters

@@ -45,6 +45,8 @@ def train(context, folder, step, factor=1 + 1e-6, **sections):
         trainer.close()
 
 
+@pytest.mark.core("1-3")
+@pytest.mark.ci
 @pytest.mark.parametrize(("corrupted", "noticed"), [(1, guard.EARLY_STEP), (5, 6)])
 def test_differing_replicas_stop_the_run_before_a_checkpoint(context, folder, corrupted, noticed):
     with raises(NumericsError, match=f"step {noticed}", where=TENSOR, agreed=True):
@@ -52,6 +54,8 @@ def test_differing_replicas_stop_the_run_before_a_checkpoint(context, folder, co
     assert not list_checkpoints(Path(folder, "run", "checkpoints"))
 
 
+@pytest.mark.core("local_sgd")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     ["local_sgd", "gossip", "async_gossip", "hogwild", "parameter_server", "one_sided_server"],
@@ -60,6 +64,7 @@ def test_strategies_whose_replicas_may_differ_raise_no_alarm(context, folder, st
     assert train(context, folder, 1, sync={"strategy": strategy}).steps == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["parameter_server", "one_sided_server", "hogwild", "gossip"])
 def test_dynamic_parameters_raise_no_alarm(context, folder, strategy, capsys):
     pytest.importorskip("torch")
@@ -76,6 +81,7 @@ def test_different_hardware_may_differ_by_rounding_only(context, folder, monkeyp
         train(context, folder, 1, factor=1.1)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 def test_all_pipeline_stages_raise_the_error_of_one(context, folder):
     with raises(NumericsError, location=TENSOR, agreed=True):

@@ -25,7 +25,7 @@ from tests.support.training.resume import (
     train,
 )
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 REPLICAS = [  # whose replicas differ within an epoch
     "local",
     "post-local",
@@ -77,6 +77,9 @@ def assert_equal(context: Any, folder: Path, first: str, second: str) -> None:
 UNEVEN = ("allreduce", "robust", "zero", "zero 3", "random gossip", "push-sum", "int8", "topk")
 
 
+@pytest.mark.core("allreduce", "adam", "topk", "plateau", "dropout", "PyTorch")
+@pytest.mark.ci("local_sgd", "push-sum")
+@pytest.mark.core("topk", on="ranks2")
 @pytest.mark.parametrize(
     "name", [on_ranks(name, 2, 3) if name in UNEVEN else name for name in TREES]
 )
@@ -126,6 +129,7 @@ def test_a_synchronous_server_is_resumed_at_the_end_of_an_epoch(
             np.testing.assert_array_equal(ends[0].buffers[key], ends[1].buffers[key], err_msg=key)
 
 
+@pytest.mark.core("batch norm of each rank")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("name", REPLICAS)
 def test_when_checkpoints_are_written_changes_no_result(
@@ -137,6 +141,7 @@ def test_when_checkpoints_are_written_changes_no_result(
     assert_equal(context, folder, "rare", "frequent")
 
 
+@pytest.mark.core("push-sum-strategy.weight")
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(
     ("name", "words"),
@@ -169,6 +174,7 @@ def test_other_ranks_keep_what_has_meaning(
         )
 
 
+@pytest.mark.core("allreduce")
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("name", ["allreduce", "local"])
 def test_an_evaluation_that_a_signal_left_out_is_made_up(
@@ -201,6 +207,7 @@ def test_an_evaluation_that_a_signal_left_out_is_made_up(
         )
 
 
+@pytest.mark.core
 @pytest.mark.ranks(1, 2)
 def test_a_checkpoint_just_before_the_last_evaluation_gets_it(context: Any, folder: Path) -> None:
     """`every_steps` saves at the step at which the run ends, and is then evaluated."""
@@ -244,6 +251,7 @@ OTHER = {
 }
 
 
+@pytest.mark.ci("noise")
 @pytest.mark.parametrize("name", OTHER)
 def test_what_other_settings_cannot_use_is_said(
     context: Any, folder: Path, name: str, monkeypatch: pytest.MonkeyPatch
@@ -256,6 +264,7 @@ def test_what_other_settings_cannot_use_is_said(
     assert any("not used" in text and words in text for text in said), said
 
 
+@pytest.mark.ci
 def test_what_is_the_same_on_all_ranks_is_written_once(context: Any, folder: Path) -> None:
     """Each rank's own part costs a checksum and, with a serial h5py, a turn at the file."""
     for name, own in (("allreduce", False), ("local", True)):
@@ -271,6 +280,7 @@ def test_what_is_the_same_on_all_ranks_is_written_once(context: Any, folder: Pat
             )
 
 
+@pytest.mark.ci
 def test_residuals_of_bucket_sizes_that_were_tried_are_forgotten(
     context: Any, folder: Path
 ) -> None:

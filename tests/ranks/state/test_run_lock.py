@@ -66,6 +66,8 @@ def test_a_second_job_changes_nothing(run, folder, context, capsys):
     assert snapshot(folder) == before
 
 
+@pytest.mark.ci("model.weights-run")
+@pytest.mark.slow
 @pytest.mark.parametrize("output", ["run", "new/run"])
 @pytest.mark.parametrize("setting", ["data.validation", "model.weights"])
 def test_rejected_input_changes_nothing(run, folder, context, capsys, output, setting):
@@ -98,6 +100,7 @@ class Takeover(Observer):
             self.metrics = (self.directory / "metrics.jsonl").read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_job_that_lost_its_lock_writes_no_checkpoint(run, context, mode, monkeypatch):
@@ -143,6 +146,8 @@ def test_a_new_rank_0_inherits_the_lock(folder, context):
     lock.release()
 
 
+@pytest.mark.core("False")
+@pytest.mark.ci
 @pytest.mark.parametrize("in_run", [False, True])
 def test_a_second_fleet_loop_can_read_but_not_train(folder, context, in_run):
     directory = folder / "loop"

@@ -34,6 +34,8 @@ class Evaluations(Observer):
         self.scores[record.step] = record.result.loss
 
 
+@pytest.mark.core("allreduce")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [on_ranks(name, 2) for name in ENGINES])
 def test_validation_within_epochs(context, folder, name):
     def train(output, *, stop_at=0, resume=False, **settings):

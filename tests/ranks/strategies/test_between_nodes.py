@@ -67,18 +67,23 @@ def check_sum_of_gradients(context, strategy):
     assert "mpidl-progress" not in [thread.name for thread in threading.enumerate()]
 
 
+@pytest.mark.core("server-*", "server")
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES | BOUNDED)
 def test_each_gradient_is_applied_once(context, case):
     """Hogwild! has no average within these epochs; one could overwrite an update."""
     check_sum_of_gradients(context, make(context, case))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("case", BOUNDED)
 def test_two_servers(context, case):
     check_sum_of_gradients(context, make(context, case, servers=2))
 
 
+@pytest.mark.core("server", "server-overlap")
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_without_thread_support(context, case, capsys):
     progress._report_missing_threads.cache_clear()
@@ -88,6 +93,8 @@ def test_without_thread_support(context, case, capsys):
     assert capsys.readouterr().err.count("MPI_THREAD_MULTIPLE") == context.is_root
 
 
+@pytest.mark.core("gossip", "server", "server-overlap")
+@pytest.mark.ci
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("case", CASES)
 def test_others_finish_the_epoch_during_one_pass_of_rank_0(context, case, tmp_path):
@@ -108,6 +115,8 @@ def test_others_finish_the_epoch_during_one_pass_of_rank_0(context, case, tmp_pa
     assert sum(counts) == 24 and counts[0] <= 2  # one step may be claimed in advance
 
 
+@pytest.mark.core("hogwild")
+@pytest.mark.ci
 @pytest.mark.parametrize("case", ["gossip", "hogwild"])
 def test_replicas_reach_their_mean_within_an_epoch(context, case, tmp_path):
     folder = Path(context.bcast_object(str(tmp_path), str))
@@ -128,6 +137,7 @@ def test_replicas_reach_their_mean_within_an_epoch(context, case, tmp_path):
     np.testing.assert_allclose(values, mean, rtol=1e-4)
 
 
+@pytest.mark.ci("one-sided-*")
 @pytest.mark.parametrize("case", CASES | BOUNDED)
 def test_workers_may_leave_an_epoch_early(context, case):
     strategy = make(context, case)

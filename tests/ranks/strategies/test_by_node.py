@@ -12,7 +12,7 @@ from mpidl.sync import AllReduce, Gossip, RunInfo, StepScalars
 from tests.support.raising import raises
 from tests.support.strategies.training import flat_of
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(4)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(4), pytest.mark.ci]
 LENGTH = 4096
 PLACEMENTS = [(0, 0, 1, 1), (0, 1, 0, 1), (0, 1, 1, 1)]
 

@@ -22,6 +22,8 @@ def group(context: Any) -> Any:
     made.free()
 
 
+@pytest.mark.core("topk")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", sorted(COMPRESSORS))
 def test_with_error_feedback_nothing_is_lost(context: Any, group: Any, name: str) -> None:
@@ -76,6 +78,8 @@ def test_a_value_that_is_not_finite_shows_and_is_not_kept(
         assert bool(np.isfinite(values).all()) == (step > 0)
 
 
+@pytest.mark.core("bf16")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["fp16", "bf16"])
 def test_the_long_run_mean_of_16_bit_sums_is_unbiased(context: Any, group: Any, name: str) -> None:
     """The rounding of the sum is made good as well as that of each rank's values.

@@ -44,6 +44,7 @@ def train(optimizer: fleet.DistributedOptimizer, steps: Sequence[int], rank: int
     return np.array(optimizer.model.ops.to_host(optimizer.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("route", ["nccl", "host"])
 @pytest.mark.parametrize("name", ["allreduce", "zero"])

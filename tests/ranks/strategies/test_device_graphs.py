@@ -39,6 +39,8 @@ class Steps:
         self.history.append((self.cache.run(key, self.work), self.calls))
 
 
+@pytest.mark.core("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_ranks_take_the_same_path(context, monkeypatch, seed):
     steps, rng = Steps(context, monkeypatch), np.random.default_rng([seed, context.rank])

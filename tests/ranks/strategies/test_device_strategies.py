@@ -28,7 +28,7 @@ from tests.support.strategies.devices import (
     _devices,  # noqa: F401
 )
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.slow]
 STEPS, BATCH = 5, 4
 CASES: list[tuple[str, dict[str, Any]]] = [
     *(("allreduce", {"overlap": overlap}) for overlap in ("auto", "thread", "layers", "off")),
@@ -102,6 +102,7 @@ def train(
     return np.array(ops.to_host(strategy.values())), strategy
 
 
+@pytest.mark.ci("allreduce-settings1-nccl", "zero-settings7-nccl")
 @pytest.mark.ranks(3, 4)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("name", "settings"), CASES)
@@ -131,6 +132,8 @@ def test_gradients_use_nccl_all_reduce_by_default(context, monkeypatch):
     np.testing.assert_allclose(got, train(context, NumpyOps(), "allreduce", {})[0], atol=1e-5)
 
 
+@pytest.mark.core("1")
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2, 4)
 @pytest.mark.parametrize("stage", [1, 2])
 def test_a_step_of_zero_is_one_graph(
@@ -191,6 +194,7 @@ def train_asynchronously(context, ops, name, settings, only_rank=None):
     return np.array(ops.to_host(strategy.values())), losses
 
 
+@pytest.mark.ci("hogwild-*")
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize(
     ("name", "settings"),

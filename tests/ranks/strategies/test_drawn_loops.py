@@ -152,6 +152,13 @@ def assert_identical(values, comm):
     assert len(set(comm.allgather(values.tobytes()))) == 1
 
 
+@pytest.mark.core("0", "1", "2")
+@pytest.mark.ci("8", "11", "12", "14", "15", "18", "20", "21", "22", "23")
+@pytest.mark.slow
+@pytest.mark.slow("3", "6", "7", "9", "10", on="ranks2")
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.slow("7", "9", "10", on="ranks1")
+@pytest.mark.ci(on="ranks1")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_drawn_loop_learns(seed, context):
     case = draw(seed, context.size)
@@ -178,6 +185,8 @@ def check_loop(case, comm, ops):
         np.testing.assert_allclose(values, train_alone(case), atol=1e-4, err_msg=str(case))
 
 
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.ci(on="ranks1")
 def test_masks_differ_by_rank_and_update(context):
     model = Model([Dense(64), Dropout(0.5)], (4,), mpidl.create_ops("numpy"))
     model.parameters.initialize(0)
@@ -188,6 +197,8 @@ def test_masks_differ_by_rank_and_update(context):
     assert len(set(context.comm.allreduce(masks))) == 3 * context.size
 
 
+@pytest.mark.ci(on="ranks2")
+@pytest.mark.ci(on="ranks1")
 def test_backward_returns_the_finished_sum_without_fleet(context):
     model = build([], mpidl.create_ops("numpy"))
     strategy = AllReduce(model.parameters, context, AllReduce.Options(overlap="thread"))
@@ -197,6 +208,7 @@ def test_backward_returns_the_finished_sum_without_fleet(context):
     strategy.group.free()
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_replicas_that_differ_are_reported_and_never_mixed(context, tmp_path, capfd):
     fleet.init()

@@ -27,6 +27,8 @@ def small_model(seed: int = 0) -> Model:
     return model
 
 
+@pytest.mark.core("async_gossip-options13-Adam")
+@pytest.mark.slow
 @pytest.mark.ranks(1, 3, 4)
 @pytest.mark.parametrize("optimizer_of", [Adam, LAMB])
 @pytest.mark.parametrize(("name", "options"), CHOICES)
@@ -61,6 +63,7 @@ def test_a_loop_of_ones_own(
     assert (sent > 0) == (context.size > 1 and name != "hogwild")  # which shares memory
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if "server" in name])
 def test_a_parameter_server_without_a_worker_is_rejected(context, name):
@@ -191,6 +194,18 @@ def test_a_step_without_its_samples_takes_those_of_the_loss(context: Any) -> Non
 COUNTS = [(8, 8, 8, 8), (15, 1, 4, 2), (0, 16, 3, 0), (0, 0, 0, 0)]  # samples of each rank
 
 
+@pytest.mark.slow(
+    "allreduce-options0-2",
+    "allreduce-options1-1",
+    "robust-options2-2",
+    "zero-options3-1",
+    "zero-options4-2",
+    "zero-options5-1",
+    "local_sgd-options6-2",
+    "local_sgd-options7-1",
+)
+@pytest.mark.exhaustive
+@pytest.mark.exhaustive(on="ranks4")
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("passes", [1, 2])
 @pytest.mark.parametrize(

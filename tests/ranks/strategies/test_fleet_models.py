@@ -12,7 +12,7 @@ from mpidl.errors import CheckpointError
 from mpidl.optim import SGD
 from tests.support.raising import raises
 
-pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3)]
+pytestmark = [pytest.mark.mpi, pytest.mark.ranks(3), pytest.mark.ci]
 X = np.random.default_rng(0).normal(size=(2, 6, 1))  # so the third rank has no sample
 
 
@@ -72,6 +72,7 @@ def test_resume_names_the_first_difference(context, folder, capsys, options, mea
         assert term in log and ("another model" in log) == bool(term)
 
 
+@pytest.mark.slow
 def test_a_layer_without_a_description_is_saved_and_resumed(folder):
     class Observed(nn.Identity):
         def __init__(self, callback):

@@ -42,6 +42,8 @@ def folder(context: Any) -> Iterator[Path]:
     context.on_root(lambda: shutil.rmtree(made), "cleaning up")
 
 
+@pytest.mark.core("one_sided_server-options8")
+@pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize(("name", "options"), CHOICES + MORE)
 def test_a_resumed_loop_is_the_same_to_the_bit(

@@ -30,6 +30,7 @@ def count_resources():
     return handles, len(mpi._hooks), len(threads)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_closed_optimizer_leaks_nothing(name, context, monkeypatch):
     monkeypatch.setattr("mpidl.fleet.ranks._context", None)
@@ -45,6 +46,7 @@ def test_a_closed_optimizer_leaks_nothing(name, context, monkeypatch):
     assert counts[0] == counts[1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("strategy", ["allreduce", "hogwild"])
 def test_groups_fit_their_own_models_and_leak_nothing(strategy, context, tmp_path):
     sign = 1 if context.rank else -1
@@ -73,6 +75,7 @@ def test_the_gpu_of_a_cupy_program_is_kept(selected, context, monkeypatch):
     assert bool(warnings) == (context.is_root and len(set(selected)) < 3)
 
 
+@pytest.mark.ci
 def test_a_backend_on_a_spare_gpu_selects_nothing(context):
     with fresh_gpus("devices=4"):
         mpidl.create_ops("cupy", 3)
@@ -94,6 +97,8 @@ def test_a_window_replaces_exactly(context):
     assert values[0] == 1.5
 
 
+@pytest.mark.core("shape0", "shape1", "shape2")
+@pytest.mark.ci
 @pytest.mark.parametrize("shape", [(), (5, 7), (2, 0, 3), (300, 2, 200)])
 def test_collectives_take_any_shape(shape, context):
     for seed, algorithm in enumerate(["ring", "ring", "ring", "auto"]):
@@ -108,6 +113,8 @@ def test_collectives_take_any_shape(shape, context):
         collectives.all_reduce(np.ones((7, 5), int).T, comm=context.comm, algorithm="ring")
 
 
+@pytest.mark.ci("mean-f8-1", "max-i2-1", "max-i2-1600001")
+@pytest.mark.slow("*-1600001")
 @pytest.mark.parametrize("length", [1, 2, 100, 5000, 1_600_001])
 @pytest.mark.parametrize(
     ("op", "dtype"), [("sum", "f4"), ("mean", "f8"), ("mean", "i8"), ("max", "i2"), ("sum", "c8")]

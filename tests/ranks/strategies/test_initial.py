@@ -22,6 +22,8 @@ def build() -> Model:
     )
 
 
+@pytest.mark.core("Zero")
+@pytest.mark.ci
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("make", [AllReduce, Zero])
 def test_each_rank_draws_a_part_and_all_have_the_same_bits(

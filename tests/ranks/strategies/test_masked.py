@@ -64,6 +64,7 @@ def test_what_is_not_finite_shows_on_all_ranks(context: Any, group: Any, value: 
     np.testing.assert_allclose(values, context.size, rtol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 def test_what_is_sent_shows_nothing(
     context: Any, group: Any, monkeypatch: pytest.MonkeyPatch

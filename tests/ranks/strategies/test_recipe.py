@@ -17,7 +17,7 @@ from tests.support.training.resume import (
     train,
 )
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 METHODS = {
     "sign": {"compression": "sign", "overlap": "thread", "bucket_mib": 0.002},
     "topk": {"compression": "topk"},
@@ -34,6 +34,8 @@ def read_losses(context, path):
     return [row["loss"] for row in read_metrics(path / "metrics.jsonl") if row["kind"] == "step"]
 
 
+@pytest.mark.ci("sign", "gossip")
+@pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("method", METHODS)
 def test_the_warmup_is_exact_and_ends_at_its_step(context, folder, monkeypatch, method):
@@ -130,6 +132,7 @@ def test_damped_feedback_follows_its_formula_and_loses_nothing(context):
     assert errors[1] < errors[0] / 3
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("name", ["local_sgd", "gossip"])
 @pytest.mark.parametrize("deviation", [0.0, 8.0])

@@ -78,6 +78,7 @@ def test_a_batch_of_a_rank_in_quarantine_changes_nothing(context: Any) -> None:
     assert (sums.loss, sums.count) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("wrong", ["flipped", "large", "nan", "zero"])
 @pytest.mark.parametrize("aggregate", list(AGGREGATORS))

@@ -41,6 +41,8 @@ from tests.support.strategies.training import flat_of, train, work
 pytestmark = pytest.mark.mpi
 
 
+@pytest.mark.core("group norm")
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["batch norm", "group norm", "spectral"])
 def test_zero_3_gathers_weights_again_for_the_backward_pass(context, kind, monkeypatch):
     """By then, the memory that the forward pass has read holds other buckets."""
@@ -63,6 +65,8 @@ def test_zero_3_gathers_weights_again_for_the_backward_pass(context, kind, monke
     np.testing.assert_allclose(got, wanted, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.core("2-Adam")
+@pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3)
 @pytest.mark.parametrize("optimizer", [SGD, Adam])
 @pytest.mark.parametrize("stage", [1, 2, 3])
@@ -148,6 +152,8 @@ def test_slow_momentum_of_zero_is_plain_averaging(context: Any) -> None:
     )  # the second average goes half a stride further
 
 
+@pytest.mark.core("False-ring")
+@pytest.mark.slow
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "random", "complete"])
 @pytest.mark.parametrize("push_sum", [False, True])
@@ -174,6 +180,9 @@ def test_failures_are_remembered_until_the_ranks_meet(context: Any) -> None:
         assert sums.failed == (1 if step == 4 else 0)
 
 
+@pytest.mark.core("1-1")
+@pytest.mark.ci("1-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness", [0, 1, 3, None])
 @pytest.mark.parametrize("servers", [on_ranks(1, 2, 3), on_ranks(2, 4)])
 def test_a_server_uses_every_gradient_once(
@@ -228,6 +237,9 @@ def test_staleness_zero_is_synchronous(context: Any) -> None:
     np.testing.assert_allclose(parameters.values[:50], reference.values[:50], rtol=1e-5)
 
 
+@pytest.mark.core("1-None")
+@pytest.mark.ci("1-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness", [1, 3, None])
 @pytest.mark.parametrize("servers", [on_ranks(1, 2, 3), on_ranks(2, 4)])
 def test_one_sided_servers_use_every_step_once(

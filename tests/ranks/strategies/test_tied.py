@@ -22,7 +22,7 @@ from tests.support.training.model_parallel import (
     train,
 )
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.ci]
 CASE = CASES["gpt, tied"]
 SMALL = 2000 / 2**20  # MiB of a bucket: less than a layer
 
@@ -34,6 +34,7 @@ def reference() -> tuple[Model, list[Any]]:
     return whole, train(whole, CASE, alone(init()), batches(whole, CASE, 0, 1), 1)
 
 
+@pytest.mark.core("AllReduce-options0")
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [(AllReduce, {"overlap": "layers"}), (Zero, {"stage": 2}), (Zero, {"stage": 3})],
@@ -55,6 +56,7 @@ def test_replicas_compute_what_one_rank_does(
     np.testing.assert_allclose(losses[0], losses[1], rtol=1e-5)
 
 
+@pytest.mark.core("1f1b-AllReduce")
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize(
     ("schedule", "strategy"), [*((name, AllReduce) for name in SCHEDULES), ("zero-bubble", Zero)]

@@ -43,6 +43,8 @@ def train(context: Any, make: Any, micro_batches: int = 1) -> Any:
     return np.array(strategy.values())
 
 
+@pytest.mark.core("1-1")
+@pytest.mark.slow
 @pytest.mark.parametrize("micro_batches", [1, 2])
 @pytest.mark.parametrize("stage", [1, 2, 3])
 def test_zero_computes_what_all_reduce_does(context: Any, stage: int, micro_batches: int) -> None:

@@ -8,6 +8,8 @@ from mpidl.cli.main import main
 from mpidl.data import ShardWriter
 from tests.support.models.derivatives import assert_gradient
 
+pytestmark = pytest.mark.ci
+
 MLP = {"name": "mlp", "hidden": [8]}
 FNO = {"name": "fno", "width": 3, "modes": 2, "depth": 1}
 ROLLOUT = {"name": "rollout", "history": 2, "dimensions": 1}

@@ -22,6 +22,8 @@ from mpidl.train.observers.events import Observer, StepRecord
 from tests.paths import ROOT
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 RNG = np.random.default_rng(0)
 CODES = RNG.integers(0, 3, 300)
 X = RNG.normal(2 * CODES[:, None], 1, (300, 4))
@@ -83,6 +85,7 @@ def test_numbers_and_missing_values() -> None:
         run.predict_proba(X)
 
 
+@pytest.mark.slow
 def test_saved_runs_go_on_in_folders_of_their_own(folder: Path) -> None:
     run = mpidl.fit(X, NAMES, **FAST)
     run.save("mine")
@@ -100,6 +103,7 @@ def test_saved_runs_go_on_in_folders_of_their_own(folder: Path) -> None:
         again.fit(X[:2], ["elm", "fir"], **FAST)
 
 
+@pytest.mark.slow
 def test_more_epochs_are_those_of_a_longer_run() -> None:
     run = mpidl.fit(X, NAMES, **FAST, optim={"schedule": "constant", "warmup_epochs": 0})
     with raises(ConfigError, match=r"complete.* 2", file=run.path):
@@ -111,6 +115,7 @@ def test_more_epochs_are_those_of_a_longer_run() -> None:
     assert run.metrics["loss"] == whole.metrics["loss"]
 
 
+@pytest.mark.slow
 def test_code_that_only_a_checkpoint_names_does_not_run(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +191,7 @@ def test_classes_of_a_notebook_are_kept_as_files(folder: Path) -> None:
         mpidl.fit(X, NAMES, **FAST, model=names["Net"])
 
 
+@pytest.mark.slow
 def test_modules_bring_their_weights(folder: Path) -> None:
     torch = pytest.importorskip("torch")
     names = run_cell(CELL, 2)
@@ -204,6 +210,7 @@ def test_modules_bring_their_weights(folder: Path) -> None:
         mpidl.fit(X, NAMES, **FAST, model=module)
 
 
+@pytest.mark.slow
 def test_the_example_forecasts(folder: Path) -> None:
     script = ROOT / "examples/sunspots/forecast.py"
     command = [sys.executable, str(script), "--epochs", "1"]
@@ -285,6 +292,7 @@ def test_commands_take_what_python_has_trained(
     assert "oak" in (folder / "found.csv").read_text()
 
 
+@pytest.mark.slow
 def test_an_earlier_run_is_never_replaced_silently() -> None:
     mpidl.fit(X, NAMES, **FAST, output="mine")
     with raises(ConfigError, match="overwrite=True", file="mine"):
@@ -315,6 +323,8 @@ def test_slips_with_a_run_are_named(
     assert message in str(error.value) and "--" not in str(error.value)
 
 
+@pytest.mark.ci("arguments2-'mlp'?", "arguments5-batch_size")
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -340,6 +350,7 @@ def test_slips_are_named(arguments: dict[str, Any], message: str, folder: Path) 
     assert not list(folder.glob("runs/mlp*/checkpoints/*"))
 
 
+@pytest.mark.slow
 def test_silence_on_request_and_a_process_of_its_own(folder: Path) -> None:
     program = (
         "import mpidl, numpy as np; x = np.random.default_rng(0).normal(size=(50, 3));"

@@ -47,6 +47,8 @@ class Listed:
         return self.x[index], self.y[index]
 
 
+@pytest.mark.ci("names")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["names", "numbers", "one-hot", "real", "images"])
 def test_a_deterministic_dataset_trains_as_its_arrays_do(kind, rng):
     codes = rng.integers(3, size=40)
@@ -63,6 +65,8 @@ def test_a_deterministic_dataset_trains_as_its_arrays_do(kind, rng):
     assert 0 < dataset.reads - (40 + 2 * 32) <= 24  # the start-up comparison reads some again
 
 
+@pytest.mark.ci("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("store", [True, False])
 def test_random_transforms_are_fresh_and_resume_exactly(store):
     options = FAST | {"model": "mlp", "store": store}
@@ -79,6 +83,8 @@ def test_random_transforms_are_fresh_and_resume_exactly(store):
             mpidl.load("run").fit(epochs=1, verbose=False)
 
 
+@pytest.mark.ci("tensor")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("x", "data", "mean"),
     [
@@ -94,6 +100,7 @@ def test_a_custom_step_takes_anything_with_an_index(x, data, mean):
     assert weights(mpidl.fit(x, model=Mean, data=data, **ONE_STEP))[0] == mean
 
 
+@pytest.mark.slow
 def test_a_module_with_a_step_keeps_its_weights_and_learns_from_new_data():
     module = Pool()
     options = {"verbose": False, "batch_size": 8, "optim": {"lr": 1e-30}}
@@ -102,6 +109,7 @@ def test_a_module_with_a_step_keeps_its_weights_and_learns_from_new_data():
     assert weights(run.fit(Noisy(12), **options))[0] == module.head.weight[0, 0].item()
 
 
+@pytest.mark.slow
 def test_the_code_of_a_dataset_is_scanned_and_can_be_continued():
     name = f"{FILE}:Images"
     run = mpidl.fit(name, validation=name, data={"validation_args": {"size": 5}}, epochs=1, **FAST)

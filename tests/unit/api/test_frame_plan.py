@@ -16,6 +16,8 @@ from tests.support.inference.table_run import (
     write_table,
 )
 
+pytestmark = pytest.mark.ci
+
 __all__ = ["mpidl", "run"]  # fixtures
 
 

@@ -23,6 +23,8 @@ from tests.support.models.derivatives import assert_gradient
 from tests.support.models.layers import LAYERS
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 BLOCKS = [
     *LAYERS.values(),
     (lambda: nn.Conv2D(2, 5, pad_mode=("circular", "reflect")), (5, 4, 2)),
@@ -100,6 +102,7 @@ def test_a_loaded_network_equals_the_original(seed):
     check_round_trip(seed, "float64")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("seed", range(len(BLOCKS)))
 def test_the_commands_agree_with_a_network(seed, dtype):
@@ -163,6 +166,7 @@ def test_a_classifier_with_a_tied_and_frozen_embedding(rng):
     check_commands({"x": x}, loaded(x), "probability")
 
 
+@pytest.mark.core
 def test_another_grid_and_the_jacobian(rng):
     model = build([nn.Conv1D(2, pad_mode="circular", bias=False)], (4, 2))
     loaded = load_model(save_model("model.h5", model))
@@ -220,6 +224,7 @@ def test_custom_and_edited_layers(rng):
         save_model("model.h5", build([Projection(2, function=print)], (3,)))
 
 
+@pytest.mark.slow
 def test_a_converted_module(rng):
     layers = pytest.importorskip("torch").nn
     module = layers.Sequential(layers.Linear(3, 4), layers.LeakyReLU(), layers.Linear(4, 2))
@@ -265,6 +270,7 @@ def test_the_code_of_a_layer_needs_consent(tmp_path, monkeypatch, capsys):
         load_model("model.h5")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "changes",
     [
@@ -282,6 +288,7 @@ def test_an_invalid_description(changes):
         load_model("model.h5")
 
 
+@pytest.mark.core
 def test_invalid_arguments():
     model = build([nn.Dense(2)], (3,))
     with raises(ConfigError, column="x"):

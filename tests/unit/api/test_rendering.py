@@ -62,6 +62,7 @@ def test_errors_of_an_importer_name_arguments(tmp_path, table, label, argument) 
     assert not FLAG.search(str(caught.value)) and "rank" not in caught.value.where
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("argument", "value", "setting"),
     [
@@ -76,18 +77,21 @@ def test_errors_in_settings_name_arguments(tmp_path, argument, value, setting) -
     assert setting not in str(caught.value)
 
 
+@pytest.mark.ci
 def test_a_remedy_of_the_sampler_names_the_argument(tmp_path) -> None:
     with pytest.raises(MpidlError) as caught:
         mpidl.fit(X, X[:, 0] > 0, batch_size=64, output=tmp_path / "run", verbose=False)
     assert "batch_size" in caught.value.remedy and "global_batch" not in str(caught.value)
 
 
+@pytest.mark.ci
 def test_notes_of_fit_name_no_options(tmp_path, capsys) -> None:
     mpidl.fit(X, X.sum(axis=1), epochs=1, output=tmp_path / "run")
     notes = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note")]
     assert notes and not re.search("--[a-z]|'label'.*regression", "\n".join(notes))
 
 
+@pytest.mark.ci
 def test_a_language_model_notes_that_it_ignores_y(tmp_path, capsys) -> None:
     tokens = np.arange(72).reshape(8, 9) % 5
     model = {"name": "gpt", "width": 8, "depth": 1, "heads": 1}

@@ -11,6 +11,7 @@ import pytest
 import mpidl
 
 
+@pytest.mark.slow
 def test_equal_numbers_with_other_names_are_other_samples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:

@@ -24,6 +24,8 @@ def changed(ops: Any, made: Pipeline, raw: np.ndarray, numbers: np.ndarray, epoc
     return ops.to_host(out).copy()
 
 
+@pytest.mark.ci("c", "numpy")
+@pytest.mark.slow
 def test_a_sample_is_changed_the_same_in_any_batch(ops: Any, rng: np.random.Generator) -> None:
     made = pipeline(ops, IMAGES, crop={"padding": 2}, flip={"vertical": 0.5}, cutout={"size": 3})
     raw, numbers = rng.integers(0, 256, (40, 9, 7, 3)).astype(np.uint8), rng.permutation(900)[:40]
@@ -35,6 +37,8 @@ def test_a_sample_is_changed_the_same_in_any_batch(ops: Any, rng: np.random.Gene
     assert (other != whole).any(axis=(1, 2, 3)).mean() > 0.9
 
 
+@pytest.mark.ci("c", "numpy")
+@pytest.mark.slow
 def test_each_crop_and_flip_is_one_of_the_possible_ones(ops: Any, rng: np.random.Generator) -> None:
     raw = rng.integers(0, 256, (60, 9, 7, 3)).astype(np.uint8)
     got = changed(ops, pipeline(ops, IMAGES, crop={"padding": 2}, flip={}), raw, np.arange(60))
@@ -57,6 +61,7 @@ def test_each_crop_and_flip_is_one_of_the_possible_ones(ops: Any, rng: np.random
     assert len(seen) > 20 and {flip for *_, flip in seen} == {1, -1}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("periodic", [False, True])
 def test_patches_are_parts_of_samples_and_of_their_targets(
     ops: Any, rng: np.random.Generator, periodic: bool
@@ -157,6 +162,7 @@ def test_impossible_sections_are_refused(tree: dict[str, Any]) -> None:
         AugmentConfig.read(tree, Place())
 
 
+@pytest.mark.ci
 def test_noise_is_normal_and_independent(ops: Any, rng: np.random.Generator) -> None:
     samples = Samples((32, 30, 3), "image", "classes", ())
     made = pipeline(ops, samples, noise={"std": 0.25})

@@ -27,6 +27,7 @@ def made(ops: Any, samples: Samples, **options: Any) -> Any:
     return Pipeline(AugmentConfig.read(options, Place()).entries, samples, ops).mixing
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("alpha", [0.05, 0.2, 1.0, 2.5, 8.0])
 def test_quantiles_are_those_of_the_beta_distribution(alpha: float) -> None:
     drawn = np.sort(np.random.default_rng(3).beta(alpha, alpha, 200_000))
@@ -88,6 +89,7 @@ def test_what_makes_no_sense_is_refused(samples: Samples, options: Any, words: s
         made(None, samples, **options)
 
 
+@pytest.mark.slow
 @given(
     st.integers(2, 7),
     st.integers(2, 9),

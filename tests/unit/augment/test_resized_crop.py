@@ -10,6 +10,8 @@ from mpidl.errors import ConfigError
 from tests.support.data.augmentation import IMAGES, pipeline
 
 
+@pytest.mark.ci("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [(5, 4), (20, 24), (31, 9)])
 def test_images_match_pillow(ops, rng, size):
     pillow = pytest.importorskip("PIL.Image")
@@ -32,6 +34,7 @@ def test_images_match_pillow(ops, rng, size):
         np.testing.assert_allclose(result[..., 1], np.asarray(expected) / 2 - 3, atol=1e-3)
 
 
+@pytest.mark.ci
 def test_box_sizes_follow_rejection_sampling(rng):
     samples = Samples((200, 300, 3), "image", "classes", ())
     boxes = ResizedCrop(ResizedCrop.Options(), samples).tabulate_boxes()

@@ -31,10 +31,12 @@ def list_differences(names, gpu):
     return list(forms.find_differences(forms.list_cases(names), mpidl.create_ops("numpy"), gpu))
 
 
+@pytest.mark.ci
 def test_all_forms_agree(gpu):
     assert list_differences(COMMON, gpu) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
 def test_all_forms_agree_in_each_layer(gpu, part):
     assert list_differences(OF_LAYERS[part::8], gpu) == []

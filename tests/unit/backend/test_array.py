@@ -23,6 +23,8 @@ def test_the_type_says_something() -> None:
     assert {"shape", "dtype", "reshape", "__getitem__", "__setitem__", "__iadd__"} <= set(MEMBERS)
 
 
+@pytest.mark.core("c-*", "numpy-*")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", MEMBERS)
 def test_arrays_of_every_backend_have_it(ops: Any, name: str) -> None:
     assert hasattr(ops.to_device(np.ones((2, 3), np.float32)), name)

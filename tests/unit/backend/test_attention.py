@@ -83,6 +83,8 @@ def tensor_ops(gpu_ops: Any) -> Any:
     return gpu_ops
 
 
+@pytest.mark.ci("bfloat16-48")
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "dim"), KINDS)
 @given(
     st.tuples(st.integers(1, 2), st.integers(1, 150), st.integers(0, 90), st.integers(1, 2)),
@@ -101,6 +103,7 @@ def test_tensor_cores_agree_with_float64(
         np.testing.assert_allclose(got, exact, rtol=near, atol=near * np.abs(exact).max(initial=1))
 
 
+@pytest.mark.ci
 def test_results_do_not_depend_on_the_order_of_threads(
     tensor_ops: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +116,7 @@ def test_results_do_not_depend_on_the_order_of_threads(
             np.testing.assert_array_equal(first, second)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
 def test_a_row_is_the_same_however_queries_are_cut(tensor_ops: Any, dtype: Any) -> None:
     """Prompts of texts are computed in parts that depend on what else there is."""
@@ -129,6 +133,7 @@ def test_a_row_is_the_same_however_queries_are_cut(tensor_ops: Any, dtype: Any) 
     np.testing.assert_array_equal(*results)
 
 
+@pytest.mark.ci
 def test_queries_that_see_nothing_give_zeros(tensor_ops: Any) -> None:
     out, _, *gradients = Case(tensor_ops, np.float16, (1, 40, 9, 1, 64)).run(True)
     assert (out[:, :31] == 0).all() and (out[:, 31:] != 0).all()
@@ -152,6 +157,7 @@ def test_what_tensor_cores_do_not_take_goes_the_other_way(tensor_ops: Any) -> No
     assert not has(np.float16, 64, fast_paths={"flash_attention": True}, capability=(7, 5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("causal", [False, True])
 def test_float32_flash_attention_has_float32_accuracy(gpu_ops, causal):
     case = Case(gpu_ops, np.float32, (1, 70, 135, 1, 64))
@@ -173,6 +179,8 @@ def long_sequences(g: np.random.Generator, dim: int) -> list[Any]:
     return [q, keys, values, out, table, owner, visible, *sizes, 0.3]
 
 
+@pytest.mark.ci("float32-20", "float64-64")
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "dim"), [(np.float32, 20), (np.float16, 64), (np.float64, 64)])
 def test_parts_of_long_sequences_are_joined(
     gpu_ops: Any, dtype: Any, dim: int, monkeypatch: pytest.MonkeyPatch

@@ -66,6 +66,8 @@ def test_every_c_level_that_runs_here_agrees(level: str, monkeypatch: pytest.Mon
         kernels.load_library.cache_clear()
 
 
+@pytest.mark.core("lstm-shape4-options4")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "shape", "options"),
     [
@@ -106,6 +108,7 @@ def test_threads_do_not_change_a_bit(
     assert results[0] == results[1] == results[2]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "shape", "options"),
     [

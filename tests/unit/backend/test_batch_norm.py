@@ -16,6 +16,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import BatchNorm, Conv2D, GroupNorm, Model, Recompute, Residual
 from tests.gpu.mock_cupy.harness import HostModule
 
+pytestmark = pytest.mark.slow
+
 FEW = settings(
     max_examples=20, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -106,6 +108,8 @@ def compare(found: dict[str, np.ndarray], wanted: dict[str, np.ndarray], near: f
         np.testing.assert_allclose(found[name], exact, rtol=near, atol=near * size, err_msg=name)
 
 
+@pytest.mark.core("numpy")
+@pytest.mark.ci("c")
 @given(
     st.sampled_from([np.float32, np.float64]),
     st.tuples(st.integers(0, 90), st.integers(1, 40), st.sampled_from([0, 0, 1, 33])).filter(
@@ -124,6 +128,7 @@ def test_batch_norm(
     compare(case.run(ops, dtype, train=train), case.wanted(train=train), near)
 
 
+@pytest.mark.ci("*-1", "*-7", "sizes2-0", "sizes3-0")
 @pytest.mark.parametrize("order", [0, 1, 7])
 @pytest.mark.parametrize("sizes", [(700, 24, 0), (333, 5, 40), (64, 140, 0), (0, 8, 9)])
 def test_strips_in_any_order(
@@ -156,6 +161,7 @@ def test_16_bits_are_only_stored(gpu_ops: Any, dtype: Any, rng: np.random.Genera
     np.testing.assert_allclose(gpu_ops.to_host(y)[0].astype(np.float64), unit, atol=0.02)
 
 
+@pytest.mark.ci
 @needs_mock_gpu
 def test_a_layer_asks_the_host_for_nothing(gpu_ops: Any) -> None:
     from tests.gpu.mock_cupy.counters import counted
@@ -189,6 +195,7 @@ BLOCKS: dict[str, Any] = {
 }
 
 
+@pytest.mark.ci("norm alone-False-False")
 @pytest.mark.parametrize("ranks", [False, True])
 @pytest.mark.parametrize("relu", [False, True])
 @pytest.mark.parametrize("name", BLOCKS)
@@ -216,6 +223,7 @@ def add_a_like_rank(sums: Any) -> None:
     sums += sums
 
 
+@pytest.mark.ci("7-True")
 @pytest.mark.parametrize("divided", [False, True])
 @pytest.mark.parametrize("order", [0, 1, 7])
 def test_group_norm_is_that_of_cpus(

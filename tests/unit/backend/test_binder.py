@@ -16,6 +16,8 @@ from mpidl.backend.table import KERNELS
 from mpidl.errors import BackendError
 from tests.support.models.kernels import has
 
+pytestmark = pytest.mark.ci
+
 
 def spoilt(ops: Any, arg: Any, how: str) -> Any:
     """An array like `arg` that the kernel would read wrongly."""
@@ -33,6 +35,8 @@ def spoilt(ops: Any, arg: Any, how: str) -> Any:
     return None
 
 
+@pytest.mark.ci("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(CASES))
 def test_every_argument_of_every_kernel_is_checked(ops: Any, name: str) -> None:
     if not has(ops, name):
@@ -180,6 +184,8 @@ def own_calls(ops: Any) -> dict[str, tuple[Any, list[Any]]]:
     }
 
 
+@pytest.mark.ci("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(own_calls(NumpyOps())))
 def test_every_argument_of_operations_with_kernels_of_their_own(ops: Any, name: str) -> None:
     call, given = own_calls(ops)[name]

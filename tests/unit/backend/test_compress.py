@@ -27,6 +27,8 @@ def zeros(ops: Any, n: int) -> Any:
     return ops.to_device(np.zeros(n, np.float32))
 
 
+@pytest.mark.core("c-7")
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 7, 8, 512, 513, 2000])
 def test_int8_is_near_and_unbiased(ops: Any, n: int, rng: np.random.Generator) -> None:
     host = rng.standard_normal(n).astype(np.float32)
@@ -71,6 +73,9 @@ def test_sign(ops: Any, n: int, rng: np.random.Generator) -> None:
     np.testing.assert_allclose(np.abs(result[:512]), np.abs(host[:512]).mean(), rtol=1e-5)
 
 
+@pytest.mark.core("c")
+@pytest.mark.ci("numpy")
+@pytest.mark.slow
 @given(st.integers(1, 3000), st.data())
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -104,6 +109,8 @@ def test_topk_feedback_selects_from_what_was_kept(ops: Any, rng: np.random.Gener
         residual[...] = ops.to_device(kept.copy())
 
 
+@pytest.mark.core("c-*", "numpy-*")
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(30))
 def test_topk_packets_carry_any_indices(ops: Any, seed: int) -> None:
     rng = np.random.default_rng(seed)
@@ -160,6 +167,8 @@ def test_16_bit_floats_are_those_of_numpy(
         np.testing.assert_array_equal(ops.to_host(sums), 2 - wanted.astype(np.float32))
 
 
+@pytest.mark.slow("False-1")
+@pytest.mark.ci
 @pytest.mark.parametrize("n", [1, 8, 1024, 2500])
 @pytest.mark.parametrize("broken", [False, True])
 def test_a_gpu_makes_the_int8_packets_of_c(
@@ -180,6 +189,7 @@ def test_a_gpu_makes_the_int8_packets_of_c(
     np.testing.assert_allclose(results[0][2], results[1][2], atol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("n", [1, 8, 300, 1024])
 def test_a_gpu_makes_the_sign_packets_of_the_host(
     gpu_ops: Any, n: int, rng: np.random.Generator
@@ -197,6 +207,7 @@ def test_a_gpu_makes_the_sign_packets_of_the_host(
     np.testing.assert_allclose(results[0][2], results[1][2], rtol=1e-5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("n", "k"), [(1, 1), (100, 7), (5000, 50), (64, 64)])
 def test_a_gpu_selects_what_c_selects(
     c_ops: Any, gpu_ops: Any, n: int, k: int, rng: np.random.Generator

@@ -17,6 +17,8 @@ from mpidl.backend.cuda.stem import pack_stem
 from mpidl.backend.plain.conv import col2im, im2col
 from tests.gpu.mock_cupy.harness import HostModule
 
+pytestmark = pytest.mark.slow
+
 FEW = settings(
     max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -63,6 +65,7 @@ def normal(rng: np.random.Generator, dtype: Any, shape: tuple[int, ...], *, tf32
 
 # Threads run forward, reversed or at random; a device of one multiprocessor has the widest tiles,
 # and one of 132 adds sums of many blocks. Arrays from `large` elements on are counted in 64 bits.
+@pytest.mark.ci("0-132-1073741824-float16-False")
 @pytest.mark.parametrize(
     ("order", "device", "large", "dtype", "tf32"),
     [
@@ -130,6 +133,7 @@ def draw_geometry(rng, channels, outputs, groups):
     return ConvGeometry(size, channels, outputs, *window, groups)
 
 
+@pytest.mark.ci("float16-1")
 @pytest.mark.parametrize("group", [1, 2, 4])
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
 def test_direct_grouped_convolutions(gpu_ops, monkeypatch, dtype, group):
@@ -165,6 +169,7 @@ def test_stems_read_whole_vectors(gpu_ops, monkeypatch, dtype):
         check_convolution(gpu_ops, g, 1 + seed % 2, dtype, seed, tf32=dtype == np.float32)
 
 
+@pytest.mark.ci("conv-f16-64")
 @pytest.mark.parametrize(
     ("real", "width"), [("f16", 64), ("bf16", 128), ("float", 128), ("float", 64)]
 )
@@ -192,6 +197,7 @@ RESNET_50 = [
 UNET = [(256, 3, 64, 3, 1), (128, 128, 128, 3, 1), (64, 256, 256, 3, 1), (32, 512, 512, 3, 1)]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("images", "shape"),
     [(n, s) for n in (32, 256) for s in RESNET_50] + [(n, s) for n in (1, 16) for s in UNET],

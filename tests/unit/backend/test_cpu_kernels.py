@@ -14,15 +14,20 @@ from tests.unit.backend.drawn_operations import (
     run_operation,
 )
 
-pytestmark = pytest.mark.skipif(not kernels.supported_levels(), reason="needs the C kernels")
+pytestmark = [
+    pytest.mark.skipif(not kernels.supported_levels(), reason="needs the C kernels"),
+    pytest.mark.ci,
+]
 
 
+@pytest.mark.slow("deep_convolution", "narrow_groups")
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_results_equal_those_of_the_general_path(name):
     for seed in range(6):
         check_operation(NumpyOps(), name, (np.float32, np.float64)[seed % 2], seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["v2", "v3", "v4"])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_instruction_set(name, level, monkeypatch):
@@ -54,6 +59,7 @@ def test_the_output_of_a_sample_does_not_depend_on_its_batch(channels, rng):
         np.testing.assert_array_equal(alone, batch[3:4])
 
 
+@pytest.mark.core
 def test_nan_stays_in_its_group_and_sample():
     g = ConvGeometry((1, 6, 6), 24, 24, (1, 3, 3), pad=(0, 1, 1), groups=8)
     x, y = np.ones((2, 2, 6, 6, 24), np.float32)
@@ -76,6 +82,7 @@ def test_later_time_steps_change_no_bit_of_earlier_outputs(size, rng):
     np.testing.assert_array_equal(*(y.swapaxes(0, time)[:18] for y in (before, after)))
 
 
+@pytest.mark.core
 def test_tanh_is_accurate_and_reaches_its_limits():
     x = np.r_[np.linspace(-12, 12, 100_000), np.geomspace(1e-30, 1, 100), np.inf].astype(np.float32)
     y = np.empty_like(x)
@@ -84,6 +91,7 @@ def test_tanh_is_accurate_and_reaches_its_limits():
     assert y[0] == y.min() == -1 and y[-1] == y.max() == 1
 
 
+@pytest.mark.core
 def test_the_pool_reuses_memory_only_after_its_last_view_is_gone():
     pool, shape = HostPool(), (300, 100)
     first = pool.borrow(shape, np.float32)
@@ -96,6 +104,7 @@ def test_the_pool_reuses_memory_only_after_its_last_view_is_gone():
     assert pool.borrow((200, 100), np.float32).ctypes.data == address
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("kind", ["gelu", "gelu_tanh", "silu", "tanh", "sigmoid"])
 def test_activations_do_not_depend_on_where_threads_split_an_array(kind, rng):
     ops = NumpyOps()

@@ -25,6 +25,9 @@ HEADS = {
 CASES = [(family, real) for family in kernels.cuda_families() for real in element_types(family)]
 
 
+@pytest.mark.ci("sm_80-optim-float", "sm_90-pointwise-f16")
+@pytest.mark.slow("sm_90-*-float", "sm_90-*-bf16", "sm_90-*-double")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("family", "real"), CASES)
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> None:
@@ -39,6 +42,7 @@ def test_compiles_to_machine_code(family: str, real: str, architecture: str) -> 
         assert registers <= most and shared <= 48 << 10, (name, registers, shared)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 @pytest.mark.parametrize("family", ["flash", "flash_backward"])
 def test_attention_fits_the_registers_for_all_sizes_of_heads(
@@ -55,12 +59,14 @@ def test_attention_fits_the_registers_for_all_sizes_of_heads(
                 assert found and not any(spilled for _, _, spilled in found.values()), options
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("real", "group"), [("bf16", 2), ("bf16", 4), ("float", 4)])
 def test_grouped_convolutions_spill_no_registers(real, group):
     _, _, found = report("grouped", real, "sm_90", f"-DGROUP={group}", "-ftz=true")
     assert found and not any(spilled for _, _, spilled in found.values())
 
 
+@pytest.mark.ci
 def test_the_table_and_the_sources_agree() -> None:
     sources = {
         family: [name for name, _ in KERNEL.findall(kernels.cuda_source(family))]

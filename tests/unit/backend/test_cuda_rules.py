@@ -43,6 +43,7 @@ def test_device_arrays_do_not_become_host_arrays_unnoticed(cp: Any) -> None:
         array[...] = host
 
 
+@pytest.mark.ci
 def test_numbers_for_kernels_are_packed(cp: Any) -> None:
     kernel, data = cp.RawModule(code=ADD).get_function("add"), cp.zeros(4, np.float32)
     kernel((1,), (4,), (data, np.float32(1), np.int32(3)))

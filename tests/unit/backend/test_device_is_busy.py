@@ -24,6 +24,8 @@ MODELS: dict[str, Known] = {
 }
 
 
+@pytest.mark.ci("U-Net-bfloat16")
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("name", MODELS)
 def test_no_kernel_leaves_half_of_the_device_idle(gpu_ops: Any, name: str, dtype: Any) -> None:

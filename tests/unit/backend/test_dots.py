@@ -51,6 +51,8 @@ def make_ops(monkeypatch: pytest.MonkeyPatch, way: str, threads: int = 1) -> Num
     return NumpyOps(threads).rounding("bfloat16")
 
 
+@pytest.mark.ci("plain")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_products_are_those_of_rounded_factors(
     modeled: Any, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator, way: str
@@ -73,6 +75,8 @@ def test_products_are_those_of_rounded_factors(
         assert (np.abs(out - exact - before) <= bound).all()
 
 
+@pytest.mark.ci("avx512", "plain")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_neither_threads_nor_the_batch_change_a_bit(
     modeled: Any, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator, way: str
@@ -87,6 +91,8 @@ def test_neither_threads_nor_the_batch_change_a_bit(
     np.testing.assert_array_equal(whole, parts)
 
 
+@pytest.mark.ci("amx", "avx512")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_what_is_not_finite_stays_in_its_rows(
     modeled: Any, monkeypatch: pytest.MonkeyPatch, way: str
@@ -100,6 +106,7 @@ def test_what_is_not_finite_stays_in_its_rows(
     assert (out[[0, *range(4, 40)]] == 50).all()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("way", "exact"), [("amx", False), ("avx512", True)])
 def test_convolutions_go_by_columns_where_that_is_faster(
     modeled: Any, monkeypatch: pytest.MonkeyPatch, way: str, exact: bool
@@ -109,6 +116,7 @@ def test_convolutions_go_by_columns_where_that_is_faster(
     assert NumpyOps()._is_direct(g)
 
 
+@pytest.mark.ci
 def test_convolutions_by_columns(
     modeled: Any, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:
@@ -128,6 +136,8 @@ def test_convolutions_by_columns(
         assert 0 < np.abs(mine - other).max() < 0.01 * np.abs(other).max()
 
 
+@pytest.mark.ci("sizes0", "sizes1")
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(1, 3, 5), (31, 70, 33), (100, 64, 64), (14, 260, 7)])
 def test_bytes_give_the_same_bits_by_all_instructions(
     modeled: ctypes.CDLL, rng: np.random.Generator, sizes: tuple[int, int, int]
@@ -148,6 +158,7 @@ def test_bytes_give_the_same_bits_by_all_instructions(
         np.testing.assert_array_equal(out, found[0])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("pool", [1, 2])
 def test_convolutions_of_bytes_give_the_same_bits(
     modeled: ctypes.CDLL, rng: np.random.Generator, pool: int
@@ -166,6 +177,7 @@ def test_convolutions_of_bytes_give_the_same_bits(
         np.testing.assert_array_equal(out, found[0])
 
 
+@pytest.mark.ci
 def test_this_processor_agrees_with_the_model(
     model: ctypes.CDLL, monkeypatch: pytest.MonkeyPatch, rng: np.random.Generator
 ) -> None:

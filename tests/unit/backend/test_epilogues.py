@@ -13,6 +13,8 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn import Activation, Dense, LayerNorm, Model, Recompute, ReLU, Residual
 from tests.gpu.mock_cupy import cublaslt
 
+pytestmark = pytest.mark.ci
+
 ON_GPU = os.environ.get("MPIDL_TEST_GPU") == "1"
 HALF = np.dtype(ml_dtypes.bfloat16)
 DRELU, DGELU = 136, 192

@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from mpidl.errors import BackendError
 from tests.gpu.mock_cupy import cublaslt
 
+pytestmark = pytest.mark.ci
+
 ON_GPU = os.environ.get("MPIDL_TEST_GPU") == "1"
 HALF = np.dtype(ml_dtypes.bfloat16)
 FEW = settings(
@@ -57,6 +59,8 @@ def test_views_of_any_layout(
     np.testing.assert_allclose(exact(gpu_ops, out), wanted, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.ci("*-float32", "*-float64")
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float32, np.float64, HALF])
 @pytest.mark.parametrize("relu", [False, True])
 def test_bias_and_relu(gpu_ops: Any, dtype: Any, relu: bool) -> None:
@@ -106,6 +110,7 @@ def test_gradients_of_a_dense_layer(gpu_ops: Any, dtype: Any) -> None:
     np.testing.assert_allclose(exact(gpu_ops, dx), dy @ w.T, rtol=tolerance, atol=tolerance)
 
 
+@pytest.mark.core
 def test_rows_of_odd_length_do_not_lose_the_tensor_cores(
     gpu_ops: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,6 +163,7 @@ def test_layers_with_an_odd_number_of_outputs(
     assert np.abs(found[0]).max() > 0.1
 
 
+@pytest.mark.core
 def test_what_does_not_fit_is_refused(gpu_ops: Any) -> None:
     zeros = gpu_ops.xp.zeros
     with pytest.raises(BackendError, match=r"\(2, 3\).*\(4, 5\)"):

@@ -12,6 +12,8 @@ import pytest
 from tests.gpu.mock_cupy import memory
 from tests.gpu.mock_cupy.settings import configured
 
+pytestmark = pytest.mark.ci
+
 
 def adding(ops: Any, count: int = 3) -> tuple[Any, Callable[[], None]]:
     """An array of zeros, and work that adds 1 with a temporary."""
@@ -54,6 +56,7 @@ def test_streams_that_wait_for_each_other_are_captured_together(gpu_ops: Any) ->
     assert gpu_ops.to_host(total).tolist() == [6, 6, 6]
 
 
+@pytest.mark.core
 def test_what_cannot_be_captured_is_launched_singly(
     gpu_ops: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -72,6 +75,7 @@ def test_what_cannot_be_captured_is_launched_singly(
     assert capsys.readouterr().err.count("no CUDA graphs") == 1
 
 
+@pytest.mark.core
 def test_an_error_of_the_work_itself_is_raised(gpu_ops: Any) -> None:
     def fails() -> None:
         raise ValueError("injected failure")

@@ -8,6 +8,8 @@ import pytest
 
 from tests.gpu.mock_cupy.harness import HostModule
 
+pytestmark = pytest.mark.ci
+
 REVERSE = """
 extern "C" __global__ void reverse(int *data, int n) {
     __shared__ int copy[64];
@@ -25,6 +27,7 @@ def run(code: str, name: str, threads: int, *args: object, order: int = 0) -> No
     module.get_function(name)((1,), (threads,), args)
 
 
+@pytest.mark.core("7")
 @pytest.mark.parametrize("order", [0, 1, 7])
 def test_threads_of_a_block_wait_for_each_other(order: int) -> None:
     data = np.arange(64, dtype=np.int32)

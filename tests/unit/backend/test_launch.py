@@ -10,6 +10,8 @@ import pytest
 
 from mpidl.errors import BackendError
 
+pytestmark = pytest.mark.ci
+
 
 def norm(ops: Any, **changed: Any) -> Callable[[], None]:
     """A launch of row_norm_forward with right arguments, but for those that are `changed`."""

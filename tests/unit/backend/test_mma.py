@@ -12,6 +12,8 @@ import pytest
 from mpidl.backend.kernels import expand_includes
 from tests.gpu.mock_cupy.harness import HostModule
 
+pytestmark = pytest.mark.ci
+
 LANES = np.arange(32)
 GROUP, PLACE = LANES // 4, LANES % 4
 
@@ -59,6 +61,7 @@ def pairs(matrix: Any, rows: Any, columns: Any, down: int, across: int) -> Any:
     return low | matrix[rows + down, columns + across].view(np.uint16).astype(np.uint32) << 16
 
 
+@pytest.mark.core("*-5")
 @pytest.mark.parametrize("order", [0, 1, 5])
 @pytest.mark.parametrize("real", ["f16", "bf16", "float"])
 def test_products_are_those_of_the_matrices(
@@ -85,6 +88,7 @@ def test_products_are_those_of_the_matrices(
     np.testing.assert_allclose(sums, wanted[rows, columns], rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.core("5")
 @pytest.mark.parametrize("order", [0, 1, 5])
 def test_matrices_are_loaded_as_they_are_and_transposed(
     order: int, rng: np.random.Generator
@@ -106,6 +110,7 @@ def test_a_copy_without_a_wait_has_not_arrived() -> None:
     assert (found == 0xFFFFFFFF).all()
 
 
+@pytest.mark.core
 def test_what_a_gpu_refuses_is_an_error() -> None:
     run = module(LOAD.replace("WAIT", "copy_wait<0>();"), "f16").get_function("load")
     out = np.zeros((2, 32, 4), np.uint32)
@@ -118,6 +123,7 @@ def test_what_a_gpu_refuses_is_an_error() -> None:
         part((1,), (16,), (*out, np.zeros((32, 4), np.float32)))
 
 
+@pytest.mark.core("bf16-sm_80")
 @pytest.mark.parametrize("architecture", ["sm_80", "sm_90"])
 @pytest.mark.parametrize("real", ["f16", "bf16", "float"])
 def test_the_instructions_assemble(real: str, architecture: str) -> None:

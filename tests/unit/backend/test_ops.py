@@ -13,6 +13,8 @@ from mpidl.backend.contract.conv import ConvGeometry
 from mpidl.backend.numpy_ops import NumpyOps
 from tests.support.models.arrays import draw, flat
 
+pytestmark = pytest.mark.ci
+
 FEW = settings(
     max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -38,6 +40,7 @@ def empty(ops: Any, *shape: int, dtype: Any) -> Any:
     return ops.to_device(np.full(shape, 77, dtype))
 
 
+@pytest.mark.core("numpy")
 @given(DTYPES, SIZES, st.integers(1, 40), st.booleans(), st.integers(0, 99))
 @FEW
 def test_bias_act(ops: Any, dtype: Any, rows: int, cols: int, relu: bool, seed: int) -> None:
@@ -50,6 +53,7 @@ def test_bias_act(ops: Any, dtype: Any, rows: int, cols: int, relu: bool, seed: 
     )
 
 
+@pytest.mark.core("c")
 @given(DTYPES, SIZES, SIZES, st.integers(0, 99))
 @FEW
 def test_relu_and_its_gradient(ops: Any, dtype: Any, rows: int, cols: int, seed: int) -> None:
@@ -61,12 +65,14 @@ def test_relu_and_its_gradient(ops: Any, dtype: Any, rows: int, cols: int, seed:
     np.testing.assert_array_equal(ops.to_host(dx), np.where(x > 0, dy, 0))
 
 
+@pytest.mark.core
 def test_relu_keeps_nan(ops: Any) -> None:
     y = empty(ops, 3, dtype=np.float32)
     ops.relu_forward(ops.to_device(np.array([-1, np.nan, 2], np.float32)), y)
     np.testing.assert_array_equal(ops.to_host(y), [0, np.nan, 2])
 
 
+@pytest.mark.core("numpy")
 @given(DTYPES, SIZES, st.integers(1, 70), st.integers(0, 99))
 @FEW
 def test_column_sums(ops: Any, dtype: Any, rows: int, cols: int, seed: int) -> None:
@@ -77,6 +83,7 @@ def test_column_sums(ops: Any, dtype: Any, rows: int, cols: int, seed: int) -> N
     )
 
 
+@pytest.mark.core("numpy")
 @given(DTYPES, SIZES, st.integers(0, 99))
 @FEW
 def test_scale(ops: Any, dtype: Any, n: int, seed: int) -> None:
@@ -89,6 +96,9 @@ def test_scale(ops: Any, dtype: Any, n: int, seed: int) -> None:
     np.testing.assert_allclose(ops.to_host(floats), raw * 0.5 - 3.0, **tolerance(dtype))
 
 
+@pytest.mark.core("c")
+@pytest.mark.ci("numpy")
+@pytest.mark.slow
 @given(
     DTYPES,
     st.integers(0, 33),
@@ -145,6 +155,9 @@ def reference_conv(x: np.ndarray, w: np.ndarray, g: ConvGeometry) -> np.ndarray:
     return out
 
 
+@pytest.mark.core("c")
+@pytest.mark.ci("numpy")
+@pytest.mark.slow
 @given(DTYPES, st.integers(0, 3), GEOMETRIES, st.booleans(), st.integers(0, 99))
 @settings(FEW, max_examples=40)
 def test_conv2d_forward(
@@ -163,6 +176,8 @@ def test_conv2d_forward(
     assert_near(ops.to_host(y), np.maximum(wanted, 0) if relu else wanted, dtype)
 
 
+@pytest.mark.core("numpy")
+@pytest.mark.slow
 @given(DTYPES, st.integers(0, 3), GEOMETRIES, st.integers(0, 99))
 @settings(FEW, max_examples=40)
 def test_conv2d_gradients_are_adjoint(
@@ -214,6 +229,9 @@ WINOGRAD = st.builds(
 )
 
 
+@pytest.mark.core("c")
+@pytest.mark.ci("numpy")
+@pytest.mark.slow
 @given(DTYPES, st.integers(0, 3), WINOGRAD, st.booleans(), st.integers(0, 99))
 @FEW
 def test_winograd_forward(
@@ -222,12 +240,17 @@ def test_winograd_forward(
     test_conv2d_forward.hypothesis.inner_test(ops, dtype, n, g, relu, seed)  # type: ignore[attr-defined]
 
 
+@pytest.mark.core("c")
+@pytest.mark.slow
 @given(DTYPES, st.integers(0, 3), WINOGRAD, st.integers(0, 99))
 @FEW
 def test_winograd_gradients(ops: Any, dtype: Any, n: int, g: ConvGeometry, seed: int) -> None:
     test_conv2d_gradients_are_adjoint.hypothesis.inner_test(ops, dtype, n, g, seed)  # type: ignore[attr-defined]
 
 
+@pytest.mark.core("c")
+@pytest.mark.ci("numpy")
+@pytest.mark.slow
 @given(
     DTYPES,
     st.integers(0, 3),
@@ -264,6 +287,7 @@ def test_maxpool2d(
     np.testing.assert_array_equal(ops.to_host(dx), gradient)
 
 
+@pytest.mark.core("c")
 @given(DTYPES, st.integers(0, 40), st.integers(1, 70), st.floats(0.01, 2), st.integers(0, 99))
 @FEW
 def test_softmax_cross_entropy(
@@ -294,6 +318,7 @@ def test_softmax_cross_entropy(
     np.testing.assert_array_equal(ops.to_host(hit), counted & (logits.argmax(axis=1) == labels))
 
 
+@pytest.mark.core("c")
 @given(DTYPES, st.integers(0, 600), st.booleans(), st.integers(0, 99))
 @FEW
 def test_sgd_step(ops: Any, dtype: Any, n: int, nesterov: bool, seed: int) -> None:
@@ -310,6 +335,7 @@ def test_sgd_step(ops: Any, dtype: Any, n: int, nesterov: bool, seed: int) -> No
     )
 
 
+@pytest.mark.core
 def test_long_sums_keep_their_digits() -> None:
     """Of equal numbers, as the gradients of a mean over many pixels: a single sum in float32 is off
     by 1 %.
@@ -334,6 +360,7 @@ def test_long_sums_keep_their_digits() -> None:
         np.testing.assert_allclose(ops.to_host(result), wanted, rtol=1e-4)
 
 
+@pytest.mark.core("numpy")
 @given(
     st.sampled_from([np.uint8, np.float32, np.float64]),
     st.sampled_from([np.float32, np.float64]),

@@ -44,6 +44,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     return set_faults
 
 
+@pytest.mark.slow
 def test_a_sound_gpu_is_tried_once(
     gpu: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -75,6 +76,8 @@ def time_out_at_hang(read_line, fault):
     return read
 
 
+@pytest.mark.ci("wrong-differ")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
@@ -101,6 +104,7 @@ def test_a_kernel_that_fails_costs_the_gpu_and_not_the_run(
     assert {"kernel relu_backward", "sums"} <= tried  # the rest was tried in another process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["maxpool2d_forward=wrong", "slow=1"])
 def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     gpu: Any, fault: str, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
@@ -114,6 +118,7 @@ def test_a_way_with_an_alternative_that_fails_or_loses_is_left_aside(
     assert re.search(f"without .*{name}", capsys.readouterr().err)
 
 
+@pytest.mark.slow
 def test_ranks_of_a_node_do_not_try_the_same_gpu_twice(gpu: Any, tmp_path: Path) -> None:
     """Two processes ask at once: one tries, and the other takes what it has found."""
     program = (
@@ -149,6 +154,7 @@ def test_all_fast_paths_of_the_sources_have_a_line() -> None:
     assert asked and set(asked) - {"NAME"} <= set(FAST_PATHS)
 
 
+@pytest.mark.slow
 @pytest.mark.static
 def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that only operations have, too."""
@@ -182,6 +188,8 @@ def test_trials_launch_every_cuda_kernel(monkeypatch: pytest.MonkeyPatch) -> Non
     assert used - launched - FREE == set()
 
 
+@pytest.mark.ci("memory-cupy")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "finally_used"),
     [("memory", "cupy"), ("crash", "cupy"), ("wrong", "numpy"), ("compile", "numpy")],
@@ -193,6 +201,7 @@ def test_only_a_repeated_deterministic_failure_is_cached(gpu, fault, finally_use
     assert create_ops("auto").name == finally_used
 
 
+@pytest.mark.slow
 def test_a_crashing_library_disables_only_the_paths_that_need_it(gpu):
     gpu("cublaslt=crash")
     fast_paths = create_ops("cupy").fast_paths
@@ -201,6 +210,7 @@ def test_a_crashing_library_disables_only_the_paths_that_need_it(gpu):
     }
 
 
+@pytest.mark.slow
 def test_one_faulty_gpu_does_not_decide_for_its_model(gpu, monkeypatch):
     gpu("bias_act=wrong")
     assert [create_ops("auto").name for _ in range(2)] == ["numpy", "numpy"]
@@ -209,6 +219,7 @@ def test_one_faulty_gpu_does_not_decide_for_its_model(gpu, monkeypatch):
     assert create_ops("auto").name == "cupy"
 
 
+@pytest.mark.ci
 def test_cache_key_has_library_versions_and_no_host_name(gpu, monkeypatch):
     before = verdict.identity(0)
     monkeypatch.setattr(platform, "node", lambda: "another-node")
@@ -217,6 +228,7 @@ def test_cache_key_has_library_versions_and_no_host_name(gpu, monkeypatch):
     assert verdict.identity(0) != before
 
 
+@pytest.mark.ci
 def test_exclusive_gpu_of_this_process_is_used_without_fast_paths(gpu, capsys):
     gpu("exclusive=1")
     ops = create_ops("cupy")
@@ -225,6 +237,7 @@ def test_exclusive_gpu_of_this_process_is_used_without_fast_paths(gpu, capsys):
     assert not list(verdict.verdict_path("").parent.glob("*.json"))
 
 
+@pytest.mark.ci
 def test_exclusive_gpu_of_another_process_is_reported(gpu, monkeypatch):
     gpu("exclusive=1")
     monkeypatch.setattr(sys.modules["cupy"].cuda.Device, "synchronize", mock_trials.unavailable)
@@ -250,6 +263,7 @@ def test_each_epilogue_has_a_test_that_uses_it(name, monkeypatch):
     assert {f"epilogue {epilogue.name}" for epilogue in used} == {name}
 
 
+@pytest.mark.ci
 def test_self_test_covers_the_kernel_variants_of_real_models():
     """ResNet-50's convolutions and common attention heads, in all precisions."""
     fake_cupy.install()

@@ -24,6 +24,17 @@ KERNELS = (
 NEAR = {np.float64: 1e-9, np.float32: 3e-4, ml_dtypes.bfloat16: 0.03}
 
 
+@pytest.mark.ci(
+    "*-7",
+    "*-float32-1",
+    "row_norm_backward-*",
+    "softmax_backward-*",
+    "softmax_cross_entropy_shares-*",
+    "row_norm_forward-float64-0",
+    "row_norm_forward-float32-0",
+    "softmax_cross_entropy-float32-0",
+)
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [0, 1, 7])
 @pytest.mark.parametrize("dtype", NEAR)
 @pytest.mark.parametrize("name", KERNELS)

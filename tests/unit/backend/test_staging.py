@@ -35,6 +35,7 @@ def test_a_copy_waits_for_work_of_its_own_slot_alone(gpu_ops: Any) -> None:
     assert done
 
 
+@pytest.mark.ci
 def test_a_new_buffer_does_not_overwrite_temporaries(gpu_ops: Any, order: Any) -> None:
     """Its memory may be that of an array which queued work still reads."""
     out = gpu_ops.xp.zeros(1 << 16, np.float32)
@@ -48,6 +49,7 @@ def test_a_new_buffer_does_not_overwrite_temporaries(gpu_ops: Any, order: Any) -
     np.testing.assert_array_equal(gpu_ops.to_host(out), 10)
 
 
+@pytest.mark.ci
 def test_staged_arrays_arrive_whole_whatever_the_order(gpu_ops: Any, order: Any) -> None:
     sums = []
     for turn in range(12):

@@ -15,6 +15,8 @@ from tests.gpu.mock_cupy.harness import HostModule
 SUMS = ("column_sums", "row_norm_parameters", "segment_moments", "segment_dots", "pair_loss")
 
 
+@pytest.mark.ci("shape0-float32-column_sums")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUMS)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("shape", [(1, 8, 1), (37, 5, 3), (700, 64, 1), (130, 136, 2), (61, 40, 4)])

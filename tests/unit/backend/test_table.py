@@ -42,6 +42,8 @@ def test_the_codes_and_structs_are_those_of_the_headers() -> None:
     assert all(dtype.itemsize == 8 * len(dtype.names) for dtype in structs().values())
 
 
+@pytest.mark.slow("cupy-*", "*-topk_unpack")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(CASES))
 @given(
     st.sampled_from([np.float32, np.float64]),
@@ -77,6 +79,8 @@ def test_agrees_with_plain_numpy(
             )
 
 
+@pytest.mark.ci("embedding_forward")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     sorted(n for n in set(CASES) - PACKED if KERNELS[n].family not in ("optim", "int8")),
@@ -159,6 +163,7 @@ def test_dropout_masks_are_those_of_philox() -> None:
     ]
 
 
+@pytest.mark.ci
 def test_dropout_keeps_the_right_share_and_depends_on_everything(ops: Any) -> None:
     x = ops.to_device(np.ones(200_001, np.float32))
     masks = []

@@ -18,6 +18,7 @@ from tests.gpu import mock_torch
 from tests.support.raising import raises
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", [*kernels.TORCH, "dropout", "act_forward"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_kernels_agree_with_numpy(torch_ops, monkeypatch, name, dtype):
@@ -29,6 +30,7 @@ def test_kernels_agree_with_numpy(torch_ops, monkeypatch, name, dtype):
         assert try_kernel(torch_ops, name, dtype, (*sizes, seed)) <= 1, (sizes, seed)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(set(COMPRESSION) - {"int8_pack"}))
 def test_compression_kernels_agree_with_numpy(torch_ops, name):
     rng = np.random.default_rng(0)
@@ -66,6 +68,7 @@ def test_a_skipped_update_changes_nothing(torch_ops, name):
         np.testing.assert_array_equal(torch_ops.to_host(after), before)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("interval", [0, 3])
 def test_step_control_follows_overflows_and_failures(torch_ops, interval):
     rng, held = np.random.default_rng(interval), np.array([0, 0, 4.0, 0])
@@ -121,6 +124,8 @@ def test_extensions_get_common_functions_on_any_device(torch_ops):
     np.testing.assert_allclose(update(torch_ops.xp, torch_ops.to_device(x)).get(), update(np, x))
 
 
+@pytest.mark.slow(on="cupy")
+@pytest.mark.environments("host", "cupy")
 def test_other_functions_need_cupy(torch_ops):
     x = torch_ops.to_device(np.array([[3.0, 1.0], [2.0, 5.0]]))
     if mock_torch.mode == "cupy":

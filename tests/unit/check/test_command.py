@@ -11,6 +11,8 @@ from mpidl.storage.sealed import is_sealed
 from tests.support.commands import configure, series
 from tests.support.security.keys import keys as keys
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def config(tmp_path, capsys):

@@ -10,6 +10,8 @@ from torch.nn import functional  # noqa: E402
 
 from mpidl.check.pytorch.randomness import FixedRandomness  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 X = torch.linspace(0.1, 0.9, 8 * 3 * 4 * 4).view(8, 3, 4, 4)
 LSTM = torch.nn.LSTM(4, 4, 2, dropout=0.5)
 DRAWS = {

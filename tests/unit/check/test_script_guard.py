@@ -68,6 +68,8 @@ def contents(folder):
     return {p: (p.is_file() and p.read_bytes(), p.stat().st_mode) for p in folder.rglob("*")}
 
 
+@pytest.mark.ci("out/{}", "{home}/other/{}")
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["out/{}", "../other/{}", "{home}/other/{}"])
 def test_no_write_reaches_the_files_of_the_user(tmp_path, project, folder, monkeypatch):
     monkeypatch.delenv("COVERAGE_PROCESS_START", raising=False)  # its data file would be blocked
@@ -92,6 +94,7 @@ def test_no_write_reaches_the_files_of_the_user(tmp_path, project, folder, monke
     assert contents(project.parent) == before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_variable", [False, True])
 def test_a_new_account_may_create_the_parents_of_a_cache(tmp_path, monkeypatch, has_variable):
     settings = tmp_path / ("settings" if has_variable else ".config")

@@ -282,6 +282,7 @@ def test_digest_sees_one_bit_and_estimates_distances(size, dtype):
     assert 0.5 < estimate / float(other.norm() / first.norm() / 8) < 2
 
 
+@pytest.mark.ci
 def test_variables_of_the_callers_are_classified():
     model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     decay = torch.optim.lr_scheduler.StepLR(torch.optim.SGD(model.parameters()), 1)  # noqa: F841
@@ -293,6 +294,7 @@ def test_variables_of_the_callers_are_classified():
     assert "freed" not in values["variable"]
 
 
+@pytest.mark.ci
 def test_a_dict_of_state_dicts_is_no_copy_of_the_weights():
     model = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     optimizer = torch.optim.Adam(model.parameters())

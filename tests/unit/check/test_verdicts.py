@@ -7,6 +7,8 @@ import pytest
 
 from mpidl.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("torch")
 JOBS = Path(__file__).with_name("jobs.py")
 CONFIG = f"""
@@ -28,6 +30,7 @@ def command(tmp_path, monkeypatch):
     return lambda name, loss, *more: main([name, "run.toml", f"--set=model.loss={loss!r}", *more])
 
 
+@pytest.mark.ci("masked sum")
 @pytest.mark.parametrize(
     ("loss", "failed", "inconclusive"),
     [

@@ -72,6 +72,7 @@ def test_a_rejected_signature_is_no_reason_to_start_again(tmp_path: Path) -> Non
     assert caught.value.remedy == "mpidl sign"
 
 
+@pytest.mark.ci
 def test_metadata_grows_beyond_what_an_attribute_can_hold(tmp_path: Path, context: Any) -> None:
     """As many parts as 64 ranks with a compressor have: attributes of HDF5 end at 64 KiB."""
     state = RunState(

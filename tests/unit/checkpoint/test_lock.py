@@ -226,6 +226,8 @@ def test_collecting_a_lock_does_not_wait_for_an_acquisition(run, monkeypatch, ma
     assert not (run / "dropped").exists()
 
 
+@pytest.mark.ci("acquire")
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["acquire", "acquire parent", "check", "verify", "has lost"])
 def test_a_lock_may_be_collected_at_any_call(run, manual_collection, operation):
     def collect(frame, event, argument):

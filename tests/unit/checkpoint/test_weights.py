@@ -25,6 +25,8 @@ def small_blocks(request: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mpidl.checkpoint.file.weights.MESSAGE_BYTES", 100)
 
 
+@pytest.mark.core("layout")
+@pytest.mark.ci
 @pytest.mark.usefixtures("small_blocks")
 def test_any_range_of_thawed_and_averaged_weights() -> None:
     meta = ckpt.Meta.of(

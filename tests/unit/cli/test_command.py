@@ -70,6 +70,7 @@ def parse(text: str, kind: type[Command] = Sample) -> Any:
     return given.command_class.take(vars(given))
 
 
+@pytest.mark.ci
 def test_fields_are_options() -> None:
     found = parse("a b --out c --read x --read y --no-fold --kind b --ranks 3 --near d --json")
     assert found.files == (Path("a"), Path("b")) and found.out == Path("c") and found.json
@@ -100,12 +101,14 @@ def test_values_beyond_their_limits_are_named() -> None:
         parse("a --out b --count 0")
 
 
+@pytest.mark.ci
 def test_json_may_stand_behind_an_action() -> None:
     for text in ("--json sample a --out b", "sample a --out b --json"):
         assert parse(text, Several).json
     assert not parse("sample a --out b", Several).json
 
 
+@pytest.mark.ci
 def test_the_help_is_what_the_docstring_says(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         parse("--help")

@@ -25,6 +25,7 @@ def test_a_misspelt_command(word: str, meant: str, capsys: pytest.CaptureFixture
     assert caught.value.code == 2 and re.search(rf"'{word}'.*'{meant}'\?", capsys.readouterr().err)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "meant"),
     [
@@ -81,6 +82,7 @@ def plan(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[dict[str, Any]
     return json.loads(out.splitlines()[-1]), err
 
 
+@pytest.mark.ci
 def test_plan_says_that_it_assumes_one_rank_a_node(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -98,6 +100,7 @@ def test_plan_says_that_it_assumes_one_rank_a_node(
         assert found["notes"] == [] and "note" not in err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("args", "words"),
     [
@@ -124,6 +127,7 @@ def test_what_plan_refuses(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "text", ["[]", "3", '{"ranks_per_node": 1.5}', '{"latency_us": "x"}', '{"x": 1}', "{", "\xff"]
 )
@@ -136,6 +140,7 @@ def test_machines_that_are_none(
     assert REMEDY in err and "Traceback" not in err
 
 
+@pytest.mark.slow
 def test_a_plot_is_complete_or_not_there(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -155,6 +160,7 @@ def test_what_summary_refuses(args: list[str], capsys: pytest.CaptureFixture[str
     assert args[0] in err and REMEDY in err
 
 
+@pytest.mark.ci
 def test_standard_aliases_set_the_same_options() -> None:
     for words, old, new, value in (
         (["generate", "run", "--prompt", "a"], "--texts", "--num-samples", "3"),

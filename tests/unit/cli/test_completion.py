@@ -11,6 +11,7 @@ import pytest
 from mpidl.cli.main import main
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("words", "found"),
     [

@@ -33,6 +33,8 @@ from tests.support.commands import (
 from tests.support.data.damage import edit_manifest
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.ci
+
 
 def table(path: Path, words: tuple[str, ...], label: str, samples: int = 60) -> None:
     """A CSV file of `vectors` with a word for each class."""
@@ -138,6 +140,7 @@ def test_channels_first_images_on_the_command_line(tmp_path: Path, mpidl: Run) -
     )
 
 
+@pytest.mark.slow
 def test_series_are_trained_evaluated_and_predicted(tmp_path: Path, mpidl: Run) -> None:
     np.savez(tmp_path / "a.npz", **series(300))
     np.savez(tmp_path / "b.npz", **series(60, 1))
@@ -226,6 +229,8 @@ def test_an_impossible_number_of_classes_in_a_manifest(tmp_path: Path, mpidl: Ru
         assert status == 1 and "classes" in err and "manifest.json" in err and REMEDY in err
 
 
+@pytest.mark.ci("predict {0}/w.csv", "shard --shared")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -273,6 +278,7 @@ def test_a_table_is_made_again_after_a_full_disk(
     assert [path.name for path in trained.glob("p.*")] == ["p.csv"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("curves")
 def test_curves_that_cannot_be_drawn_do_not_fail_a_run(trained: Path, mpidl: Run) -> None:
     (trained / "run" / "training.png").unlink(missing_ok=True)

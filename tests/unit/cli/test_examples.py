@@ -10,6 +10,8 @@ import pytest
 from mpidl.cli.examples import EXAMPLES
 from mpidl.cli.main import COMMANDS, main, parse
 
+pytestmark = pytest.mark.ci
+
 
 def test_every_command_has_examples() -> None:
     assert EXAMPLES.keys() == COMMANDS.keys()

@@ -11,9 +11,13 @@ from tests.support.commands import Run, mpidl, trained
 from tests.support.data.damage import edit_manifest
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.ci
+
 __all__ = ["mpidl", "trained"]  # fixtures
 
 
+@pytest.mark.ci("none/w.safetensors", "run")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["w.pt", "w", "none/w.safetensors", "run"])
 def test_export_refuses_other_kinds_of_files(trained: Path, mpidl: Run, name: str) -> None:
     status, _, err = mpidl("export", trained / "run", trained / name)

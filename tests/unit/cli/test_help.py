@@ -7,6 +7,8 @@ import pytest
 from mpidl.cli.main import COMMANDS, GROUPS, load_command, main
 from tests.interface.commands import parser_of
 
+pytestmark = pytest.mark.ci
+
 
 def shown(capsys: pytest.CaptureFixture[str], *words: str) -> str:
     with pytest.raises(SystemExit) as caught:

@@ -19,6 +19,8 @@ from mpidl.data.storage.hdf5 import h5py
 from tests.support.commands import Run, configure, mpidl, series
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.ci
+
 __all__ = ["mpidl"]  # the fixture
 
 
@@ -85,6 +87,7 @@ def test_rows_that_are_none(rows: str, capsys: pytest.CaptureFixture[str]) -> No
     assert "is not START:STOP" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_what_look_shows(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = make(tmp_path / "a.h5", chunks=(7, 12, 2), compression="gzip")
     with h5py.File(path, "r+") as file:
@@ -148,6 +151,7 @@ def test_look_needs_something_to_look_at(tmp_path: Path, mpidl: Run) -> None:
         assert status == 1 and words in err and REMEDY in err
 
 
+@pytest.mark.core
 def test_bars() -> None:
     classes = {str(k): {"name": None, "count": 100 - k} for k in range(BARS + 5)}
     classes["3"]["name"] = "a \x1b[31m" + "long " * 20

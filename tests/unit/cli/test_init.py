@@ -19,6 +19,8 @@ from mpidl.cli.main import main
 from mpidl.config import load_config
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.ci
+
 Run = Callable[..., tuple[int, dict[str, Any], str]]
 Shard = Callable[..., Path]
 

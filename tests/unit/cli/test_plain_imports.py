@@ -59,6 +59,7 @@ def modules(tmp_path_factory):
     return set(done.stdout.split())
 
 
+@pytest.mark.ci
 def test_optional_features_are_not_imported(modules):
     prefixes = tuple(f"{name}." for name in OPTIONAL)
     assert {name for name in modules if f"{name}.".startswith(prefixes)} <= SETTINGS

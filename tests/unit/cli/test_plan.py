@@ -16,6 +16,8 @@ from mpidl.errors import ConfigError
 from mpidl.performance.machine import Machine
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.ci
+
 
 def test_plan_shows_its_calculation(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["plan", "--ranks", "2..1024", "--plot", str(tmp_path / "plan.png")]) == 0

@@ -25,6 +25,8 @@ from mpidl.security.signing.trusted import TrustedSigners
 from tests.support.raising import raises
 from tests.unit.security.certified import EXAMPLES, new_ec
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
 KEY = new_ec()
 SIGNER = Signer(KEY, name="ada")
@@ -91,6 +93,7 @@ def test_every_flipped_bit_is_refused(tmp_path: Path) -> None:
             open_bundle(path, TRUSTED)
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(
     st.binary(max_size=60)
@@ -116,6 +119,7 @@ def test_signed_payloads_of_another_form(payload: bytes) -> None:
             open_bundle(path, TRUSTED)
 
 
+@pytest.mark.core
 def test_differences_are_said() -> None:
     now = JobOrigin(4, "e" * 64, "", {"/data": "f" * 64}, {"mpidl": "1.0", "cpu": "v3"})
     assert ORIGIN.differences(now) == [

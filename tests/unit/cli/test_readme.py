@@ -11,7 +11,7 @@ from mpidl.cli.main import COMMANDS, load_command
 from mpidl.extras import EXTRAS
 from tests.paths import ROOT
 
-pytestmark = pytest.mark.static
+pytestmark = [pytest.mark.static, pytest.mark.ci]
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("**/*.md"))]
 TEXTS = {str(page.relative_to(ROOT)): page.read_text() for page in PAGES}

@@ -7,6 +7,7 @@ import pytest
 from tests.interface import results
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # on machines that do other things too
 def test_exit_statuses_and_keys_are_those_of_before() -> None:
     stored = results.stored()

@@ -21,6 +21,8 @@ from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
 from tests.unit.security.sealing.identities import make_identity
 
+pytestmark = pytest.mark.ci
+
 
 def test_a_data_set_is_sealed_opened_and_handed_on(tmp_path: Path, mpidl: Run, keys: Path) -> None:
     np.savez(tmp_path / "raw.npz", **series(80))
@@ -100,6 +102,7 @@ def test_what_is_asked_for_must_be_possible(tmp_path: Path, mpidl: Run, keys: Pa
     assert (tmp_path / "a").read_bytes() == b"text"
 
 
+@pytest.mark.slow
 def test_a_run_on_sealed_data_is_the_run_on_plain_data(
     tmp_path: Path, mpidl: Run, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,8 @@ from mpidl.errors import STOPPED
 from mpidl.train.observers.metrics import MetricsObserver
 from tests.support.training.validation import cross_entropy, splits  # noqa: F401
 
+pytestmark = pytest.mark.ci
+
 RUN = """
 data = {train = "data/train"%s}
 model = {name = "mlp", hidden = [8]}

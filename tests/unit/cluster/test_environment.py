@@ -109,6 +109,8 @@ def test_settings_and_rank_variables_pass_a_clean_environment():
     assert [*map(json.loads(done.stdout).get, names)] == ["all", "$a; b", "inner", None, None]
 
 
+@pytest.mark.core("--*", "pytorch.sif-must begin", "runtime exec 'a-shell command")
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("container", "term"),
     [
@@ -135,12 +137,14 @@ def test_an_unusable_image_is_rejected(container, term, tmp_path, monkeypatch):
         check(container=container)
 
 
+@pytest.mark.ci
 def test_another_version_in_the_image_is_named(monkeypatch):
     monkeypatch.setattr("mpidl.__version__", "9.9")
     (warning,) = check(container=CLEAN).warnings
     assert "9.9" in warning
 
 
+@pytest.mark.slow
 def test_checks_run_in_the_image_or_are_skipped(folder, capsys):
     (folder / "image").mkdir()
     (folder / "image/only_in_image.py").write_text("raise ValueError('imported inside')")
@@ -168,6 +172,7 @@ def test_flux_is_detected_beside_sbatch(sbatch, uri, name, tmp_path, monkeypatch
     assert name == find_scheduler().NAME
 
 
+@pytest.mark.slow
 def test_open_mpi_5_needs_the_pmix_plugin_of_flux(folder, capsys):
     flux = f'[ "$1" != getattr ] || exec echo {folder}\necho "$@"'
     executable(folder / "flux", f"#!/bin/sh\n{flux}\n")

@@ -12,7 +12,7 @@ import pytest
 from tests.jobs.helpers import environment
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 LAST_RANK = """
 import os, time
 if os.environ["RANK"] == "0":

@@ -106,10 +106,12 @@ def run_histories(count, tmp_path, monkeypatch):
     return outcomes
 
 
+@pytest.mark.ci
 def test_a_sample_of_histories(tmp_path, monkeypatch):
     assert len(run_histories(25, tmp_path, monkeypatch)) >= 3
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_no_run_is_lost_or_duplicated(tmp_path, monkeypatch):
     outcomes = run_histories(1000, tmp_path, monkeypatch)
@@ -117,6 +119,7 @@ def test_no_run_is_lost_or_duplicated(tmp_path, monkeypatch):
     assert len(outcomes) == 5  # requeued or replaced, each with or without an answer; or neither
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("phase", "result"), [("RUNNING", "PENDING"), ("CANCELLED", "CANCELLED")])
 def test_a_retry_revives_no_canceled_job(phase, result, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -123,6 +123,8 @@ COMMANDS = {  # of the probe, of stage-env and of training
 }
 
 
+@pytest.mark.ci("lumi")
+@pytest.mark.slow
 @pytest.mark.parametrize("site", COMMANDS)
 def test_all_jobs_use_the_launcher_of_a_cray_site(site, run_folder, monkeypatch, capsys):
     install_site(site, run_folder, monkeypatch)
@@ -133,6 +135,7 @@ def test_all_jobs_use_the_launcher_of_a_cray_site(site, run_folder, monkeypatch,
         assert " ".join(call["words"]).startswith(expected)
 
 
+@pytest.mark.slow
 def test_server_uses_srun(run_folder, monkeypatch):
     install_site("lumi", run_folder, monkeypatch)
     (run_folder / "bin").mkdir()
@@ -147,6 +150,7 @@ def test_server_uses_srun(run_folder, monkeypatch):
     assert all(" ".join(call["words"]).startswith(f"{SRUN}4 mpidl serve") for call in calls)
 
 
+@pytest.mark.slow
 def test_reserved_cores_and_amd_gpus(run_folder, monkeypatch, capsys):
     install_site("lumi", run_folder, monkeypatch)
     (run_folder / "cluster.toml").unlink()
@@ -196,6 +200,7 @@ def test_unconnected_ranks_of_pals_are_detected(monkeypatch):
         launcher.check(1, "Open MPI v5.0.11")
 
 
+@pytest.mark.slow
 def test_an_exiting_rank_keeps_its_status_when_srun_ends_the_step():
     """srun sends SIGTERM as soon as a faster rank has exited with the same status."""
     program = (

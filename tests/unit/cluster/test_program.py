@@ -73,6 +73,8 @@ def start(folder: Path, name: str = "slurm") -> subprocess.CompletedProcess[str]
     )  # fmt: skip
 
 
+@pytest.mark.ci("flux")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_script_that_saves_before_the_limit_runs_again(name: str, stand_ins: Path) -> None:
     path = job(stand_ins, SAVES, name)
@@ -85,6 +87,8 @@ def test_a_script_that_saves_before_the_limit_runs_again(name: str, stand_ins: P
     assert (stand_ins / "job.sh.1.status").read_text() == "0\n"
 
 
+@pytest.mark.ci("import sys; sys.exit(75)-1-known checkpoint", "import os; os._exit(0)-76-was lost")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "status", "words"),
     [
@@ -105,6 +109,7 @@ def test_a_script_that_does_not_save_is_started_once(
     assert (stand_ins / "started").read_text() == "x" and not (stand_ins / "calls").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--hang-timeout=600", "stored by 0.4.0"])
 def test_a_job_without_new_options_keeps_its_environment(
     options: str, stand_ins: Path, monkeypatch: pytest.MonkeyPatch
@@ -124,6 +129,7 @@ def test_a_job_without_new_options_keeps_its_environment(
     assert done.out.count(f"{' ' not in options} {is_new} {is_new} {folder}") == 2, done
 
 
+@pytest.mark.ci
 def test_a_training_that_was_stopped_is_not_done(stand_ins: Path) -> None:
     """Also where the script goes on behind it, and ends with exit status 0."""
     text = (
@@ -135,6 +141,7 @@ def test_a_training_that_was_stopped_is_not_done(stand_ins: Path) -> None:
     assert done.returncode == 0 and "requeue" in (stand_ins / "calls").read_text(), done.stderr
 
 
+@pytest.mark.slow
 def test_a_crash_starts_again_while_checkpoints_get_later(stand_ins: Path) -> None:
     crash = (
         "import os\nopen('started', 'a').write('x')\ncount = len(open('started').read())\n"
@@ -167,6 +174,8 @@ if end != "done":
 """
 
 
+@pytest.mark.ci("crashes")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ends", "status", "requeues"),
     [
@@ -209,6 +218,7 @@ for step in range(start + 1, 4):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "starts", "status"),
     [
@@ -226,6 +236,7 @@ def test_a_repeated_exception_tries_the_previous_checkpoint(fault, starts, statu
     assert sorted(path.name for path in (stand_ins / "out 1").iterdir()) == ["1.pt", "2.pt", "3.pt"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "starts"), [("step", 2), ("os.urandom(9)", 1 + MAX_IDLE)], ids=["equal", "random"]
 )
@@ -235,6 +246,7 @@ def test_a_script_that_does_not_resume_ends_at_its_bug(content, starts, stand_in
     assert start(stand_ins).returncode == 1 and (stand_ins / "starts").read_text() == "0" * starts
 
 
+@pytest.mark.ci
 def test_a_module_and_scheduler_options_are_submitted(folder, capsys):
     (folder / "predict.py").write_text("import torch\n")
     options = "--scheduler-option --mem=64G --scheduler-option=--qos=long --notice 600 --tee 3"
@@ -246,6 +258,7 @@ def test_a_module_and_scheduler_options_are_submitted(folder, capsys):
     assert "--notice" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_the_options_for_restarts_reach_the_job(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -260,6 +273,7 @@ def test_the_options_for_restarts_reach_the_job(
         assert "--checkpoints:" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_chain_ends_with_its_script(stand_ins: Path) -> None:
     job(stand_ins, "open('started', 'a').write('x')", resubmits=False)
     assert [start(stand_ins).returncode for _ in range(2)] == [0, 0]
@@ -278,6 +292,7 @@ def test_only_later_checkpoints_are_noted(tmp_path: Path, monkeypatch: pytest.Mo
         assert read_saved(noted) == Saved(step, tmp_path / "one.h5")
 
 
+@pytest.mark.ci
 def test_a_script_is_submitted_and_followed(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -328,6 +343,7 @@ def test_a_script_is_submitted_and_followed(
     assert {one["job"]: one["state"]["phase"] for one in listed(capsys)}["104"] == "done"
 
 
+@pytest.mark.ci
 def test_a_sweep_of_a_script_sets_its_arguments(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -343,6 +359,7 @@ def test_a_sweep_of_a_script_sets_its_arguments(
     subprocess.run(["bash", "-n"], input=text, text=True, check=True, timeout=10)
 
 
+@pytest.mark.ci("*ments0-a.py, line 2:", "tarin.py--arguments3-'tarin.py'")
 @pytest.mark.parametrize(
     ("name", "text", "arguments", "message"),
     [
@@ -368,6 +385,7 @@ def test_what_is_no_script_is_refused(
     assert calls(folder) == []
 
 
+@pytest.mark.ci
 def test_arguments_before_the_dashes_are_explained(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -401,6 +419,7 @@ print("from", first)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begin", "status", "saved"),
     [
@@ -421,12 +440,14 @@ def test_only_a_script_that_resumes_itself_runs_again(begin, status, saved, stan
     assert (stand_ins / "state.json").read_text() == saved
 
 
+@pytest.mark.ci
 def test_a_finished_job_does_not_run_again(stand_ins):
     job(stand_ins, "open('started', 'a').write('x')")
     assert start(stand_ins).returncode == start(stand_ins).returncode == 0
     assert (stand_ins / "started").read_text() == "x"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["RUNNING", "COMPLETING"])
 def test_a_refused_requeue_submits_a_successor_unless_canceled(state, stand_ins):
     path = job(stand_ins, SAVES)
@@ -440,6 +461,7 @@ def test_a_refused_requeue_submits_a_successor_unless_canceled(state, stand_ins)
         assert Path(f"{path}.jobs").read_text() == "13 1\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "others", "options", "moves"),
     [

@@ -14,6 +14,8 @@ from mpidl.errors import MpidlError
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def check(run_folder, monkeypatch):
@@ -25,6 +27,12 @@ def check(run_folder, monkeypatch):
     return run_check
 
 
+@pytest.mark.core(
+    'optim.groups=[{params="nothing*",lr=0.5}]',
+    "data.driver=mpio",
+    "sync.strategy=parameter_server",
+    "parallel.tensor=2",
+)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -49,6 +57,11 @@ def test_error_equals_that_of_the_job(check, capsys, settings):
     assert caught.value.what in capsys.readouterr().err
 
 
+@pytest.mark.core(
+    "train.global_batch=64-64-65-train.global_batch-False",
+    "parallel.data=4-4-8-parallel.data-False",
+    "*3-4-sync.edges-False",
+)
 @pytest.mark.parametrize("reads_data", [True, False])
 @pytest.mark.parametrize(
     ("settings", "fits", "fails", "setting"),
@@ -66,6 +79,12 @@ def test_rank_count_decides(check, settings, fits, fails, setting, reads_data):
         check(settings, fails, reads_data=reads_data)
 
 
+@pytest.mark.core(
+    "*-3",
+    "sync.strategy=zero sync.stage=3-4",
+    "sync.strategy=hogwild-2",
+    "sync.strategy=local_sgd augment.mixup={}-2",
+)
 @pytest.mark.parametrize(
     ("settings", "ranks"),
     [
@@ -93,6 +112,7 @@ def test_model_must_fit_the_parallel_layout_and_the_device(check):
         check("sync.strategy=zero sync.stage=3 train.shares=measured", 2)
 
 
+@pytest.mark.core("*-make", "self.typo()-False-Net")
 @pytest.mark.parametrize("name", ["Net", "make"])
 @pytest.mark.parametrize(
     ("line", "needs_gpu"),
@@ -120,6 +140,7 @@ def test_checkpoint_must_match(check):
             check(f"{setting}={value}", 2)
 
 
+@pytest.mark.slow
 def test_mpi_is_not_initialized(run_folder):
     """MPI_Init fails on the login nodes of some sites."""
     code = (
@@ -130,6 +151,7 @@ def test_mpi_is_not_initialized(run_folder):
     subprocess.run([sys.executable, "-c", code], cwd=run_folder, check=True, timeout=120)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "ranks"),
     [
@@ -163,6 +185,7 @@ class Net(torch.nn.Linear):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads_data", [True, False])
 def test_module_that_needs_a_gpu_is_accepted_for_gpus(check, run_folder, capsys, reads_data):
     pytest.importorskip("torch")

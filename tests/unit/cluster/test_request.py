@@ -52,6 +52,7 @@ def test_each_handler_runs_once_without_a_signal_from_outside(capfd):
     assert capfd.readouterr().out == 2 * "calls: 1\n" and not Path("signaled").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [
@@ -66,6 +67,7 @@ def test_the_warning_reaches_a_script_after_exec(call, capfd):
     assert capfd.readouterr().out == 2 * "calls: 1\n" and not Path("signaled").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrapper", "expected"),
     [
@@ -95,10 +97,12 @@ def test_independent_copies_do_not_train(capfd):
     assert "one job" in capfd.readouterr().err and not Path("trained").exists()
 
 
+@pytest.mark.slow
 def test_a_wrapper_may_repeat_the_command():
     assert supervise("", f"{RANK}; {RANK}", wrapper="launcher") == (0, "")
 
 
+@pytest.mark.ci
 def test_fewer_ranks_than_requested_are_a_warning(capfd):
     assert supervise("", ranks=4, nodes=2) == (0, "")
     assert "4 rank(s) on 2 node(s)" in capfd.readouterr().err

@@ -63,6 +63,9 @@ def timed_job(name: str, folder: Path) -> Path:
     return job
 
 
+@pytest.mark.core("pbs")
+@pytest.mark.ci("slurm")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_task_saves_before_its_time_limit_and_runs_again(name: str, folder: Path) -> None:
     job = timed_job(name, folder)
@@ -93,6 +96,7 @@ def test_the_signal_reaches_ranks_of_ones_own_launcher(launcher: str, signal: st
     assert f"--signal='{signal}" in text
 
 
+@pytest.mark.ci
 def test_nodes_without_the_tmpdir_of_the_login_node_and_the_number_of_tasks(folder: Path) -> None:
     executable(folder / "mpirun", '#!/bin/bash\necho "$@" >"$FOLDER/started"; echo "{}"\n')
     executable(folder / "job.sh", script("slurm", str(folder / "job.sh")))
@@ -143,6 +147,9 @@ def test_a_job_that_loses_ranks_starts_again_at_once(folder: Path) -> None:
     assert not (folder / "calls").exists()
 
 
+@pytest.mark.core("mpirun (Open MPI) 4.1.4-139-139")
+@pytest.mark.ci("Intel(R) MPI Library for Linux* OS, Version 2021.6-255-137")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "status", "shown"),
     [
@@ -189,6 +196,9 @@ PROBED = """#!/bin/bash
 """
 
 
+@pytest.mark.core("pbs-76-1-True")
+@pytest.mark.ci("slurm-1-2-False")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "status", "alive", "is_requeued"),
     [
@@ -217,6 +227,7 @@ def test_a_job_is_requeued_if_one_of_its_nodes_is_dead(
     assert (calls.read_text() if calls.exists() else "") == command.format(job=job)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("launcher", ["", "A=1 mpirun -n 2"])
 def test_open_mpi_is_told_to_forward_the_environment(folder: Path, launcher: str) -> None:
     mpirun = '[ "$1" != --version ] || exec echo "(Open MPI) 5.0"\necho "$@"'

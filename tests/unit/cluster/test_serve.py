@@ -25,7 +25,7 @@ from tests.support.jobs.small_run import blobs, run_folder  # noqa: F401
 from tests.support.serving.posting import post
 
 SBATCH = ROOT / "scripts" / "slurm" / "serve.sbatch"
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300), pytest.mark.slow]
 
 
 def submit(env: dict[str, str], folder: Path, *options: str) -> int:

@@ -18,7 +18,7 @@ from tests.support.manual import minimal
 
 SBATCH = ROOT / "scripts" / "slurm" / "train.sbatch"
 CORES = len(os.sched_getaffinity(0))
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slurm, pytest.mark.timeout(300), pytest.mark.slow]
 
 
 def submit(
@@ -72,6 +72,7 @@ def srun(env: dict[str, str], *command: str) -> subprocess.CompletedProcess[str]
     )
 
 
+@pytest.mark.core
 def test_a_submitted_job_trains(slurm: dict[str, str], run_folder: Path) -> None:
     """An earlier job with the same id, as on another cluster, has finished in this folder."""
     for earlier in range(1, 200):
@@ -150,6 +151,7 @@ def test_all_allotted_cores_are_used(
     assert "--bind-to" not in log, log
 
 
+@pytest.mark.needs("mpi mpich@5.0.2")
 def test_srun_without_a_connection_is_refused(slurm: dict[str, str], run_folder: Path) -> None:
     """Each of its processes would train alone, all into one folder."""
     doctor = srun(slurm, "mpidl", "doctor")

@@ -14,7 +14,12 @@ from tests.support.cluster.submission import follow, mpidl
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 from tests.support.mock_commands import executable
 
-pytestmark = [pytest.mark.slurm, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.slurm,
+    pytest.mark.timeout(600),
+    pytest.mark.needs("mpi mpich@5.0.2"),
+    pytest.mark.slow,
+]
 TOOLS = "bash cat grep ls mktemp rm sacct sbatch scancel scontrol sed sinfo sleep squeue srun"
 
 

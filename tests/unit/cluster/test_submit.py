@@ -64,6 +64,7 @@ def parameters(folder: Path) -> bytes:
     )
 
 
+@pytest.mark.slow
 def test_the_doctor_examines_both_nodes(slurm: dict[str, str], tmp_path: Path) -> None:
     """The exit status is not checked: on a busy machine, one node can be reported as slow."""
     found = mpidl(slurm, tmp_path, "doctor", "--cluster", "--wait=180")
@@ -94,6 +95,7 @@ def compare(folder: Path, tasks: int, first: str, second: str) -> list[int]:
     return [log.read_text().count('"kind": "resume"') for log in logs]
 
 
+@pytest.mark.slow
 def test_a_task_that_is_stopped_and_runs_again_ends_as_if_nothing_had_happened(
     slurm: dict[str, str], run_folder: Path
 ) -> None:
@@ -111,6 +113,7 @@ def test_a_task_that_is_stopped_and_runs_again_ends_as_if_nothing_had_happened(
     assert compare(run_folder, 2, "stopped", "straight") == [0, 1]
 
 
+@pytest.mark.slow
 def test_a_python_script_saves_when_asked_and_runs_again(
     slurm: dict[str, str], tmp_path: Path
 ) -> None:
@@ -125,6 +128,7 @@ def test_a_python_script_saves_when_asked_and_runs_again(
     assert "on 2 ranks" in log and log.count("time limit") == 1
 
 
+@pytest.mark.slow
 def test_a_prediction_is_requeued_and_keeps_its_chunks(
     slurm: dict[str, str], tmp_path: Path
 ) -> None:
@@ -144,6 +148,7 @@ def test_a_prediction_is_requeued_and_keeps_its_chunks(
     assert (tmp_path / "computed").read_text().split().count("10") == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 def test_three_minutes_of_training_under_a_limit_of_one_minute(
     slurm: dict[str, str], run_folder: Path
@@ -166,6 +171,7 @@ def test_three_minutes_of_training_under_a_limit_of_one_minute(
     assert min(restarts) >= 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
 def test_an_unchanged_script_survives_two_time_limits(
     slurm: dict[str, str], tmp_path: Path
@@ -192,6 +198,7 @@ def daemon_ids(slurm, pattern):
     return [int(path.read_text()) for path in Path(slurm["SLURM_CONF"]).parent.glob(pattern)]
 
 
+@pytest.mark.ci
 def test_the_local_cluster_listens_only_on_loopback(slurm):
     daemons = daemon_ids(slurm, "slurm*.pid")
     opened = {path.resolve().name for pid in daemons for path in Path(f"/proc/{pid}/fd").iterdir()}
@@ -202,6 +209,7 @@ def test_the_local_cluster_listens_only_on_loopback(slurm):
     assert all(address.startswith("0100007F:") for address in listening), listening
 
 
+@pytest.mark.slow
 def test_a_job_outlasts_a_paused_controller(slurm, tmp_path):
     (controller,) = daemon_ids(slurm, "slurmctld.pid")
     pause = f"import os; os.kill({controller}, signal.SIGSTOP)\nsaved.touch()"
@@ -221,6 +229,7 @@ def test_a_job_outlasts_a_paused_controller(slurm, tmp_path):
     assert "does not answer" in log and log.count("resumed on") == 1
 
 
+@pytest.mark.slow
 def test_an_array_task_submits_what_it_asks_for(slurm, tmp_path):
     (tmp_path / "mine.py").write_text(SCRIPT)
     command = (

@@ -24,6 +24,8 @@ from tests.support.cluster.mock_scheduler import (
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 from tests.support.raising import REMEDY
 
+pytestmark = pytest.mark.ci
+
 
 def test_a_dry_run_prints_the_script_only(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command = ["submit", "run.toml", "--nodes=2", "--time=30", "--dry-run"]
@@ -44,6 +46,8 @@ def test_ranks_and_cores_follow_the_gpus(
     assert "--ntasks-per-node=2\n#SBATCH --cpus-per-task=4\n#SBATCH --gpus-per-node=2" in text
 
 
+@pytest.mark.ci("options0--cupy", "options1-numpy-numpy")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "in_job", "expected"),
     [
@@ -93,6 +97,8 @@ def test_gpus_that_nothing_would_use_are_not_asked_for(
         assert "--gpus-per-node=2" in shown.out and "cluster.setup" in shown.err
 
 
+@pytest.mark.ci("cuda = '12.8'-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("build", "vendor", "is_used"),
     [
@@ -169,6 +175,7 @@ def test_a_sweep_is_an_array_and_each_task_is_followed(
     assert main(["jobs", "102_1", "--continue"]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "epochs"), [(0, 3), (1, 2)])
 def test_a_run_without_evaluations_is_finished_if_it_has_succeeded(folder, capsys, status, epochs):
     config = folder / "run.toml"
@@ -267,6 +274,17 @@ def test_jobs_continue_in_their_own_folder(folder: Path, monkeypatch: pytest.Mon
     assert len(calls(folder)) == 2
 
 
+@pytest.mark.core(
+    "arguments0---nodes:*",
+    "arguments1---time: .* 03:00:00 .*default.* 02:00:00",
+    "arguments2---gpus-pe*",
+    "arguments5---partiti*",
+    "arguments6-'soon'",
+    "arguments8-'mlp'",
+    "arguments11-none\\\\.toml",
+)
+@pytest.mark.ci("*---*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -318,6 +336,7 @@ def test_data_sets_at_a_url(folder: Path, capsys: pytest.CaptureFixture[str]) ->
     server.server_close()
 
 
+@pytest.mark.slow
 def test_a_job_that_is_to_survive_lost_nodes(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -383,6 +402,13 @@ def test_the_users_own_settings_stay(folder: Path) -> None:
     assert 'account = "physics"' in text and "old" not in text and '"cpu"' in text
 
 
+@pytest.mark.ci(
+    "*---*",
+    "predict net.py:Net lost.jsonl --out o.csv-lost.jsonl",
+    "predict runs/lost.h5 in.jsonl --out o.csv-lost.h5",
+    "predict net.py:Net in.jsonl --out in.jsonl-exists",
+)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "term"),
     [
@@ -408,6 +434,7 @@ def test_batch_inference_is_checked_and_passed_on(
     assert term or f"set -- {line.replace(' --nodes 2', '')}\n" in script
 
 
+@pytest.mark.core("*---*", "runs/lost.h5-lost.h5")
 @pytest.mark.parametrize(
     ("line", "term"),
     [

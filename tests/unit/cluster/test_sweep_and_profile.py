@@ -69,6 +69,7 @@ def test_what_is_no_sweep(text: str, what: str) -> None:
         read_sweep(tomllib.loads(text), "sweep.toml")
 
 
+@pytest.mark.slow
 @ANY
 @given(st.dictionaries(st.text(), JSON))
 def test_any_tree_is_a_sweep_or_refused(tree: dict[str, Any]) -> None:
@@ -76,6 +77,7 @@ def test_any_tree_is_a_sweep_or_refused(tree: dict[str, Any]) -> None:
         assert read_sweep(tree, "sweep.toml")
 
 
+@pytest.mark.ci
 @given(st.text() | st.floats(allow_nan=False) | st.lists(st.integers(-(2**62), 2**62)))
 def test_values_arrive_as_they_were(value: Any) -> None:
     """Through the command line of the job."""
@@ -133,6 +135,7 @@ def test_what_is_no_cluster_toml(text: str, what: str) -> None:
         read_profile(tomllib.loads(text), "cluster.toml")
 
 
+@pytest.mark.ci
 @ANY
 @given(st.dictionaries(st.sampled_from(["cluster", "partitions", "x"]), JSON))
 def test_any_tree_is_a_profile_or_refused(tree: dict[str, Any]) -> None:

@@ -20,6 +20,8 @@ from tests.support.cluster.reports import report
 from tests.support.jobs.small_run import run_folder  # noqa: F401
 from tests.unit.cluster.recorded_system import RECORDS, install, rows_of, started
 
+pytestmark = pytest.mark.slow
+
 STATES = {"slurm": "squeue", "pbs": "qstat", "lsf": "bjobs", "flux": "flux jobs"}
 OLD = {
     "lsf-10.1.0.0": r"lsf 10\.1\.0\.0 .*bsub .*-gpu",
@@ -44,6 +46,7 @@ def folder(run_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return run_folder
 
 
+@pytest.mark.ci("flux-0.88")
 @pytest.mark.parametrize("name", VERSIONS)
 def test_a_version_takes_what_it_is_asked(
     name: str, folder: Path, capsys: pytest.CaptureFixture[str]
@@ -72,6 +75,7 @@ def test_a_version_takes_what_it_is_asked(
     assert record["scheduler"] == load_profile().cluster.scheduler
 
 
+@pytest.mark.core("flux-0.49")
 @pytest.mark.parametrize("name", VERSIONS)
 def test_every_state_of_a_job_is_understood(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -175,6 +175,8 @@ def test_bruck_and_the_barrier_take_the_fewest_rounds(size: int) -> None:
     )  # parts may wrap around
 
 
+@pytest.mark.core("3")
+@pytest.mark.slow
 @pytest.mark.parametrize("size", range(2, 65))
 def test_the_ring_sends_the_least_possible(size: int) -> None:
     length = size * 12

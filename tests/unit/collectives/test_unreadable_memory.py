@@ -63,6 +63,7 @@ def broadcast_unreadable() -> int:
     return int(not (all(done) and got.any()))
 
 
+@pytest.mark.ci
 def test_ranks_go_another_way() -> None:
     if load_library() is None:
         pytest.skip("no C kernels")

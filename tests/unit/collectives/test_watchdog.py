@@ -91,6 +91,7 @@ def test_coordinators_are_few_and_far_apart():
     assert coordinators[0] == 0 and len({rank // 256 for rank in coordinators}) == 13
 
 
+@pytest.mark.ci
 def test_overlapping_exchanges_leave_no_call_in_progress(watched):
     _, activity = watched
     calls = [

@@ -35,6 +35,7 @@ def test_names_are_the_same_things_and_the_program_is_warned(
         former.no_such_thing  # noqa: B018
 
 
+@pytest.mark.ci
 def test_packages_have_their_modules() -> None:
     code = """
 from mpidl.train import checkpoint as ckpt
@@ -47,6 +48,7 @@ assert ckpt.best_interval and one is other
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.ci
 def test_a_module_that_was_a_package_has_its_submodules_and_keeps_its_functions() -> None:
     code = """
 import importlib, pathlib, sys

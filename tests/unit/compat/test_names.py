@@ -24,6 +24,8 @@ from mpidl.environment import RANK_VARIABLES
 from mpidl.nn import BatchNorm, Conv2D, Dense, Layer, LossResult, Model, ParameterSpec, ReLU
 from mpidl.optim import SGD, Adam, AdamW, Optimizer
 
+pytestmark = pytest.mark.ci
+
 OUTDATED = r"mpidl 0\.\d"
 
 

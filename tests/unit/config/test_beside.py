@@ -10,6 +10,8 @@ from mpidl.config import Config, load_config
 from mpidl.config.load import check_inputs
 from mpidl.errors import ConfigError
 
+pytestmark = pytest.mark.ci
+
 NET = """
 from mpidl.nn import Dense
 
@@ -73,6 +75,7 @@ def test_what_exists_in_the_working_directory_wins(lab: Path) -> None:
     assert found.data.folders == (f"{lab}/parts/a", "b") and found.model.name == "net.py:net"
 
 
+@pytest.mark.core
 def test_nothing_changes_in_the_folder_of_the_configuration(
     lab: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +84,7 @@ def test_nothing_changes_in_the_folder_of_the_configuration(
     assert inputs(load_config("run.toml", note=notes.append)) == NAMES and not notes
 
 
+@pytest.mark.core
 def test_code_that_is_in_neither_folder_is_looked_for_in_both(lab: Path) -> None:
     (lab / "net.py").unlink()
     with pytest.raises(ConfigError, match=r"no file 'net.py'") as caught:

@@ -64,6 +64,7 @@ def test_defaults_and_overrides(tmp_path: Path) -> None:
     assert changed.data.shuffle is False
 
 
+@pytest.mark.ci
 def test_a_model_follows_the_file_that_it_starts_from(tmp_path: Path) -> None:
     small = build_layers("mlp", (4,), 3, {"hidden": [7]})
     save_weights(
@@ -86,6 +87,7 @@ def test_a_model_follows_the_file_that_it_starts_from(tmp_path: Path) -> None:
         model(f"model.weights={tmp_path}/none.safetensors")
 
 
+@pytest.mark.ci
 def test_the_command_line_is_read_as_it_is_meant(tmp_path: Path) -> None:
     """Shells take quotes away, and people write numbers shorter than TOML wants them."""
     text = MINIMAL + '[sync]\ncompression = "topk"\n'
@@ -144,6 +146,7 @@ def test_a_url_with_a_secret_is_refused_without_showing_it(
     config(tmp_path, MINIMAL, "data.train=ssh://bob@host:22/a:b@c")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", EXAMPLES, ids=str)
 def test_the_configurations_that_are_shipped_are_valid(path: Path) -> None:
     assert load_config(path).data.train
@@ -263,6 +266,7 @@ def notes(tmp_path: Path, text: str, *overrides: str) -> list[str]:
     return found
 
 
+@pytest.mark.ci
 def test_settings_without_effect_are_said(tmp_path: Path) -> None:
     assert notes(tmp_path, MINIMAL, "optim.name=adam") == [], (
         "only what was written counts, not the defaults"

@@ -86,6 +86,8 @@ def test_the_line_within_a_section_gets_a_hint():
     assert "top" in caught.value.remedy
 
 
+@pytest.mark.ci("first1-later1-True", "first2-later2-False")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "later", "expected"),
     [
@@ -114,6 +116,7 @@ def test_a_resumed_run_keeps_its_defaults(run, context, first, later, expected):
     assert train(later, 1, overwrite=True).defaults == later.get("defaults")
 
 
+@pytest.mark.slow
 def test_fit_passes_its_defaults_on(run):
     x, y = vectors().values()
     fitted = mpidl.fit(x, y, epochs=1, defaults="0.8", output="run", verbose=False, **SIGN)
@@ -130,6 +133,7 @@ def test_fit_passes_its_defaults_on(run):
         mpidl.fit(x, y, defaults="9")
 
 
+@pytest.mark.ci
 def test_init_and_the_examples_write_the_line(run):
     np.savez("a", **vectors())
     run("shard a.npz --out data")

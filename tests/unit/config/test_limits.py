@@ -71,6 +71,7 @@ def test_counts_of_nothing(text: str) -> None:
         whole(1)(text)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("given", [{}, {"depth": 8}])
 def test_depth_of_a_custom_model_is_its_own_option(tmp_path: Path, given: dict[str, Any]) -> None:
     (tmp_path / "net.py").write_text("def net(outputs, depth: int = 2):\n    return []\n")

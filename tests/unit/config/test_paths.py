@@ -74,6 +74,7 @@ def test_all_path_settings_are_expanded():
     assert config.stage.folder == "$UNSET"  # each node expands it
 
 
+@pytest.mark.ci
 def test_fit_expands_its_output_and_writes_nothing_for_an_unset_variable(tmp_path):
     with pytest.raises(ConfigError, match="UNSET"):
         fit(output="$UNSET/run")
@@ -100,6 +101,7 @@ def save_a_copy(tmp_path):
     return tmp_path, str(mpidl.load("runs/mine").save(tmp_path / "saved"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "move",
     [move_project, move_runs_and_open_from_elsewhere, move_the_run_without_its_data, save_a_copy],
@@ -115,6 +117,7 @@ def test_a_moved_run_evaluates_and_continues(move, tmp_path, monkeypatch):
     assert mpidl.load(run).fit(epochs=1, verbose=False).metrics["loss"] == expected
 
 
+@pytest.mark.ci
 def test_the_settings_and_the_report_of_a_moved_run_find_its_data(tmp_path, monkeypatch):
     fit(output="runs/mine")
     directory, run = move_runs_and_open_from_elsewhere(tmp_path)
@@ -130,6 +133,7 @@ def test_the_data_of_another_project_is_not_taken_for_that_of_a_run(tmp_path):
     assert locate_inputs(tree, Path("../other/runs/a"))["data"]["test"] == "../other/data/test"
 
 
+@pytest.mark.ci
 def test_a_dataset_of_the_same_name_is_not_taken_for_the_one_that_was_trained_on(monkeypatch):
     def shard(rows):
         np.savez("d.npz", x=X[:rows], y=np.arange(rows) % 2)
@@ -145,6 +149,7 @@ def test_a_dataset_of_the_same_name_is_not_taken_for_the_one_that_was_trained_on
     assert Path(mpidl.load("runs/mine").settings["data"]["validation"]) == original
 
 
+@pytest.mark.ci
 def test_the_settings_of_a_copy_train_the_copy_unless_they_are_edited():
     fit(output="runs/mine")
     shutil.copytree("runs/mine", "runs/copy")
@@ -155,6 +160,7 @@ def test_the_settings_of_a_copy_train_the_copy_unless_they_are_edited():
     assert load_config(settings).train.output == "new"
 
 
+@pytest.mark.ci
 def test_load_and_save_expand_paths(tmp_path):
     fit(output="$SCRATCH/run")
     assert mpidl.load("$SCRATCH/run").save("$SCRATCH/copy") == tmp_path / "scratch/copy"

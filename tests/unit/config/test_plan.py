@@ -18,6 +18,7 @@ def configure(**sections):
     return build_config({"data": {"train": "a", "validation": "b"}} | sections, "test")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ranks", range(1, 13))
 def test_no_pass_exceeds_the_size_that_is_asked_for(ranks):
     rng = random.Random(ranks)

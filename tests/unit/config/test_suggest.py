@@ -103,6 +103,7 @@ def data_sets(draw: st.DrawFn) -> tuple[Manifest, str]:
     return manifest(samples, **fields), task
 
 
+@pytest.mark.ci
 @settings(max_examples=40, deadline=None, phases=[Phase.explicit, Phase.generate])
 @given(data_sets(), st.integers(1, 200), st.sampled_from([None, 1, 2, 3, 8]), NAMES)
 def test_what_is_suggested_loads_and_its_model_is_built(
@@ -137,6 +138,7 @@ def test_what_is_suggested_loads_and_its_model_is_built(
     assert config.task.name == facts.task and config.data.folders == (str(Path(folder)),)
 
 
+@pytest.mark.ci
 def test_a_line_that_is_commented_out_can_be_used() -> None:
     """What is only shown must load too, when its "# " is taken away."""
     uneven = facts_of(500, pixels(28, 28), classes(3), counts=(400, 80, 20))
@@ -208,6 +210,7 @@ def test_the_model_follows_from_shape_and_samples(facts: Facts, wanted: dict[str
     assert model_of(facts).items() >= wanted.items()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("samples", [40, 300])  # of which all, or only some, are compared
 @pytest.mark.parametrize("ahead", [0, 1, 5])
 def test_a_forecast_gets_a_model_that_does_not_see_the_future(
@@ -240,6 +243,7 @@ def test_a_language_model_is_suggested_for_tokens_without_a_label() -> None:
     assert facts_of(99, Field("uint8", (129,), "feature", classes=256)).task == "language_model"
 
 
+@pytest.mark.ci
 @given(
     st.integers(1, 10**9),
     st.integers(1, 1 << 28),
@@ -279,6 +283,7 @@ def test_a_unet_of_so_many_levels_halves_both_sizes(height: int, width: int) -> 
     assert height % step == 0 and width % step == 0
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(1, 10**6), min_size=2, max_size=9))
 def test_weighted_classes_count_alike(counts: list[int]) -> None:
     weights = class_weights(tuple(counts))
@@ -335,6 +340,7 @@ def test_no_label_says_how_to_get_one() -> None:
     assert "--label NAME" in caught.value.remedy
 
 
+@pytest.mark.ci
 def test_a_folder_with_parts_is_both(tmp_path: Path) -> None:
     assert find_splits(tmp_path) == (tmp_path, HeldOut())
     for name in ("train", "test"):

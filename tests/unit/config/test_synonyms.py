@@ -27,6 +27,7 @@ def test_every_suggested_setting_exists():
         assert not key or key in keys, setting
 
 
+@pytest.mark.ci
 def test_every_value_synonym_suggests_a_valid_choice():
     for setting, choices in VALUES.items():
         section, key = setting.split(".")
@@ -66,6 +67,7 @@ def test_other_files_get_no_hint_for_a_run(path):
     assert "train" not in unknown_key(Place(path), "batch_size", ["weight"]).remedy
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "meant"),
     [

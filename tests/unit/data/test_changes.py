@@ -17,6 +17,8 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 SAMPLES = 60
 
 
@@ -152,6 +154,7 @@ def test_data_that_are_in_memory_do_not_change(
     loader.close()
 
 
+@pytest.mark.core
 def test_shards_that_change_are_noticed_too(make_dataset: Any) -> None:
     folder, _ = make_dataset(50, 3)
     loader = Loader(Reader(folder), LaneSampler(50, 10, window=2))

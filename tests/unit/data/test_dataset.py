@@ -43,6 +43,7 @@ def test_what_is_written_is_read(make_dataset: Any, options: dict[str, Any]) -> 
         assert reader.locate(52)[0].endswith(reader.manifest.shards[-1].file)
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 60), min_size=0, max_size=12, unique=True))
 @settings(max_examples=25, deadline=None, suppress_health_check=FIXTURES)
 def test_any_pieces_over_any_shard_borders(
@@ -207,6 +208,8 @@ def test_bad_values_name_file_and_sample(make_dataset: Any, name: str, value: fl
         next(loader.epoch(0))
 
 
+@pytest.mark.core("*-None", "7-*", "16-*", "50-*")
+@pytest.mark.ci
 @pytest.mark.parametrize("window", [None, 1, 3])
 @pytest.mark.parametrize("batch", [1, 7, 16, 50])
 def test_the_loader_gives_each_sample_once(
@@ -229,6 +232,8 @@ def test_the_loader_gives_each_sample_once(
     loader.close()
 
 
+@pytest.mark.core("1-*-None")
+@pytest.mark.ci
 @pytest.mark.parametrize("window", [None, 2])
 @pytest.mark.parametrize("compression", [None, "gzip"])
 @pytest.mark.parametrize("size", [1, 3])

@@ -110,6 +110,7 @@ def test_lists_cannot_lack_values(tmp_path: Path) -> None:
     assert "--missing" not in caught.value.remedy
 
 
+@pytest.mark.ci
 def test_fill_values_of_files_in_place(tmp_path: Path, shard: Shard, context: Context) -> None:
     stored = np.array([[[1, -9], [3, 4]], [[5, -9], [7, -9]]], np.int16)
     with h5py.File(tmp_path / "a.h5", "w") as file:
@@ -127,6 +128,7 @@ def test_fill_values_of_files_in_place(tmp_path: Path, shard: Shard, context: Co
         index_files([tmp_path / "a.h5"], tmp_path / "other", options, context)
 
 
+@pytest.mark.ci
 def test_mixed_data_sets_share_one_mean(tmp_path: Path, shard: Shard) -> None:
     for name, rows in (("one", "1,x\n,y\n"), ("two", "4,x\n7,y\n")):
         (tmp_path / f"{name}.csv").write_text("a,kind\n" + rows)
@@ -201,6 +203,7 @@ def test_a_number_far_from_all_others_is_noted(tmp_path: Path, context: Context)
     assert any("'x' has -999" in note and "--missing-value x=-999" in note for note in notes)
 
 
+@pytest.mark.slow
 def test_each_column_of_a_wide_table_has_its_mean(tmp_path: Path, shard: Shard) -> None:
     columns = np.arange(4100)
     rows = ([f"g{n}" for n in columns], columns + 0.25, columns + 0.75, ["", *(columns[1:] + 0.5)])

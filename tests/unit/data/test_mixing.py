@@ -54,6 +54,7 @@ def batches(sampler: LaneSampler, size: int, epoch: int, first: int = 0) -> list
     return [np.concatenate(found[step]) for step in sorted(found)]
 
 
+@pytest.mark.slow
 @given(mixed(), st.integers(2, 5), st.integers(0, 3), st.data())
 @settings(max_examples=100, deadline=None)
 def test_any_rank_count_and_any_first_step(
@@ -77,6 +78,7 @@ def stratum_of(sampler: LaneSampler, samples: np.ndarray) -> np.ndarray:
     return owner[samples]
 
 
+@pytest.mark.ci
 @given(mixed(), st.integers(0, 3))
 @settings(max_examples=60, deadline=None)
 def test_shares_of_an_epoch_are_exact(sampler: LaneSampler, epoch: int) -> None:
@@ -113,6 +115,7 @@ def test_a_rank_keeps_the_same_part_in_every_epoch() -> None:
     assert sum(stop - start for start, stop in pieces.pop()) < 250 / 2
 
 
+@pytest.mark.ci
 @given(
     st.lists(st.integers(0, 40), min_size=1, max_size=8), st.integers(0, 2**63), st.integers(0, 99)
 )
@@ -162,6 +165,8 @@ def sets(tmp_path: Path, context: Any) -> list[str]:
     ]
 
 
+@pytest.mark.core("draw0-1048576")
+@pytest.mark.slow
 @pytest.mark.parametrize("window_bytes", [1 << 20, 200])
 @pytest.mark.parametrize(
     "draw",
@@ -203,6 +208,7 @@ def test_the_loader_of_a_mixture(
     reader.close()
 
 
+@pytest.mark.ci
 def test_fields_must_agree(tmp_path: Path, context: Any, sets: list[str]) -> None:
     short = write(tmp_path / "short", context, 0, np.arange(8, dtype=np.int16) % 3)
     more = write(tmp_path / "more", context, 0, np.arange(9) % 3, z=np.zeros((9, 2), np.float32))

@@ -57,6 +57,8 @@ def test_windows_are_sized_by_the_densest_run():
     assert peak_mean_rows(np.repeat([1, 1000], [10_000, 100])[:, None]) == 1000
 
 
+@pytest.mark.ci("options0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [[], ["--shared"], ["--compress", "gzip"], ["--seal-for", "alice"]]
 )
@@ -78,6 +80,7 @@ def test_dense_datasets_have_no_entries_for_ragged_fields(make_dataset):
     assert not {"ragged", "encoded"} & tree["fields"]["x"].keys()
 
 
+@pytest.mark.ci
 def test_stratified_split(tmp_path):
     shard(tmp_path / "set", "--split", "0.7,0.3", "--stratify")
     for part, indices in divide(
@@ -88,6 +91,7 @@ def test_stratified_split(tmp_path):
             assert_samples(reader.fields, reader.read([(0, len(reader))]), indices)
 
 
+@pytest.mark.ci
 def test_a_mixture_needs_the_same_variable_axes(stored, tmp_path, rng):
     with raises(DataError, match="axes"):
         Mixture([Reader(stored), Reader(shard(tmp_path / "a", count=6, first=40))])
@@ -98,6 +102,7 @@ def test_a_mixture_needs_the_same_variable_axes(stored, tmp_path, rng):
         assert_samples(mixture.fields, arrays, indices[np.argsort(place)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("dataset", "row", "value"),
     [
@@ -130,6 +135,7 @@ def test_impossible_ragged_fields_are_rejected(stored, change):
         parse_manifest(json.dumps(tree).encode(), stored)
 
 
+@pytest.mark.ci
 def test_built_in_tasks_name_padding(stored, tmp_path, capsys):
     with raises(DataError, column="pos", setting="data.feature"):
         load_manifest(stored).field_with_role("feature", "pos", "set")
@@ -140,6 +146,7 @@ def test_built_in_tasks_name_padding(stored, tmp_path, capsys):
     np.testing.assert_array_equal(edges, np.pad(Molecules()[1]["edge_index"], [(0, 0), (0, 2)]))
 
 
+@pytest.mark.ci
 def test_look(stored, capsys):
     assert main(["look", str(stored), "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
@@ -178,6 +185,7 @@ def test_bad_samples_are_named(tmp_path, expression, term):
         open_python_dataset(python_dataset(tmp_path, expression), {})
 
 
+@pytest.mark.ci
 def test_masked_labels_and_random_draws(tmp_path, capsys):
     name = python_dataset(tmp_path, "{'x': np.random.rand(np.random.randint(9)), 'y': [-100, i]}")
     assert main(["shard", name, "--out", str(tmp_path / "set")]) == 0
@@ -185,6 +193,7 @@ def test_masked_labels_and_random_draws(tmp_path, capsys):
     assert Reader(tmp_path / "set").read([(2, 3)])["y"].tolist() == [[-100, 2]]
 
 
+@pytest.mark.ci
 def test_parquet_lists_of_unequal_length(tmp_path):
     arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
     columns = {

@@ -29,6 +29,8 @@ from tests.support.raising import raises
 from tests.support.security.keys import keys as keys
 from tests.unit.security.sealing.identities import make_identity
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "40"))
 
 
@@ -92,6 +94,7 @@ def test_every_flipped_bit_of_a_shard_is_noticed(make_dataset: Any, keys: Path) 
     Reader(folder, verify=True).close()
 
 
+@pytest.mark.core
 def test_damage_is_noticed_where_it_is_read(make_dataset: Any, keys: Path) -> None:
     """Also without the checksums, and by both ways of reading."""
     for compression in (None, "gzip"):
@@ -127,11 +130,13 @@ def test_files_in_place_may_be_sealed(tmp_path: Path, context: Any, keys: Path) 
     assert manifest.samples == 10
 
 
+@pytest.mark.core
 def test_a_shared_file_is_not_sealed_while_it_is_written(make_dataset: Any, keys: Path) -> None:
     with raises(DataError, match="seal", option="--shared"):
         make_dataset(50, shared=True, seal_for=("alice",))
 
 
+@pytest.mark.core
 def test_unknown_recipients_are_refused_before_any_work(make_dataset: Any, keys: Path) -> None:
     with pytest.raises(MpidlError, match=r"certificate.*'nobody'"):
         make_dataset(50, seal_for=("nobody",))
@@ -196,6 +201,7 @@ def test_rows_go_to_their_places(
         rows.read_rows(ranges, offsets, np.empty((len(out) + 1, 1), np.uint8), chunk_rows=chunk)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("compiled", [False, True])
 def test_rows_that_are_not_authentic_are_refused(
     tmp_path: Path, keys: Path, compiled: bool

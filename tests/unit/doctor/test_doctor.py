@@ -13,6 +13,8 @@ import pytest
 from mpidl.comm.vendor import MpiVersion
 from mpidl.doctor.examine import check_hdf5, check_launcher, check_mpi, check_mpirun
 
+pytestmark = pytest.mark.ci
+
 
 def run(**environment: str) -> tuple[int, dict[str, dict[str, str]]]:
     done = subprocess.run(
@@ -29,6 +31,7 @@ def run(**environment: str) -> tuple[int, dict[str, dict[str, str]]]:
     return done.returncode, {finding["name"]: finding for finding in report["findings"]}
 
 
+@pytest.mark.slow
 def test_a_healthy_machine() -> None:
     status, found = run()
     assert status == 0, found
@@ -49,11 +52,13 @@ def test_a_healthy_machine() -> None:
         assert found[name]["state"] != "problem"
 
 
+@pytest.mark.slow
 def test_a_kernel_forced_on_blas_is_mentioned() -> None:
     _, found = run(OPENBLAS_CORETYPE="Haswell")
     assert "unset it" in found["BLAS"]["advice"]
 
 
+@pytest.mark.slow
 def test_missing_c_kernels_are_mentioned() -> None:
     _, found = run(MPIDL_CPU_LEVEL="none")
     assert "C compiler" in found["C kernels"]["advice"]
@@ -103,6 +108,7 @@ def test_help_does_not_start_mpi() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, timeout=60)
 
 
+@pytest.mark.needs("mpi mpich@5.0.2")
 def test_srun_without_a_connection_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "OMPI_COMM_WORLD_RANK",

@@ -13,6 +13,8 @@ from mpidl.doctor import gpu
 from mpidl.errors import BackendError
 from tests.gpu.mock_cupy import fake_cupy
 
+pytestmark = pytest.mark.ci
+
 
 def test_a_table_of_what_was_tried(monkeypatch: Any, capsys: pytest.CaptureFixture[str]) -> None:
     fake_cupy.install()

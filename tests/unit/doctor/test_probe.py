@@ -12,6 +12,8 @@ import pytest
 
 from mpidl.doctor import probe
 
+pytestmark = pytest.mark.ci
+
 
 def test_the_probe_describes_mpi_and_h5py() -> None:
     found = probe.run_probe()

@@ -12,6 +12,8 @@ from mpidl.comm.vendor import MpiVersion, identify_library
 from mpidl.doctor import site
 from mpidl.doctor.examine import check_gpu, check_hdf5, check_mpirun
 
+pytestmark = pytest.mark.ci
+
 CRAY = identify_library("MPICH", (3, 4), "MPI VERSION : CRAY MPICH version 8.1.28.2 (ANL base 3.4)")
 MPICH = MpiVersion("MPICH", (5, 0, 2))
 
@@ -60,6 +62,7 @@ def test_bundled_mpi_and_container(monkeypatch):
     assert states(MPICH, bundled).keys() >= {"site's MPI", "container"}
 
 
+@pytest.mark.needs("mpi mpich@5.0.2")
 def test_srun_replaces_mpirun(monkeypatch):
     monkeypatch.setattr("shutil.which", lambda name: name if name == "srun" else None)
     assert check_mpirun(MPICH).state == "ok"

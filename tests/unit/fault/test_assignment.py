@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def test_ranks_of_a_node_are_neighbors_however_they_were_started() -> None:
     assert ranks_of(assign_ranks(spread, 1)) == {0: 0, 2: 1, 4: 2, 1: 3, 3: -1}
 
 
+@pytest.mark.slow
 @given(st.data(), st.integers(2, 12), st.integers(0, 4))
 def test_ranks_stay_without_gaps_whatever_is_lost(
     data: st.DataObject, ranks: int, spares: int

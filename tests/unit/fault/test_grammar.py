@@ -60,6 +60,7 @@ def test_random_ranks_and_steps_follow_the_seed() -> None:
     assert parse("kill:any@step=1..99 seed=4", 64) == parse("kill:any@step=1..99 seed=4", 64)
 
 
+@pytest.mark.slow
 @given(
     st.text(max_size=40)
     | st.from_regex(rf"({'|'.join(KINDS)}):[0-9a-z,]*x?\d*@({'|'.join(PLACES)})=?[\d.+]*")

@@ -134,6 +134,7 @@ def test_an_error_of_a_socket_is_no_outage():
     assert caught.value.errno in OUTAGE_CODES and not outage_code(caught.value)
 
 
+@pytest.mark.ci
 def test_no_error_number_sets_a_checkpoint_aside(tmp_path, monkeypatch):
     notes = JobNotes(str(tmp_path / "job"))
     monkeypatch.setenv("MPIDL_SAVED", str(notes.path("saved")))

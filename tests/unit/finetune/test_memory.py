@@ -16,7 +16,7 @@ from tests.support.tiny_models import draw_texts
 from tests.support.training.fine_tuning import run
 from tests.unit.finetune.bases import write_records
 
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 torch = pytest.importorskip("torch")
 TEXTS = [f"a {text}" for text in draw_texts(6, 30)]
 LLAMA_70B = {

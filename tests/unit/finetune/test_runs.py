@@ -21,7 +21,11 @@ from tests.support.training.fine_tuning import LR, PLAIN, STEPS, load_reference,
 from tests.unit.finetune import bases
 from tests.unit.finetune.bases import CLASSES, SAMPLES, pad, save_base, write_records
 
-pytestmark = [pytest.mark.peer, pytest.mark.filterwarnings("ignore:The PEFT config")]
+pytestmark = [
+    pytest.mark.peer,
+    pytest.mark.filterwarnings("ignore:The PEFT config"),
+    pytest.mark.slow,
+]
 torch, transformers, peft = map(pytest.importorskip, ("torch", "transformers", "peft"))
 LABELS = [number % len(CLASSES) for number in range(SAMPLES)]
 USER_MODULE = """
@@ -88,6 +92,8 @@ CASES = {
 }
 
 
+@pytest.mark.slow("chat-2-2", "pairs-0-4", "texts-2-2", "decoder-0-4", "images-0-4")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("lora", "micro_batches"), [(0, 4), (2, 2)])
 @pytest.mark.parametrize("case", CASES)
 def test_losses_equal_those_of_transformers(case, lora, micro_batches, capsys):
@@ -161,6 +167,8 @@ def final_weights(folder):
     return mpidl.load(f"{folder}/checkpoints/step-{STEPS:08d}.h5").module.state_dict()
 
 
+@pytest.mark.slow("lora-moved", "user-replaced")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["moved", "replaced"])
 @pytest.mark.parametrize("kind", ["full", "lora", "user"])
 def test_a_run_resumes_and_opens_without_its_base(kind, change):
@@ -276,6 +284,8 @@ def evaluate(capsys, command):
     return json.loads(capsys.readouterr().out)["loss"]
 
 
+@pytest.mark.slow("title,text", "prompt,response")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "names",
     [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hypothesis.strategies as st
+import pytest
 from hypothesis import given, settings
 
 from mpidl.generation.engine import ROOT, BlockPool
@@ -10,6 +11,7 @@ from mpidl.generation.engine import ROOT, BlockPool
 BLOCK = 3
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.data(), st.integers(1, 12))
 def test_sequences_share_what_is_the_same_and_nothing_else(data: st.DataObject, count: int) -> None:

@@ -16,6 +16,8 @@ from tests.gpu.mock_cupy.counters import counted
 from tests.support.generation.tiny_gpt import LENGTH, VOCABULARY, prompts
 from tests.support.generation.tiny_gpt import model as host_model
 
+pytestmark = pytest.mark.slow
+
 WAYS = (
     Sampling(temperature=0),
     Sampling(seed=3, top_p=0.9),
@@ -78,6 +80,7 @@ def test_known_beginnings_and_texts_that_another_engine_began(model: Model) -> N
     assert [each.tokens for each in engine.run()] == [results[0][0]]
 
 
+@pytest.mark.ci("plain")
 def test_a_token_takes_one_graph_and_one_answer(model: Model) -> None:
     engine = Engine(model)
     texts(engine, tokens=3)
@@ -89,6 +92,7 @@ def test_a_token_takes_one_graph_and_one_answer(model: Model) -> None:
     assert found.to_host == 1 and sum(found.waits.values()) == 1, found
 
 
+@pytest.mark.ci("plain")
 def test_prompts_have_long_passes_where_logits_come_to_the_host(model: Model) -> None:
     """As of a model that several ranks have."""
     heads = next(layer.heads for layer in model.walk() if isinstance(layer, SelfAttention))

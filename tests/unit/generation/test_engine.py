@@ -15,6 +15,8 @@ from mpidl.nn import LSTM, Dense, Embedding, Model, SelfAttention
 from tests.support.generation.tiny_gpt import GREEDY, LENGTH, MODEL, VOCABULARY, model, prompts
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def plain(of: Model, prompt: list[int], count: int) -> list[int]:
     """The most probable tokens, by whole passes."""
@@ -106,6 +108,7 @@ def test_requests_join_and_leave_between_tokens() -> None:
     assert engine.pool.free == engine.pool.count
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("request_", "words"),
     [
@@ -122,6 +125,7 @@ def test_requests_that_cannot_be_served(request_: Request, words: str) -> None:
     assert words in str(caught.value)
 
 
+@pytest.mark.core
 def test_models_that_cannot_generate() -> None:
     for layers, words in (
         ([LSTM(8, sequences=True), Dense(VOCABULARY)], "lstm"),
@@ -133,6 +137,7 @@ def test_models_that_cannot_generate() -> None:
         Engine(MODEL, blocks=4)
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_greedy_tokens_are_those_of_transformers() -> None:
     torch, transformers = (pytest.importorskip(name) for name in ("torch", "transformers"))

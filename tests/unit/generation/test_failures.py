@@ -23,6 +23,8 @@ def healthy_requests() -> list[Request]:
     return [Request([5 + n] * (n + 1), 3, Sampling(seed=n), stop) for n in range(4)]
 
 
+@pytest.mark.ci("c-int8")
+@pytest.mark.slow
 @pytest.mark.parametrize("cache", ["float", "int8"])
 def test_non_finite_logits_fail_only_their_sequence(ops: Any, cache: Any) -> None:
     source = model()
@@ -41,6 +43,7 @@ def test_non_finite_logits_fail_only_their_sequence(ops: Any, cache: Any) -> Non
         generate(broken, [bad], cache=cache)
 
 
+@pytest.mark.ci
 def test_a_pass_that_raises_fails_only_the_sequence_at_fault() -> None:
     class Raising(Decoder):
         def logits(self, rows: Any) -> Any:

@@ -17,6 +17,8 @@ from mpidl.inference.quantization.quantized import _fill, matrices, quantize_buf
 from mpidl.nn import Model
 from tests.support.generation.tiny_gpt import LENGTH, MODEL, VOCABULARY, model, prompts
 
+pytestmark = pytest.mark.ci
+
 
 def int8_model() -> Model:
     """MODEL with int8 products, by way of its stored buffers."""
@@ -50,6 +52,7 @@ def test_perplexity_hardly_changes(of: Model, cache: CacheKind) -> None:
     assert found != exact and found == pytest.approx(exact, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("of", [MODEL, SMALL])
 def test_a_text_depends_on_nothing_beside_it(of: Model) -> None:
     requests = [
@@ -64,6 +67,7 @@ def test_a_text_depends_on_nothing_beside_it(of: Model) -> None:
         assert alone.tokens == together[index].tokens
 
 
+@pytest.mark.core
 def test_a_cache_of_int8_is_small() -> None:
     sizes = [Cache(MODEL, 9, 16, kind).nbytes for kind in ("float", "int8")]
     assert sizes[1] == sizes[0] / 4 + sizes[0] / 8  # heads of 8 numbers have a step of 4 bytes

@@ -22,6 +22,7 @@ def save(path: Path, words: str) -> Path:
     return path
 
 
+@pytest.mark.ci
 def test_a_model_knows_its_tokenizer(tmp_path: Path) -> None:
     own, other = save(tmp_path / "a.json", "? to be"), save(tmp_path / "b.json", "? be to")
     (tmp_path / "a.txt").write_text("to be or not to be")

@@ -25,6 +25,7 @@ def reference(prompt: list[int], count: int, penalty: float) -> tuple[int, ...]:
     return tuple(tokens[len(prompt) :])
 
 
+@pytest.mark.ci
 def test_penalized_and_plain_sequences_share_a_batch(ops: Any) -> None:
     cases = list(zip(prompts(3), (1.8, 1.0, 0.5), strict=True))
     requests = [Request(p, 12, Sampling(temperature=0, repetition_penalty=r)) for p, r in cases]

@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.peer, pytest.mark.filterwarnings("ignore:fan_in_fan_ou
 PROMPTS = "What is the symbol of iron?", "What is"
 
 
+@pytest.mark.slow
 def test_lora_from_jsonl_to_generation_and_adapter(tmp_path, context, capsys):
     peft = pytest.importorskip("peft")
     from transformers import AutoModelForCausalLM

@@ -14,6 +14,7 @@ from mpidl.usercode.code import CAUSAL_LM, Code
 from tests.support.tiny_models import make_tokenizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_shipped", "batch", "expected"),
     [

@@ -10,6 +10,8 @@ import pytest
 from mpidl.errors import ConfigError
 from mpidl.generation import Sampling
 
+pytestmark = pytest.mark.ci
+
 LOGITS = np.log(np.array([0.05, 0.4, 0.15, 0.3, 0.1], np.float32))
 
 
@@ -18,6 +20,8 @@ def counts(draws: int = 1500, **options: Any) -> np.ndarray:
     return np.bincount(found, minlength=5) / draws
 
 
+@pytest.mark.core("options6-wanted6")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "wanted"),
     [
@@ -44,6 +48,7 @@ def test_a_seed_and_a_place_decide(seed: int) -> None:
     assert many[0] == many[1] != many[2] and len(set(many[0])) > 2
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "options",
     [{"temperature": -1.0}, {"temperature": float("nan")}, {"top_k": -1}, {"top_p": 0.0},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
@@ -11,6 +12,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from mpidl.generation.text import Coder, Stream
 
 
+@pytest.mark.ci
 @given(st.text(max_size=30), st.lists(st.text(min_size=1, max_size=4), max_size=3), st.data())
 def test_streams_are_cut_at_the_first_stop_text(
     text: str, stops: list[str], data: st.DataObject

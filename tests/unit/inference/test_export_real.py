@@ -1,4 +1,4 @@
-"""Exports of a fine-tuned SmolLM2, against the trained model. `make test-pretrained` runs them."""
+"""Exports of a fine-tuned SmolLM2, against the trained model."""
 
 import shutil
 from contextlib import closing
@@ -10,7 +10,7 @@ from mpidl.config import load_config
 from mpidl.train.trainer import Trainer
 from tests.paths import ROOT
 
-pytestmark = [pytest.mark.peer, pytest.mark.usefixtures("online")]
+pytestmark = [pytest.mark.peer, pytest.mark.usefixtures("online"), pytest.mark.exhaustive]
 pytestmark += [pytest.mark.timeout(900)]
 torch, transformers, peft = map(pytest.importorskip, ("torch", "transformers", "peft"))
 BASE = "HuggingFaceTB/SmolLM2-135M-Instruct"

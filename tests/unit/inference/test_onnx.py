@@ -103,6 +103,8 @@ def test_every_layer_and_every_task_has_a_converter() -> None:
     assert {TASKS[name] for name in TASKS if name != "custom"} == set(INPUTS) == set(PREDICTORS)
 
 
+@pytest.mark.core("cnn", "cnn1d", "gpt", "lstm", "mlp")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_models(name: str, rng: np.random.Generator) -> None:
     """From raw samples, with their normalization, to logits; every model in its tiny size."""

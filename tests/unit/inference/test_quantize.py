@@ -176,6 +176,7 @@ def test_pruning_takes_the_smallest(share: float) -> None:
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("storage", ["float32", "float16", "bfloat16"])
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("make", [gpt, tied_gpt, convolutional])
@@ -203,6 +204,7 @@ def test_a_loaded_model_computes_nearly_the_same(
         np.testing.assert_allclose(other.forward(x[2:3])[0], got[2:3], rtol=0, atol=rounding)
 
 
+@pytest.mark.ci
 def test_what_does_not_fit_is_refused() -> None:
     model = gpt()
     about = about_for(model, "dynamic")

@@ -8,6 +8,8 @@ import pytest
 import mpidl
 from mpidl.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 MODULE = """
 from torch import nn

@@ -29,6 +29,7 @@ class Net(torch.nn.Module):
 """
 
 
+@pytest.mark.ci
 @needs_torch
 def test_every_route_draws_the_same_fresh_noise(capsys):
     Path("net.py").write_text(NET)

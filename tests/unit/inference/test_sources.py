@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.data.planned import make_runner, read_dataset, write_arrays
 
+pytestmark = pytest.mark.slow
+
 run = pytest.fixture(make_runner, name="run")
 FNO = 'model = {name = "fno", width = 4, modes = 2, depth = 1}'
 STEP = """
@@ -35,6 +37,7 @@ def read_table(path):
     return list(csv.DictReader(Path(path).read_text().splitlines()))
 
 
+@pytest.mark.ci
 def test_a_split_of_tables_joins_to_its_rows(run):
     for name in "ab":
         rows = [f"{name}{n}x,{n * n / 7},{n % 2}" for n in range(30)]

@@ -57,6 +57,7 @@ def test_records_may_have_unsigned_64_bit_ids(context):
     assert predictor.predict_records(list(map(predictor.prepare, records)))["loud"] == ["A", "B"]
 
 
+@pytest.mark.ci
 def test_a_module_with_weights(context):
     from safetensors.torch import save_file
 
@@ -84,6 +85,7 @@ def test_a_module_with_weights(context):
         predict("net.py:Net", context, weights=f"w/{min(shards)}", model_arg=("width=4",))
 
 
+@pytest.mark.ci
 def test_edited_code_runs_only_if_it_adds_predict_step_or_is_named(context, capsys):
     settings = {"data": {"train": 4}, "model": {"name": "net.py:Net"}}
     with closing(start(settings | {"train": {"global_batch": 4, "output": "run"}}, context)) as run:
@@ -105,6 +107,7 @@ def test_edited_code_runs_only_if_it_adds_predict_step_or_is_named(context, caps
         predict("run", context, code="net.py:Net")
 
 
+@pytest.mark.ci
 def test_forward_takes_the_columns_of_a_table_or_an_array(capsys):
     from safetensors.torch import save_file
 

@@ -20,6 +20,8 @@ from tests.support.training.outcome import (
 from tests.support.training.transformed import maps, read, rollout, series, table
 from tests.unit.serving.served import serve
 
+pytestmark = pytest.mark.ci
+
 torch = pytest.importorskip("torch")
 
 SEEDS = int(os.environ.get("MPIDL_TEST_WHOLE_MODELS", "9"))
@@ -130,6 +132,8 @@ def ask_server(raw):
     return outputs
 
 
+@pytest.mark.ci("1", "2")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_predict_the_whole_module_onnx_and_the_server_agree(seed):
     runtime = pytest.importorskip("onnxruntime")

@@ -39,6 +39,8 @@ def facts(rank: int | None) -> list[dict[str, object]]:
     return json.loads(Path(f"facts-{rank}.json").read_text())  # type: ignore[no-any-return]
 
 
+@pytest.mark.ci("script")
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [["code/train.py"], ["-m", "package"]], ids=["script", "module"])
 def test_the_script_sees_what_python_gives_it(target: list[str]) -> None:
     for path in Path("code/train.py"), Path("package/__main__.py"):
@@ -55,6 +57,7 @@ def test_the_script_sees_what_python_gives_it(target: list[str]) -> None:
     assert not list(run.glob(".start*"))
 
 
+@pytest.mark.slow
 def test_mpirun_does_not_confine_a_rank_to_one_core() -> None:
     Path("train.py").write_text(DESCRIBES)
     assert finish(start(2, "mpidl", "launch", "train.py")).status == 0
@@ -63,6 +66,8 @@ def test_mpirun_does_not_confine_a_rank_to_one_core() -> None:
     assert job.status == 1 and job.err.count("--ntasks-per-node 4") == 1
 
 
+@pytest.mark.ci("one rank")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "status", "term"),
     [
@@ -96,6 +101,7 @@ raise KeyError(value)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "read",
     ["exec(decrypt)", "subprocess.run([sys.executable, '-c', decrypt])"],
@@ -109,12 +115,14 @@ def test_no_record_quotes_an_error_after_decryption(read: str) -> None:
     assert has_line(Path("notes.ending").read_text(), "KeyError", "train.py", "line 8")
 
 
+@pytest.mark.ci
 def test_a_finished_run_is_reported_as_complete(capfd: pytest.CaptureFixture[str]) -> None:
     Path("train.py").write_text("from mpidl.launch import note_resume\nnote_resume(48)\n")
     assert main(["launch", "train.py"]) == 0
     assert has_line(capfd.readouterr().err, "step 48", "complete")
 
 
+@pytest.mark.slow
 def test_mpi_belongs_to_the_script() -> None:
     code = "import h5py\nfrom mpi4py import MPI\nassert MPI.COMM_WORLD.allreduce(1) == 2\n"
     Path("train.py").write_text(code)
@@ -137,6 +145,7 @@ sys.exit(75)
 """
 
 
+@pytest.mark.slow
 def test_ranks_have_time_to_save_after_a_signal() -> None:
     Path("train.py").write_text(HANDLES)
     command = ["mpidl", "launch", "--nproc-per-node=2", "--max-restarts=1", "train.py"]
@@ -151,6 +160,7 @@ def test_ranks_have_time_to_save_after_a_signal() -> None:
     assert len(list(Path().glob("saved*"))) == 2
 
 
+@pytest.mark.ci
 def test_every_option_of_torchrun_is_accepted_or_replaced() -> None:
     run = pytest.importorskip("torch.distributed.run")
     for action in run.get_args_parser()._actions:
@@ -172,6 +182,7 @@ def test_options_for_existing_checkpoints_need_a_pattern(command: str, option: s
         parse([command, option, "train.py"])[1].run()
 
 
+@pytest.mark.ci
 def test_bad_options_are_rejected(capfd: pytest.CaptureFixture[str]) -> None:
     Path("train.py").touch()
     for words, option in (

@@ -84,6 +84,7 @@ def test_added_arguments_differ_from_changed_ones(before, now, expected):
     assert adds_arguments(*commands) == expected
 
 
+@pytest.mark.slow
 def test_each_experiment_continues_its_own_checkpoints(launch):
     assert launch("train.py --seed a") == "aa"
     assert launch("train.py --seed a --epochs 1") == "aa"  # with a warning
@@ -99,6 +100,7 @@ def test_each_experiment_continues_its_own_checkpoints(launch):
     assert launch("--run-dir b train.py --seed b --resume=mine") == "mb"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "result"), [("0.5.0", "bb"), ("0.6.0", "aa")])
 def test_the_rules_of_earlier_releases_can_be_selected(launch, monkeypatch, release, result):
     monkeypatch.setenv("MPIDL_COMPAT", release)
@@ -106,6 +108,8 @@ def test_the_rules_of_earlier_releases_can_be_selected(launch, monkeypatch, rele
     assert launch("--run-dir b train.py --seed b") == result
 
 
+@pytest.mark.ci("1")
+@pytest.mark.slow
 @pytest.mark.parametrize("epoch", [0, 1])
 def test_a_restart_ignores_the_file_of_another_program(launch, monkeypatch, epoch):
     other = "os.system('mkdir logs/version_9; printf x >logs/version_9/last.ckpt')"
@@ -116,6 +120,7 @@ def test_a_restart_ignores_the_file_of_another_program(launch, monkeypatch, epoc
     assert "not verified" in read_verification(Path("run")).latest
 
 
+@pytest.mark.slow
 def test_the_pattern_serves_a_writer_that_is_not_seen(launch):
     code = (
         "import os, sys\nos.system('mkdir -p logs/a; echo >logs/a/last.ckpt')\nprint(sys.argv[2])"
@@ -124,6 +129,7 @@ def test_the_pattern_serves_a_writer_that_is_not_seen(launch):
     assert launch("--max-restarts 1 train.py").endswith("logs/a/last.ckpt")
 
 
+@pytest.mark.slow
 def test_simultaneous_jobs_need_only_different_folders(launch):
     hook = "while state and not Path('go').exists(): time.sleep(0.02)"
     command = ["mpidl", "launch", *OPTIONS, "train.py"]
@@ -225,6 +231,7 @@ for step, x in zip(range(first + 1, 9), torch.utils.data.DataLoader(torch.arange
 """
 
 
+@pytest.mark.slow
 def test_a_kill_during_a_save_repeats_only_the_steps_since_the_previous_one(launch):
     require("torch")
     Path("train.py").write_text(KILLED)
@@ -250,6 +257,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "status"), [("os.kill(os.getpid(), 9)", 137), ("1 / 0", 1)], ids=["kill", "error"]
 )
@@ -283,6 +291,7 @@ for attempt in range(100):
 """
 
 
+@pytest.mark.exhaustive
 def test_kills_at_random_moments_lose_no_completed_save(launch):
     require("torch")
     Path("train.py").write_text(KILLS)
@@ -300,6 +309,7 @@ while "hangs" not in str(read_verification(Path("run")).lines):
 """
 
 
+@pytest.mark.slow
 def test_a_hang_is_shown_while_it_lasts(launch):
     Path("train.py").write_text(HANGS)
     launch("--run-dir run train.py")

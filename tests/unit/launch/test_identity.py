@@ -149,6 +149,7 @@ def test_runs_of_0_5_have_no_record(monkeypatch):
     assert not list(Path().rglob(f"*{identity.NAME}"))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("release", ["", "0.5.0"])
 def test_a_second_state_finds_the_latest_periodic_commit(release, monkeypatch):
     torch = pytest.importorskip("torch")

@@ -59,6 +59,7 @@ def test_all_optimizers_of_an_iteration_are_one_step(kinds) -> None:
     assert len(counted) == 5
 
 
+@pytest.mark.slow
 def test_the_observers_of_a_compiled_step_are_not_compiled() -> None:
     graphs, are_compiled, optimizer = [], [], sgd()
 
@@ -167,6 +168,7 @@ def test_a_checkpoint_is_progress_only_after_a_step(tmp_path: Path) -> None:
     assert restarted.poll(20) and restarted.latest.progress != progress
 
 
+@pytest.mark.slow
 def test_ranks_meet_despite_the_leftovers_of_a_failed_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,6 +213,7 @@ rank.follow(ending.JobEnding(75, 0))
 """
 
 
+@pytest.mark.slow
 def test_a_deferred_sigterm_ends_a_rank_whose_job_has_ended(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", FOLLOWS], cwd=tmp_path, timeout=LIMIT)
     assert done.returncode == 75

@@ -121,6 +121,8 @@ def restart(monkeypatch):
     return run
 
 
+@pytest.mark.core("shuffled-4", "unshuffled-0")
+@pytest.mark.slow
 @pytest.mark.parametrize("overrun", [0, 1, 4])
 @pytest.mark.parametrize("name", CORRECT)
 def test_a_correct_script_gets_no_warning(restart, name, overrun):

@@ -14,6 +14,8 @@ from mpidl.cli.main import main, parse
 from mpidl.launch.settings import SHUTDOWN_SECONDS, ScriptLaunch
 from tests.jobs.helpers import LIMIT, environment, require, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _in_folder(tmp_path, monkeypatch):
@@ -30,6 +32,7 @@ def launched(options, prefix=(), **streams):
             process.kill()
 
 
+@pytest.mark.core
 def test_variables_and_abbreviations_are_options(monkeypatch):
     monkeypatch.setenv("PET_NPROC_PER_NODE", "3")
     monkeypatch.setenv("PET_STANDALONE", "1")
@@ -40,6 +43,7 @@ def test_variables_and_abbreviations_are_options(monkeypatch):
     assert parse(["check", "--rdzv_id", "7", "train.py"])[1].script.nproc_per_node == 3
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("options", "address", "port"),
     [
@@ -62,6 +66,7 @@ def test_one_rank_per_node_uses_the_rendezvous_options(options, address, port, m
     assert (settings.master_addr, settings.master_port) == (address, port)
 
 
+@pytest.mark.ci
 def test_a_command_on_path_with_logs_per_rank(tmp_path, monkeypatch, capfd):
     Path("bin").mkdir()
     Path("bin/fit").write_text(
@@ -212,6 +217,7 @@ def test_an_unwritable_log_directory_is_named(capfd):
     assert "--log-dir" in capfd.readouterr().err
 
 
+@pytest.mark.ci
 def test_a_background_command_outlives_a_successful_script():
     os.mkfifo("go")
     Path("train.py").write_text("import os\nos.system('(cat go; touch done) &')")

@@ -220,12 +220,14 @@ def test_script_that_is_started_again_by_hand_is_verified_only_if_it_resumes(job
     assert "match" in job(Plain, SAVED, 8, folder="train-20260101-000002")[0]
 
 
+@pytest.mark.ci
 def test_error_in_a_fingerprint_does_not_end_the_job(job, monkeypatch):
     monkeypatch.setattr(verifier, "take_fingerprint", None)
     (line,) = job(Plain, 0, 9)
     assert "TypeError" in line
 
 
+@pytest.mark.ci
 def test_later_restart_does_not_hide_a_loss(tmp_path):
     for text in "fine", "lost", "good":
         store_finding(tmp_path, text, is_warning=text == "lost")

@@ -23,6 +23,8 @@ from tests.support.training.outcome import (
     write_weather,
 )
 
+pytestmark = pytest.mark.ci
+
 UNET = {"name": "unet", "size": "tiny"}
 
 
@@ -35,6 +37,7 @@ def reference(kind, x, y):
     return pipeline.make_pipeline(preprocessing.StandardScaler(), estimator).fit(np.float64(x), y)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", range(8))
 def test_ridge_regression_equals_that_of_scikit_learn(seed):
     rng = np.random.default_rng(seed)
@@ -102,6 +105,7 @@ def test_the_baselines_of_several_labels():
     assert found["random"]["macro_f1"] == pytest.approx(y[120:].mean())
 
 
+@pytest.mark.slow
 def test_a_segmentation_at_chance_gets_a_warning():
     rng = np.random.default_rng(0)
     x, y = rng.normal(size=(48, 16, 16, 1)).astype("f4"), rng.integers(0, 2, (48, 16, 16))
@@ -115,6 +119,8 @@ def test_a_segmentation_at_chance_gets_a_warning():
     assert "warning" in lines
 
 
+@pytest.mark.ci("index", "index --channels-first")
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["shard", "index", "index --channels-first"])
 def test_a_forecast_of_levels_with_a_land_mask(store):
     t = write_weather("weather.nc", np.random.default_rng(0))["t"].to_numpy()

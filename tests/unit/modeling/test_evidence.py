@@ -22,6 +22,8 @@ from tests.support.training.outcome import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 stats = pytest.importorskip("scipy.stats")
 WITH_TEST = {"test": "data/test"}
 
@@ -41,11 +43,13 @@ def verdict():
     return mpidl.load("run").baselines["result"]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("degrees", [4, 14, 99, 2047])
 def test_quantiles_equal_those_of_scipy(degrees):
     assert student_quantile(degrees) == pytest.approx(stats.t.ppf(0.975, degrees), rel=1e-6)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("lags", [1, 4, 10])
 def test_overlapping_forecasts_get_the_variance_of_newey_and_west(lags):
     values = np.convolve(np.random.default_rng(lags).normal(size=80), np.ones(lags + 1))[:80]
@@ -56,6 +60,7 @@ def test_overlapping_forecasts_get_the_variance_of_newey_and_west(lags):
     assert find_half_width(values, np.ones(80), lags) == pytest.approx(expected, rel=1e-6)
 
 
+@pytest.mark.core
 def test_train_and_evaluate_give_the_paired_interval_of_the_test_set(capsys):
     a, y = np.random.default_rng(0).normal(size=(2, 150))
     shard_table({"a": a, "y": y})
@@ -95,6 +100,7 @@ def test_the_interval_of_macro_f1_agrees_with_a_bootstrap(samples):
     assert found == pytest.approx(expected, abs=0.1 * np.ptp(expected))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("samples", [1, 9, 17])
 def test_the_score_includes_a_last_batch_of_one_sample(samples):
     x = np.random.default_rng(0).normal(size=(16 + samples, 2)).astype("f4")
@@ -113,6 +119,7 @@ def test_few_samples_leave_the_verdict_open():
     assert result.record()["baselines"]["verdict"] == "ties"
 
 
+@pytest.mark.core
 def test_an_untrained_network_does_not_beat_its_linear_path():
     a, noise = np.random.default_rng(0).normal(size=(2, 300))
     shard_table({"a": a, "y": abs(a) + 0.1 * noise})
@@ -195,6 +202,7 @@ def test_a_later_job_has_the_intervals_of_the_best_checkpoint():
     assert verdict() == first
 
 
+@pytest.mark.core
 def test_runs_are_ranked_by_the_metric_and_not_by_a_rescaled_loss():
     a, noise = np.random.default_rng(0).normal(size=(2, 200))
     shard_table({"a": a, "y": a + 0.01 * noise})

@@ -9,6 +9,8 @@ import pytest
 import mpidl
 from tests.support.data.planned import make_runner
 
+pytestmark = pytest.mark.ci
+
 RUN = """
 data = {train = "data/train", validation = "data/test"}
 model = {name = "mlp", hidden = [4]}
@@ -36,6 +38,8 @@ def run(tmp_path, monkeypatch, capsys):
     return runner
 
 
+@pytest.mark.ci("a.csv-0-0-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "seed", "first", "folder", "warns"),
     [

@@ -17,6 +17,8 @@ from tests.support.training.outcome import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 SPLIT = "shard all.npz --split 0.6,0.2,0.2 --overwrite"
 
 
@@ -41,6 +43,7 @@ def test_other_shards_are_no_new_split(folder, capsys):
     assert "scores may be too good" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_an_encrypted_neighbor_does_not_encrypt_the_results(keys):
     x = np.random.default_rng(1).normal(size=(30, 4)).astype("f4")
     np.savez("new.npz", x=x, y=x.sum(axis=1))
@@ -83,6 +86,7 @@ class Probe(torch.nn.Linear):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shift", [0, 9])
 def test_the_selection_restarts_if_only_its_metric_sees_new_labels(shift):
     pytest.importorskip("torch")
@@ -108,6 +112,7 @@ def test_the_training_set_may_be_the_working_directory(monkeypatch, capsys):
     assert "too good" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_resume_may_find_the_best_checkpoint_of_another_model():
     train(model={"name": "mlp", "hidden": [5]}, train={"output": "small"})
     Path("small/checkpoints/best.h5").replace("run/checkpoints/best.h5")

@@ -41,6 +41,7 @@ def prepare(options=""):
     command(f"shard a.npz {options} --out data")
 
 
+@pytest.mark.slow
 def test_without_scaling_a_run_equals_plain_pytorch(capfd):
     prepare()
     command("train run.toml --set data.mean=0 --set data.std=1 --set task.normalize=false")
@@ -58,6 +59,7 @@ def test_without_scaling_a_run_equals_plain_pytorch(capfd):
     np.testing.assert_allclose(mpidl.load("run").predict(X), expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--axes sample,channel,time"])
 def test_series_get_statistics_by_channel_and_any_length(options, capfd):
     prepare(options)
@@ -82,6 +84,7 @@ def test_earlier_defaults_name_what_is_missing():
     assert mpidl.load_config("run.toml", ['defaults="0.10"']).task.to_tree()["normalize"] is False
 
 
+@pytest.mark.ci
 def test_the_last_layer_of_a_converted_module_is_known(capfd):
     Path("net.py").write_text(
         "from torch.nn import *\ndef make(): return Sequential(Linear(3, 2), Sigmoid())"

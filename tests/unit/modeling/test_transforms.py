@@ -36,6 +36,8 @@ from tests.support.training.transformed import (
     write_csv,
 )
 
+pytestmark = pytest.mark.ci
+
 LEARNING = {"lr": 0.01, "warmup_steps": 4}
 STILL = {"lr": 1e-12}
 
@@ -49,6 +51,7 @@ def initialize(options=""):
     return tomllib.loads(Path("run.toml").read_text())
 
 
+@pytest.mark.core
 def test_forward_fill_equals_that_of_pandas(rng):
     pandas = pytest.importorskip("pandas")
     windows = np.where(rng.random((30, 7, 3)) < 0.6, np.nan, rng.random((30, 7, 3)))
@@ -56,6 +59,7 @@ def test_forward_fill_equals_that_of_pandas(rng):
     np.testing.assert_array_equal(fill_forward(windows, np.isnan(windows)), expected)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("inputs", [3, 90])
 def test_leave_one_out_errors_equal_those_of_scikit_learn(rng, inputs):
     linear_model = pytest.importorskip("sklearn.linear_model")
@@ -66,6 +70,7 @@ def test_leave_one_out_errors_equal_those_of_scikit_learn(rng, inputs):
     assert np.mean((held_out - y) ** 2) == pytest.approx(-reference.best_score_)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("classes", [[0, 1, 2], [1]])
 def test_logistic_regression_equals_that_of_scikit_learn(rng, classes):
     linear_model = pytest.importorskip("sklearn.linear_model")
@@ -90,6 +95,8 @@ def test_a_table_is_encoded_with_the_statistics_of_its_training_split(rng):
     np.testing.assert_allclose(encoded[:, 3:].T, ramps, atol=1e-5)
 
 
+@pytest.mark.ci("series", "rollout")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [series, maps, rollout])
 def test_a_forecast_starts_as_persistence(rng, kind):
     settings = kind(rng)
@@ -114,6 +121,7 @@ def test_the_linear_model_stays_best_if_the_network_harms(rng, is_resumed):
     assert np.sqrt(np.mean(errors**2)) == pytest.approx(scores(result)["linear"]["rmse"], rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_resumed_run_keeps_its_transforms(rng, kind, monkeypatch):
     settings = kind(rng) | {"optim": LEARNING}
@@ -139,6 +147,8 @@ def test_fine_tuning_keeps_the_transforms_of_the_weights(rng):
         train(model=model)
 
 
+@pytest.mark.ci("series", "rollout")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_onnx_gives_the_predictions_for_raw_samples(rng, kind):
     runtime = pytest.importorskip("onnxruntime")
@@ -154,6 +164,8 @@ def test_onnx_gives_the_predictions_for_raw_samples(rng, kind):
     np.testing.assert_allclose(actual, expected, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.ci("table", "series", "rollout")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_cupy_and_mixed_precision_agree_with_numpy(rng, kind, gpu_ops):
     predictor = load(train(**kind(rng), optim=LEARNING)[0])
@@ -198,6 +210,7 @@ def test_a_module_that_predicts_the_change_follows_a_shifted_level(rng, torch_ba
     np.testing.assert_allclose(after - before, 500, atol=0.01)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "setting", ["data.robust", "data.flag_missing", "task.predict_change", "task.linear_path"]
 )
@@ -207,6 +220,8 @@ def test_privacy_rejects_statistics_by_name(setting):
         train(privacy={"clip": 1, "noise": 1}, **{section: {key: True}})
 
 
+@pytest.mark.ci("table", "series", "rollout")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_init_writes_the_settings_that_apply(rng, kind):
     expected = kind(rng)
@@ -249,6 +264,8 @@ def train_automatic(**sections):
     return load(result).spec.fitted, messages
 
 
+@pytest.mark.ci("plain", "privacy")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "active"),
     [
@@ -265,6 +282,7 @@ def test_auto_gives_way_with_one_note(rng, change, active):
     assert messages.count('"auto"') == bool(change)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_transforms", [False, True])
 def test_auto_follows_weights_a_teacher_and_a_resume(rng, has_transforms):
     sections = table(rng)
@@ -295,6 +313,7 @@ def test_auto_drops_the_linear_path_of_other_classes(rng):
     assert (after.table, after.skip) == (before.table, None) and "task.linear_path" in messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("linear_path", [False, True])
 def test_a_student_learns_the_whole_teacher(rng, linear_path):
     x = rng.normal(3, 2, (200, 2))

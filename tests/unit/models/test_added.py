@@ -18,6 +18,8 @@ from mpidl.log import route_messages
 from mpidl.train.state.former_release import follow_checkpoint
 from mpidl.train.trainer import Trainer
 
+pytestmark = pytest.mark.ci
+
 TOML = """
 data = {{ train = "{folder}/data", layout = "series" }}
 model = {{ name = "fno", width = 4, modes = 2, depth = 1{more} }}

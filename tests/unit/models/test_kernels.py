@@ -19,6 +19,8 @@ from mpidl.parallel.layers.sharded import DividedHeads
 from mpidl.parallel.samples import RankInGroup
 from tests.support.requirements import needs_c_kernels
 
+pytestmark = pytest.mark.ci
+
 pytest.importorskip("torch")
 NET = """
 import torch

@@ -86,6 +86,8 @@ def train(
     return losses
 
 
+@pytest.mark.core("mlp")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(MODELS) - {"resnet18"}))  # a deeper "resnet"
 def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch) -> None:
     shape, classes, _ = TASKS[name]
@@ -113,6 +115,8 @@ def test_gradients(name: str, rng: np.random.Generator, monkeypatch: pytest.Monk
     )
 
 
+@pytest.mark.core("mlp")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
     model, loss = make(name, NumpyOps())
@@ -124,6 +128,8 @@ def test_memorizes_32_samples(name: str, rng: np.random.Generator) -> None:
     assert losses[-1] < part * losses[0], (losses[0], losses[-1])
 
 
+@pytest.mark.ci("c-cnn")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "gpt", "resnet", "lstm", "fno"])
 def test_the_backends_train_alike(ops: Ops, name: str, rng: np.random.Generator) -> None:
     """Float32 on this backend against float64 in plain NumPy, a few steps."""

@@ -55,6 +55,8 @@ FUNCTIONS = {
 }
 
 
+@pytest.mark.ci("relu6", "silu by exp", "hard swish")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_functions_are_recognized_by_their_formula(name):
     function, kinds = FUNCTIONS[name]
@@ -111,6 +113,8 @@ DYNAMIC = {
 }
 
 
+@pytest.mark.ci("attribute", "numpy", "values", "len", "mode")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DYNAMIC)
 def test_python_decisions_are_rejected_without_a_trace(name):
     function, cause = DYNAMIC[name]
@@ -129,6 +133,7 @@ def validate(module, x):
     return F.rms_norm(x, (4,), module.scale) if x.shape[0] > 0 else x
 
 
+@pytest.mark.slow
 def test_assertions_and_real_samples_are_accepted():
     module = Dynamic(validate)
     module.scale = nn.Parameter(torch.ones(4))
@@ -144,6 +149,7 @@ def with_noise():
     return module
 
 
+@pytest.mark.ci
 def test_a_run_does_not_convert_what_its_checkpoints_would_lose():
     with raises(ConfigError, match="'noise'"):
         OwnCounterpart(with_noise, (4,), "Net")
@@ -207,6 +213,7 @@ class Attention(nn.Module):
         return self.out(F.scaled_dot_product_attention(*heads).transpose(1, 2).flatten(2))
 
 
+@pytest.mark.slow
 def test_fused_projections_are_frozen_together():
     make_layers = OwnCounterpart(Attention, (3, 4), "Attention").make_layers
     model = Model(make_layers(), (3, 4), NumpyOps(), frozen=["[qkv]"])
@@ -215,6 +222,7 @@ def test_fused_projections_are_frozen_together():
         Model(make_layers(), (3, 4), NumpyOps(), frozen=["q"])
 
 
+@pytest.mark.ci
 def test_verification_frees_its_float64_model_without_a_collection():
     module = nn.Sequential(nn.Linear(1000, 1000), nn.Tanh(), nn.Linear(1000, 2))
     conversion = Conversion(module, (1000,))
@@ -230,6 +238,7 @@ def test_verification_frees_its_float64_model_without_a_collection():
     assert left < 1e6 and peak > 16e6  # the parameters and gradients take 8 MB each
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", [np.int32, np.float32, np.complex128])
 @pytest.mark.parametrize("shape", [(), (0, 3), (700, 300)])
 def test_the_error_of_outputs_is_computed_over_all_blocks(rng, dtype, shape):

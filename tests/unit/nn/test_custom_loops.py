@@ -26,6 +26,7 @@ def draw_mask(model):
     return mask
 
 
+@pytest.mark.ci
 def test_masks_follow_the_updates_also_after_a_resume():
     model, optimizer = build()
     masks = []
@@ -115,6 +116,7 @@ def test_a_loop_without_an_optimizer_is_warned_once(capfd):
     assert capfd.readouterr().err.count("dropout masks") == 1
 
 
+@pytest.mark.ci
 def test_monte_carlo_dropout_changes_no_state():
     model, optimizer = build()
     mask, state = draw_mask(model), model.parameters.state.copy()

@@ -16,6 +16,8 @@ from tests.unit.nn.torch_modules import WRITTEN, Fields
 torch = pytest.importorskip("torch")
 from mpidl.nn.torch.convert.check import DropNothing  # noqa: E402
 
+pytestmark = pytest.mark.ci
+
 nn, F = torch.nn, torch.nn.functional
 Module: Any = nn.Module
 
@@ -188,6 +190,8 @@ MODULES: dict[str, tuple[Callable[[], Any], tuple[int, ...]]] = {
 }
 
 
+@pytest.mark.ci("volumes", "gated")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODULES)
 def test_a_step_is_that_of_the_module(name: str) -> None:
     """`from_torch` compares outputs and gradients itself; here both take a step of training."""

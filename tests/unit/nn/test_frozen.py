@@ -25,6 +25,8 @@ def passed(layers: Any, shape: Any, ops: Any, frozen: tuple[str, ...]) -> tuple[
     return model, ops.to_host(dx).copy()
 
 
+@pytest.mark.ci("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in LAYERS if "dropout" not in name])
 def test_the_gradient_of_the_input_needs_no_others(ops: Any, name: str) -> None:
     """Initial values are the same too."""
@@ -70,6 +72,7 @@ def test_tied_parameters_are_frozen_together(ops: Any) -> None:
     assert list(model.parameters.slots) == ["dense1.weight", "dense1.bias"]
 
 
+@pytest.mark.slow
 def test_parameters_of_a_pytorch_module_are_frozen_by_its_names() -> None:
     """Its own are the same as with requires_grad=False."""
     torch = pytest.importorskip("torch")

@@ -99,6 +99,7 @@ class DoubledClip(Doubling, Clip):
     pass
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("norm", [BatchNorm, DoubledNorm])
 @pytest.mark.parametrize("activation", [lambda: Activation("silu"), Clip, DoubledClip])
 def test_fusion_into_a_norm_respects_subclasses_and_the_last_layer(norm, activation, rng):

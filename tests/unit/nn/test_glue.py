@@ -10,6 +10,8 @@ from mpidl.nn.logits import padded_logits
 from mpidl.train.step.passes import TrainingPasses
 from tests.gpu.mock_cupy.counters import counted
 
+pytestmark = pytest.mark.slow
+
 WIDTH = 8
 
 
@@ -71,6 +73,7 @@ def compute_gradients(ops, seed):
     return output, ops.to_host(dx), ops.to_host(model.parameters.gradients)
 
 
+@pytest.mark.ci("0", "1")
 @pytest.mark.parametrize("seed", range(40))
 def test_drawn_blocks_equal_the_cpu(gpu_ops, seed):
     pairs = zip(compute_gradients(gpu_ops, seed), compute_gradients(NumpyOps(), seed), strict=True)
@@ -78,6 +81,7 @@ def test_drawn_blocks_equal_the_cpu(gpu_ops, seed):
         np.testing.assert_allclose(actual, expected, atol=2e-4 * np.abs(expected).max())
 
 
+@pytest.mark.ci
 def test_a_transformer_block_needs_no_kernel_for_its_residuals(gpu_ops, monkeypatch):
     block = nn.Residual([nn.LayerNorm(), nn.Dense(WIDTH)])
     model = nn.Model([block], (4, WIDTH), gpu_ops, input_gradient=True)
@@ -90,6 +94,7 @@ def test_a_transformer_block_needs_no_kernel_for_its_residuals(gpu_ops, monkeypa
     assert calls.operations == calls.copies == 0
 
 
+@pytest.mark.ci("True-False-options0")
 @pytest.mark.parametrize("options", [{}, {"class_weights": (0.5, 2.0, 1.0) * 87}])
 @pytest.mark.parametrize(("tied", "bias"), [(True, False), (True, True), (False, True)])
 def test_padded_logits_equal_the_cpu(gpu_ops, tied, bias, options):

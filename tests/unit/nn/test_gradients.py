@@ -61,6 +61,7 @@ def check_gradients(
     flat.values[...] = ops.to_device(original)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", LAYERS)
 def test_layer_gradients(ops: Ops, name: str, rng: np.random.Generator) -> None:
     layers, shape = LAYERS[name]
@@ -70,6 +71,7 @@ def test_layer_gradients(ops: Ops, name: str, rng: np.random.Generator) -> None:
     check_gradients(model, x, rng.integers(0, model.output_shape[0], 4), rng)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["cnn", "mlp"])
 def test_model_gradients(ops: Ops, name: str, rng: np.random.Generator) -> None:
     options = {"cnn": {"channels": [3, 4], "hidden": [6]}, "mlp": {"hidden": [7, 5]}}[name]
@@ -78,6 +80,8 @@ def test_model_gradients(ops: Ops, name: str, rng: np.random.Generator) -> None:
     check_gradients(model, rng.standard_normal((3, 8, 8, 1)), rng.integers(0, 4, 3), rng)
 
 
+@pytest.mark.ci("c-mlp")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "mlp"])
 def test_the_backends_train_alike(ops: Ops, name: str, rng: np.random.Generator) -> None:
     """Ten float32 steps end in the same loss as pure float64 NumPy."""
@@ -118,6 +122,7 @@ def test_empty_batch_gives_zero_gradients(ops: Ops) -> None:
         assert not ops.to_host(model.parameters.gradient(name)).any()
 
 
+@pytest.mark.ci
 def test_gradients_become_ready_last_layer_first_and_cover_all() -> None:
     from mpidl.backend.numpy_ops import NumpyOps
 

@@ -35,12 +35,16 @@ from mpidl.testing import GradientError, check_gradients
 from tests.support.models.layers import LAYERS
 
 
+@pytest.mark.core("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYERS)
 def test_gradients(ops: Any, name: str) -> None:
     make, shape = LAYERS[name]
     check_gradients(make(), shape, ops=ops, batch=4)
 
 
+@pytest.mark.ci("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYERS)
 def test_a_batch_without_samples_passes(ops: Any, name: str) -> None:
     """A rank has such a batch where passes need all ranks and the last batch is small."""
@@ -56,6 +60,7 @@ def test_a_batch_without_samples_passes(ops: Any, name: str) -> None:
         assert not ops.to_host(model.parameters.gradient(parameter)).any()
 
 
+@pytest.mark.ci
 def test_every_layer_is_exported_and_checked() -> None:
     """`mpidl.nn.__all__`, the table above and the classes that are defined have the same layers."""
     defined = set()
@@ -115,6 +120,7 @@ def make_model(layers: list[Layer], shape: tuple[int, ...], ops: Any, **kwargs: 
     return model
 
 
+@pytest.mark.ci
 def test_batch_norm_follows_the_statistics(ops: Any, rng: np.random.Generator) -> None:
     model = make_model([BatchNorm(momentum=0.5)], (3,), ops, dtype=np.float64)
     x = rng.standard_normal((50, 3)) * 3 + 5
@@ -146,6 +152,7 @@ def test_running_statistics_stay_where_there_are_no_samples(ops: Any) -> None:
     np.testing.assert_array_equal(ops.to_host(model.parameters.state), before)
 
 
+@pytest.mark.ci
 def test_recomputing_keeps_less_and_changes_nothing(ops: Any, rng: np.random.Generator) -> None:
     def blocks(wrap: Any) -> list[Layer]:
         return [
@@ -183,6 +190,7 @@ def test_composites_that_do_not_fit_say_where() -> None:
         Model([GroupNorm(4)], (3, 6), NumpyOps())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ops", ["c"], indirect=True)
 def test_a_steady_step_allocates_next_to_nothing(ops: Any, rng: np.random.Generator) -> None:
     """Less than 1 % of the bytes that a step works on."""
@@ -249,6 +257,7 @@ def test_the_balance_of_experts_has_a_gradient() -> None:
         assert found[place] == pytest.approx(slope, rel=1e-5, abs=1e-9)
 
 
+@pytest.mark.ci
 def test_samples_do_not_depend_on_others_outside_training() -> None:
     model = Model([MixtureOfExperts(4, 8, k=2, capacity=1)], (3, 6), NumpyOps())
     model.parameters.initialize(0)

@@ -9,6 +9,7 @@ from mpidl.errors import ConfigError, ShapeError
 from tests.support.raising import raises
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(12))
 def test_padding_equals_pytorch(ops, seed):
     torch = pytest.importorskip("torch")
@@ -40,6 +41,8 @@ def test_padding_equals_pytorch(ops, seed):
         np.testing.assert_allclose(ops.to_host(actual), wanted, atol=2000 * np.finfo(dtype).eps)
 
 
+@pytest.mark.core("c-*", "numpy-*")
+@pytest.mark.ci
 @pytest.mark.parametrize("train", [False, True])
 def test_a_periodic_model_commutes_with_a_roll(ops, rng, train):
     body = [nn.Conv2D(4, 3, dilation=2, pad_mode="circular"), nn.BatchNorm(), nn.ReLU()]

@@ -39,6 +39,7 @@ def small(ops: Any) -> Model:
     return model
 
 
+@pytest.mark.ci
 def test_two_passes_in_flight_equal_one_after_the_other(ops: Any, rng: np.random.Generator) -> None:
     """Backward in either order; random masks are those of the pass."""
     batches = [ops.to_device(rng.standard_normal((n, 5)).astype(np.float32)) for n in (4, 4, 7)]
@@ -63,6 +64,7 @@ def test_two_passes_in_flight_equal_one_after_the_other(ops: Any, rng: np.random
             np.testing.assert_array_equal(ops.to_host(model.parameters.gradients), wanted[part])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(MODELS))
 def test_every_model_with_two_passes_in_flight(name: str, rng: np.random.Generator) -> None:
     from mpidl.backend.numpy_ops import NumpyOps
@@ -80,6 +82,7 @@ def test_every_model_with_two_passes_in_flight(name: str, rng: np.random.Generat
         np.testing.assert_array_equal(model.parameters.gradients, exact)
 
 
+@pytest.mark.ci
 def test_steady_steps_allocate_nothing_and_keep_one_set(ops: Any, rng: np.random.Generator) -> None:
     model, loss = small(ops), CrossEntropy(ops)
     x = ops.to_device(rng.standard_normal((6, 5)).astype(np.float32))
@@ -202,6 +205,7 @@ def test_work_for_later_reads_what_the_pass_gave_it(ops: Any, rng: np.random.Gen
     np.testing.assert_array_equal(*gradients)
 
 
+@pytest.mark.ci
 def test_gradients_of_activations_leave_no_memory_behind_on_a_gpu(gpu_ops: Any) -> None:
     """A GPU has room for a larger batch where each layer gives its gradient away."""
     pool, held = gpu_ops.xp.get_default_memory_pool(), []

@@ -17,6 +17,8 @@ from mpidl.nn.model import constant_weights
 from mpidl.train.step.passes import TrainingPasses
 from tests.support.models.layers import LAYERS
 
+pytestmark = pytest.mark.ci
+
 
 def resnet():
     def conv_norm(channels, kernel, stride=1, relu=False, bias=False):
@@ -78,6 +80,7 @@ def run(model, x, train):
     return np.concatenate([outputs.ravel(), model.parameters.gradients])
 
 
+@pytest.mark.core("1-200000-vit")
 @pytest.mark.parametrize("make", [resnet, vit, gpt, recurrent])
 @pytest.mark.parametrize(("threads", "room"), [(1, 200_000), (3, host_memory.PACKED_BYTES)])
 def test_packed_weights_are_exact_and_never_stale(make, threads, room, rng, monkeypatch):
@@ -93,6 +96,7 @@ def test_packed_weights_are_exact_and_never_stale(make, threads, room, rng, monk
         np.testing.assert_array_equal(model.forward(x)[0], plain.forward(x)[0])
 
 
+@pytest.mark.core
 def test_weights_are_kept_unless_a_custom_layer_might_change_them():
     class Custom(nn.Dense):
         pass
@@ -107,6 +111,7 @@ def test_weights_are_kept_unless_a_custom_layer_might_change_them():
             assert model.forward(x)[0].any() == (kind is nn.Dense and model.ops.has_c_kernels)
 
 
+@pytest.mark.core("recurrent")
 @pytest.mark.parametrize("make", [resnet, vit, gpt, recurrent])
 def test_inference_equals_separate_layers_and_has_a_backward_pass(make, rng):
     model = build(make, 2)
@@ -155,6 +160,7 @@ def test_sequence_models_are_replayed_exactly(make, rng):
             replayed.run(x, y, 3, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use_c", [True, False], ids=["C", "NumPy"])
 def test_every_layer_works_in_pooled_memory_and_in_replays(use_c, rng, monkeypatch):
     monkeypatch.setattr(host_memory, "POOLED_BYTES", 1)

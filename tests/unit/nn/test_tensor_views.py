@@ -41,6 +41,7 @@ def test_a_view_is_writable_and_leaves_the_storage_resizable():
         tensor_to_numpy(tensor)
 
 
+@pytest.mark.ci
 def test_a_view_keeps_the_memory_alive():
     tensor = torch.ones(1 << 16)
     array = tensor_to_numpy(tensor)[1:]

@@ -23,6 +23,8 @@ def two_heads() -> list[Layer]:
     return [tokens, Recompute(Residual(inside)), LayerNorm(), Dense(VOCABULARY, tied=tokens)]
 
 
+@pytest.mark.ci("two_heads")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -37,6 +39,7 @@ def test_gradients_of_all_users_are_added(make: Any, rng: np.random.Generator) -
     check_gradients(make(), TOKENS, inputs=rng.integers(0, VOCABULARY, (3, *TOKENS)), rtol=1e-4)
 
 
+@pytest.mark.ci
 def test_a_tied_model_is_one_with_two_equal_matrices(rng: np.random.Generator) -> None:
     free, tied = (
         Model(build_layers("gpt", TOKENS, 11, {"size": "tiny", "tied": on}), TOKENS, NumpyOps())

@@ -23,6 +23,8 @@ from mpidl.nn.torch.module import TorchModule  # noqa: E402
 from mpidl.nn.torch.state import joined, parts_of, stored  # noqa: E402
 from mpidl.nn.torch.tensors import Arguments  # noqa: E402  (needs PyTorch)
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(params=["numpy", "device", "cupy"])
 def ops(request: pytest.FixtureRequest) -> Any:
@@ -60,6 +62,8 @@ def model(
     return layer, made
 
 
+@pytest.mark.slow(on="cupy")
+@pytest.mark.environments("host", "cupy")
 def test_parameters_and_gradients_are_those_of_the_module(
     ops: Any, rng: np.random.Generator
 ) -> None:
@@ -89,6 +93,9 @@ def test_parameters_and_gradients_are_those_of_the_module(
     assert ops.to_host(made.parameters.value("torch1.seen")) == 5  # the replaced buffer
 
 
+@pytest.mark.core("cupy")
+@pytest.mark.slow(on="cupy")
+@pytest.mark.environments("host", "cupy")
 def test_state_that_is_loaded_reaches_the_module(ops: Any) -> None:
     layer, made = model(ops)
     y, backward = made.forward(np.zeros((3, 4), np.float32), train=True)
@@ -105,6 +112,7 @@ def test_state_that_is_loaded_reaches_the_module(ops: Any) -> None:
     assert other.module.table[0] == 2**40
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("dtype", ["int64", "int32", "uint8", "bool"])
 def test_whole_numbers_are_stored_exactly(dtype: str) -> None:
     kind = getattr(torch, dtype)
@@ -113,6 +121,8 @@ def test_whole_numbers_are_stored_exactly(dtype: str) -> None:
     assert torch.equal(joined(parts_of(tensor).float()), tensor.long())
 
 
+@pytest.mark.slow(on="cupy")
+@pytest.mark.environments("host", "cupy")
 def test_random_masks_follow_from_seed_step_and_micro_batch(ops: Any) -> None:
     _, made = model(ops, lambda: nn.Sequential(nn.Linear(4, 64), nn.Dropout(0.5)))
     x = np.ones((2, 4), np.float32)
@@ -128,6 +138,7 @@ def test_random_masks_follow_from_seed_step_and_micro_batch(ops: Any) -> None:
         assert not np.array_equal(first, masks(*other))
 
 
+@pytest.mark.slow
 def test_compiled_modules_share_statistics_as_others(
     rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +178,8 @@ def test_lazy_parameters_get_their_shape() -> None:
     assert torch.equal(layer.module[1].running_mean, torch.zeros(3))
 
 
+@pytest.mark.slow(on="cupy")
+@pytest.mark.environments("host", "cupy")
 def test_fields_reach_the_arguments_of_their_names(ops: Any, rng: np.random.Generator) -> None:
     class Two(nn.Module):  # type: ignore[name-defined,misc]
         def __init__(self) -> None:
@@ -185,6 +198,8 @@ def test_fields_reach_the_arguments_of_their_names(ops: Any, rng: np.random.Gene
     np.testing.assert_allclose(ops.to_host(found), wanted, rtol=1e-5)
 
 
+@pytest.mark.slow(on="cupy")
+@pytest.mark.environments("host", "cupy")
 def test_a_step_in_16_bits_trains_parameters_of_32(ops: Any, rng: np.random.Generator) -> None:
     _, made = model(ops, lambda: nn.Linear(4, 4))
     x = rng.standard_normal((8, 4)).astype(np.float32)
@@ -217,6 +232,7 @@ class Growing(nn.Module):  # type: ignore[name-defined,misc]
         return x * self.scale[:1]
 
 
+@pytest.mark.slow
 def test_a_parameter_that_gets_another_shape_in_training_is_named() -> None:
     _, made = model(NumpyOps(), lambda: Growing("resized"))
     y, backward = made.forward(np.ones((3, 4), np.float32), train=True)

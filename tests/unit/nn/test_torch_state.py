@@ -20,6 +20,8 @@ nn = torch.nn
 from mpidl.nn.torch.loss import TorchLoss  # noqa: E402  (needs PyTorch)
 from mpidl.nn.torch.module import TorchModule  # noqa: E402
 
+pytestmark = pytest.mark.ci
+
 BATCHES = np.random.default_rng(0).standard_normal((6, 5, 4)).astype(np.float32)
 
 
@@ -160,6 +162,9 @@ STATEFUL = {
 }
 
 
+@pytest.mark.core("extra")
+@pytest.mark.ci("buffers", "irregular", "attributes")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", STATEFUL)
 def test_state_evolves_as_in_pytorch_and_is_restored_exactly(kind):
     layer, model = build(STATEFUL[kind], seed=3)
@@ -187,6 +192,7 @@ def test_no_saved_state_means_the_newly_constructed_module():
         layer.import_state(b"\x01\x02")
 
 
+@pytest.mark.core
 def test_a_module_that_exists_already_is_not_changed():
     net = STATEFUL["attributes"]()
     _, model = build(lambda: net)
@@ -311,6 +317,7 @@ def test_state_that_cannot_be_saved_is_named():
     assert layer.export_state().lost == ("ids", "posterior")
 
 
+@pytest.mark.core
 def test_caches_and_records_do_not_count_as_advancing_state():
     def setup(net):
         net.table, net.norm = None, nn.BatchNorm1d(4)
@@ -349,6 +356,7 @@ def test_a_failure_in_evaluation_mode_rejects_only_runs_that_evaluate(context, c
         replicas.check_evaluation(is_needed=True)
 
 
+@pytest.mark.core
 def test_only_custom_code_needs_the_newest_checkpoint_version():
     configs = (
         {"model": {"name": "mlp"}},

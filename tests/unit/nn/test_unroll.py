@@ -36,6 +36,7 @@ def data(model: Model, steps: int, count: int = 3) -> tuple[Any, Any]:
     return x.astype(model.parameters.dtype), targets.astype(model.parameters.dtype)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("loss", [MSELoss, RelativeL2Loss])
 @pytest.mark.parametrize(("steps", "history"), [(1, 2), (2, 1), (3, 1), (4, 3)])
 @pytest.mark.parametrize("name", CASES)
@@ -71,6 +72,7 @@ def test_gradients_are_those_of_finite_differences(
         assert wanted == pytest.approx(float(found[used] @ move[used]), rel=1e-5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", CASES)
 def test_one_step_is_a_plain_pass_bit_for_bit(name: str) -> None:
     gradients, totals = [], []
@@ -88,6 +90,7 @@ def test_one_step_is_a_plain_pass_bit_for_bit(name: str) -> None:
     assert totals[0] == totals[1]
 
 
+@pytest.mark.ci
 def test_outputs_are_those_of_single_passes_with_the_newest_frame_last() -> None:
     model = make("fno", 2)
     x, _ = data(model, 5)

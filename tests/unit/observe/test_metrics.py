@@ -19,6 +19,7 @@ from mpidl.observe import tensorboard
 from mpidl.observe.metrics import MetricsLog, read_metrics
 
 
+@pytest.mark.ci
 def test_records_are_appended_and_read(tmp_path: Path) -> None:
     for start in (1, 3):
         log = MetricsLog(tmp_path)
@@ -78,6 +79,7 @@ def test_a_full_disk_is_said_once(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert capsys.readouterr().err.count(os.strerror(errno.ENOSPC)) == 1
 
 
+@pytest.mark.ci
 def test_tensorboard_events_need_no_pytorch(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise SystemExit('PyTorch takes seconds')")
     code = "from pathlib import Path; from mpidl.observe.metrics import MetricsLog as Log\n"
@@ -111,6 +113,7 @@ def test_quick_steps_do_not_pile_up_for_tensorboard(monkeypatch: pytest.MonkeyPa
     assert [board.records.get()[1] for _ in range(board.records.qsize())] == [0, 1, 2, 5]
 
 
+@pytest.mark.ci
 def test_a_resumed_job_writes_the_events_that_a_killed_job_lost(tmp_path: Path) -> None:
     def write(steps: range) -> None:
         log = MetricsLog(tmp_path)

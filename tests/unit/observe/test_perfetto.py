@@ -45,6 +45,7 @@ def test_a_trace_of_two_processes() -> None:
     assert sorted(map(str, found)) == sorted(map(str, slices * 2))
 
 
+@pytest.mark.ci
 @given(
     st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 50), st.integers(0, 20)), max_size=12)
 )

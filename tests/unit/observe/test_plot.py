@@ -17,6 +17,8 @@ from mpidl.performance.step import Work, plan_step
 from mpidl.report.charts import comparison_charts, plot_run
 from mpidl.report.facts import RunFacts
 
+pytestmark = pytest.mark.ci
+
 RECORDS: list[dict[str, Any]] = [
     {"kind": kind, "step": step, "loss": 1 / step, "accuracy": 0.5, "seconds": step, "seen": step}
     | {"sent_bytes": 1e6 * step}
@@ -46,6 +48,7 @@ KINDS: dict[str, Callable[[Path], None]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_plot_is_drawn(tmp_path: Path, kind: str) -> None:
     KINDS[kind](tmp_path / "a.svg")
@@ -54,6 +57,7 @@ def test_a_plot_is_drawn(tmp_path: Path, kind: str) -> None:
     assert text.rstrip().endswith("</svg>") and text.count("<path") > 10
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", ["a.xyz", "a", "none/a.png", "."])
 def test_impossible_files_are_refused_before_any_work(tmp_path: Path, name: str) -> None:
     with pytest.raises(ConfigError) as caught:

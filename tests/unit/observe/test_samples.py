@@ -13,6 +13,8 @@ from mpidl.data.schema.plan import Role
 from mpidl.observe import samples
 from mpidl.observe.samples import plot_samples
 
+pytestmark = pytest.mark.ci
+
 plt = pytest.importorskip("matplotlib.pyplot")
 RNG = np.random.default_rng(0)
 TEXT = b"In the beginning $God$ created \\alpha the heaven"
@@ -48,6 +50,7 @@ KINDS: dict[str, tuple[np.ndarray, Role, list[str]]] = {
 }
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("name", KINDS)
 def test_kinds(name: str) -> None:
     array, role, kinds = KINDS[name]
@@ -55,6 +58,7 @@ def test_kinds(name: str) -> None:
     assert [draw.__name__ for _, _, draw in rows] == [f"_draw_{kind}" for kind in kinds]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", range(0, len(KINDS), 5))
 def test_all_kinds_can_be_drawn(tmp_path: Path, start: int) -> None:
     part = list(KINDS.items())[start : start + 5]
@@ -109,6 +113,7 @@ def test_numbers_and_names_stand_above(tmp_path: Path) -> None:
     assert (tmp_path / "a.png").stat().st_size > 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e308, -1e308])
 def test_values_that_cannot_be_drawn(tmp_path: Path, value: float) -> None:
     arrays = {"f": np.full((2, 6, 6), value), "l": np.full((2, 6), value)}

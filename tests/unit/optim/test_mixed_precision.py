@@ -54,6 +54,8 @@ def losses(ops: Any, which: int, compute: Any, steps: int = 4) -> list[float]:
     return found
 
 
+@pytest.mark.ci("lstm-bfloat16")
+@pytest.mark.slow
 @pytest.mark.parametrize("compute", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("which", range(len(MODELS)), ids=[name for name, _, _ in MODELS])
 def test_16_bits_learn_as_32_do(gpu_ops: Any, which: int, compute: Any) -> None:
@@ -104,6 +106,7 @@ def test_a_scale_is_resumed_where_it_was(gpu_ops: Any) -> None:
     assert not list(fixed.state().names())
 
 
+@pytest.mark.ci
 def test_small_gradients_survive_only_with_a_scale(gpu_ops: Any) -> None:
     """A gradient of 1e-8 is below the smallest float16; with a scale of 2^16 it is not."""
     model = Model([Dense(3), Dense(2)], (4,), gpu_ops, compute_dtype=np.float16)

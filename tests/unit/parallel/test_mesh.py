@@ -16,6 +16,7 @@ from mpidl.parallel.section import ParallelConfig
 SIZES = st.integers(1, 4)
 
 
+@pytest.mark.ci
 @given(SIZES, SIZES, SIZES, SIZES, SIZES)
 def test_each_rank_has_a_place_of_its_own(data: int, e: int, p: int, s: int, t: int) -> None:
     mesh = Mesh.over(data * e * p * s * t, expert=e, pipeline=p, sequence=s, tensor=t)

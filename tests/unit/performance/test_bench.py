@@ -7,6 +7,8 @@ import pytest
 from mpidl.errors import ConfigError
 from mpidl.performance.bench import check_names, message_sizes
 
+pytestmark = pytest.mark.ci
+
 
 def test_sizes_grow_to_the_largest() -> None:
     assert list(message_sizes(4, 64, 4)) == [4, 16, 64]

@@ -12,6 +12,8 @@ from mpidl.performance.machine import Machine
 from mpidl.performance.step import Work, plan_step
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.ci
+
 WORK = Work(gradient_bytes=102_000_000, compute=0.1)
 CPUS = Machine(ranks_per_node=4)
 GPUS = replace(CPUS, gpu_link_gb_s=150)

@@ -13,6 +13,8 @@ from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine
 from tests.unit.performance.clocks import latest_clock
 
+pytestmark = pytest.mark.ci
+
 MACHINE = Machine(latency_us=5, bandwidth_gb_s=10, reduce_gb_s=1e9)
 
 

@@ -11,6 +11,8 @@ from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine
 from mpidl.performance.measure import LARGE, fit, node_rates
 
+pytestmark = pytest.mark.ci
+
 
 def test_the_fit_finds_latency_and_rate() -> None:
     sizes = (64, 1 << 20, 1 << 22)

@@ -8,6 +8,8 @@ import pytest
 
 from mpidl.performance.slowness import NodeLoad
 
+pytestmark = pytest.mark.ci
+
 CORES = frozenset({0, 1})
 USUAL = {
     "proc/loadavg": "1.95 1.5 1.2 3/400 1234",

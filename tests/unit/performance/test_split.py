@@ -18,6 +18,8 @@ from mpidl.performance.machine import Machine
 from mpidl.performance.split import DividedTraining, Links, compare_meshes, meshes, plan_mesh
 from mpidl.performance.stages import Blueprint, Divider
 
+pytestmark = pytest.mark.ci
+
 NODE = Machine(ranks_per_node=8, gflops=1000)
 
 
@@ -80,6 +82,7 @@ def test_ranks_that_divide_layers_do_less_each(axis: str) -> None:
     assert not whole.messages and {one.axis for one in part.messages} == {axis}
 
 
+@pytest.mark.slow
 def test_memory_decides_what_is_possible() -> None:
     roomy = compare_meshes(JOB, NODE, 8)
     assert roomy[0].mesh == Mesh(data=8)

@@ -12,6 +12,8 @@ import pytest
 from mpidl.errors import ConfigError
 from mpidl.performance.step import expected_slowest, measured_spread
 
+pytestmark = pytest.mark.ci
+
 
 def test_known_values() -> None:
     """Of two, exactly 1 / sqrt(pi); of three 1.5 times that."""

@@ -14,6 +14,8 @@ from mpidl.collectives.dispatch import algorithm_for
 from mpidl.performance.machine import Machine
 from mpidl.performance.step import Work, plan_step
 
+pytestmark = pytest.mark.ci
+
 RESNET = Work(gradient_bytes=102_000_000, compute=0.25, spread=0.0)
 
 

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from mpidl.collectives.dispatch import load_table
 from mpidl.performance.tune import fastest_by_size, save_table
+
+pytestmark = pytest.mark.ci
 
 
 def test_another_algorithm_must_be_clearly_faster() -> None:

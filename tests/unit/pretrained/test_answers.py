@@ -22,6 +22,8 @@ def open_engine(folder, context, engine="auto", blocks=0):
     return predictor.generator(blocks=blocks).make_engine()
 
 
+@pytest.mark.ci("linear", "cohere")
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_drawn_decoders_answer_each_prompt_as_alone(tmp_path, context, family):
     requests, expected = draw_case(tmp_path, family, SEED)
@@ -29,6 +31,8 @@ def test_drawn_decoders_answer_each_prompt_as_alone(tmp_path, context, family):
         assert run_requests(open_engine(tmp_path, context, engine), requests) == expected
 
 
+@pytest.mark.ci("0", "6")
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Unfeasible length")
 @pytest.mark.parametrize("setting", range(len(list_settings(0))))
 def test_generation_settings_do_not_count_padding(tmp_path, context, setting):
@@ -37,6 +41,7 @@ def test_generation_settings_do_not_count_padding(tmp_path, context, setting):
         assert run_requests(open_engine(tmp_path, context, engine), requests) == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["llama", "longrope", "lfm2"])
 def test_the_fallback_still_batches_and_takes_turns(tmp_path, context, name):
     save_decoder(tmp_path, name)
@@ -47,6 +52,8 @@ def test_the_fallback_still_batches_and_takes_turns(tmp_path, context, name):
     assert [engine.step()[0][0][0] for _ in numbers] == numbers
 
 
+@pytest.mark.ci("dynamic", "longrope")
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["yarn", "dynamic", "longrope"])
 def test_a_long_text_does_not_change_other_scores(tmp_path, context, family):
     draw_case(tmp_path, family, SEED)
@@ -60,6 +67,7 @@ def test_a_long_text_does_not_change_other_scores(tmp_path, context, family):
     np.testing.assert_allclose(predictor.predict_records(records)["nll"], expected, rtol=1e-4)
 
 
+@pytest.mark.ci
 def test_sliding_layers_keep_only_their_window(tmp_path, context):
     model = save_decoder(tmp_path, "gemma3", sliding_window=40, max_position_embeddings=2048)
     prefix = random.Random(0).choices(range(5, 25), k=1600)
@@ -73,6 +81,7 @@ def test_sliding_layers_keep_only_their_window(tmp_path, context):
     assert sorted(len(cache.tensors[0]) for cache in caches) == [512, 2048]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocks", [0, 7])
 def test_evicted_windows_are_computed_again(tmp_path, context, monkeypatch, blocks):
     monkeypatch.setattr("mpidl.generation.blocks.GROWTH", 1)

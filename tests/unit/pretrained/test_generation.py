@@ -15,7 +15,7 @@ from mpidl.pretrained.processor import Processor
 from tests.support.raising import raises
 from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 torch = pytest.importorskip("torch")
 GREEDY = Sampling(temperature=0)
 PROMPTS = draw_texts(20, longest=LENGTH - 4)  # some reach the context length

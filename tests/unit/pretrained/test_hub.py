@@ -100,6 +100,7 @@ class MockHub:
         return str(path)
 
 
+@pytest.mark.ci
 def test_revisions_shards_and_a_lost_network(monkeypatch: Any, tmp_path: Path) -> None:
     library = pytest.importorskip("huggingface_hub")
     shards = {f"model-0000{n}-of-00002.safetensors": "" for n in (1, 2)}
@@ -127,6 +128,7 @@ def test_revisions_shards_and_a_lost_network(monkeypatch: Any, tmp_path: Path) -
     assert hub.requests == ["list"]
 
 
+@pytest.mark.ci
 def test_download_in_a_fresh_process(tmp_path: Path) -> None:
     """The package imports submodules lazily, and the mock above has already imported them."""
     pytest.importorskip("huggingface_hub")

@@ -25,6 +25,7 @@ def test_nesting_is_counted_outside_strings(monkeypatch, block, depth):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.parametrize("side", ["right", "left"])
 def test_clipped_texts_give_the_tokens_of_whole_texts(monkeypatch, side):
@@ -43,6 +44,7 @@ def test_clipped_texts_give_the_tokens_of_whole_texts(monkeypatch, side):
         assert encoded.is_truncated == (len(tokenizer(first, second)["input_ids"]) > 21)
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.parametrize("kind", ["embedding", "causal"])
 def test_huge_text_is_truncated_or_rejected(kind):

@@ -8,6 +8,7 @@ transformers = pytest.importorskip("transformers")
 NAMES = ["Bert", "Roberta", "XLMRoberta", "Camembert", "DistilBert", "MPNet", "Albert", "Electra"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_packing_changes_no_output(name):
     from mpidl.pretrained.packing import packing, supports_packing

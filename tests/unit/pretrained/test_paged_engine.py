@@ -21,7 +21,7 @@ from tests.support.tiny_decoders import (
     save_decoder,
 )
 
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 torch = pytest.importorskip("torch")
 GREEDY = Sampling(temperature=0)
 STOP = frozenset([1])

@@ -12,7 +12,7 @@ from tests.support.inference.pretrained import opened, predict
 from tests.support.raising import raises
 from tests.support.tiny_models import LENGTH, TEMPLATE, draw_texts, make_tokenizer, save_tiny
 
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 torch = pytest.importorskip("torch")
 TEXTS = draw_texts(9)
 RECORDS = [{"text": text, "id": index} for index, text in enumerate(TEXTS)]

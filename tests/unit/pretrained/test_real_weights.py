@@ -1,6 +1,6 @@
 """Models of the Hugging Face Hub, against transformers and sentence-transformers.
 
-`make test-pretrained` runs these tests, which download 1.3 GB.
+These tests download 1.3 GB.
 """
 
 import numpy as np
@@ -10,7 +10,12 @@ from mpidl.generation import Sampling
 from tests.paths import ROOT
 from tests.support.inference.pretrained import opened, predict
 
-pytestmark = [pytest.mark.peer, pytest.mark.usefixtures("online")]
+pytestmark = [
+    pytest.mark.peer,
+    pytest.mark.usefixtures("online"),
+    pytest.mark.needs("embeddings"),
+    pytest.mark.exhaustive,
+]
 transformers = pytest.importorskip("transformers")
 PAGE = (ROOT / "docs/architecture.md").read_text()
 TEXTS = [*PAGE.split(". ")[:40], PAGE, "", "  Größe  über 日本語\n"]  # the page is too long

@@ -16,6 +16,8 @@ from mpidl.privacy.section import Guarantee, Mechanism, PrivacyConfig, calibrate
 from mpidl.privacy.steps import GaussianNoise, PrivateSteps, check_resumed, prepare
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 BASE = Mechanism(clip=1.0, noise=1.0, sampling="poisson", samples=100_000, batch=1000, delta=1e-5)
 
 
@@ -48,6 +50,8 @@ def test_epsilon_never_exceeds_the_tables_of_tensorflow_privacy() -> None:
         assert found is not None and 0.8 * published < found <= published
 
 
+@pytest.mark.core("rdp")
+@pytest.mark.slow
 @pytest.mark.parametrize("accountant", ["rdp", "pld"])
 def test_a_shuffle_counts_each_sample_once_an_epoch(accountant: Any) -> None:
     run = replace(BASE, sampling="shuffle", accountant=accountant, noise=4.0, samples=2500)
@@ -64,10 +68,12 @@ def test_the_noise_for_a_target_is_the_least(sampling: Any) -> None:
     assert spent <= 2.0 < less
 
 
+@pytest.mark.core
 def test_nothing_is_promised_where_the_noise_is_known() -> None:
     assert replace(BASE, seeded=True).epsilon(10) is None
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("tree", "message"),
     [
@@ -82,6 +88,7 @@ def test_impossible_settings_are_refused(tree: dict[str, Any], message: str) -> 
         PrivacyConfig.read(tree, Place(("privacy",)))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
@@ -113,6 +120,7 @@ def test_batch_norm_is_refused(context: Any) -> None:
         private.passes(model, CrossEntropy(model.ops), None)
 
 
+@pytest.mark.core
 def test_a_run_is_resumed_with_the_same_mechanism_only() -> None:
     saved = Guarantee(1.0, BASE)
 

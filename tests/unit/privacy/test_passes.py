@@ -75,6 +75,8 @@ def make(name: str, ops: Any, rng: Any) -> tuple[Model, Any, Any, Any]:
     return model, CrossEntropy(ops), ops.to_device(x), ops.to_device(y)
 
 
+@pytest.mark.ci("c-series-100.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("clip", [0.3, 1.5, 100.0])
 @pytest.mark.parametrize("name", list(MODELS))
 def test_the_sum_is_that_of_clipped_samples(name: str, clip: float, ops: Any, rng: Any) -> None:
@@ -91,6 +93,7 @@ def test_the_sum_is_that_of_clipped_samples(name: str, clip: float, ops: Any, rn
     assert sums.total == pytest.approx(result.total, rel=1e-5) and sums.correct == result.correct
 
 
+@pytest.mark.ci
 def test_no_sample_counts_for_more_than_its_share(ops: Any, rng: Any) -> None:
     """Adding a sample, however large, changes the sum by clip / batch at most."""
     model, loss, x, y = make("conv", ops, rng)
@@ -102,6 +105,7 @@ def test_no_sample_counts_for_more_than_its_share(ops: Any, rng: Any) -> None:
     assert np.linalg.norm(sums[0] - sums[1]) <= 0.5 / BATCH * (1 + 1e-4)
 
 
+@pytest.mark.ci
 def test_a_gradient_that_is_not_finite_does_not_count(ops: Any, rng: Any) -> None:
     model, loss, x, y = make("dense", ops, rng)
     passes = ClippedPasses(model, loss, clip=0.5, batch=BATCH)

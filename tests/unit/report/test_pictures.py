@@ -19,6 +19,8 @@ from tests.support.training.outcome import (
     write_weather,
 )
 
+pytestmark = pytest.mark.ci
+
 SPLITS = "--split 0.7,0.3 --split-names train,validation --out data"
 ATTACK = "<img src=x onerror=$a$>"
 
@@ -91,6 +93,7 @@ def test_a_rollout_shows_its_error_by_lead_time():
     np.testing.assert_array_equal(pictures().maps[0].true, u[16, :0:-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["regression", "segmentation"])
 def test_evaluate_plots_the_same(task, monkeypatch):
     pytest.importorskip("matplotlib")

@@ -27,6 +27,8 @@ from mpidl.report.svg import draw_chart, thin
 from tests.support.raising import raises
 from tests.unit.report.folder import write_run
 
+pytestmark = pytest.mark.ci
+
 FALLING = [2.3 * 0.95**n + 0.1 for n in range(100)]
 STEP = {"read": 1.0, "forward": 20.0, "backward": 40.0, "reduce": 5.0, "update": 2.0}
 
@@ -177,6 +179,7 @@ def test_a_feature_that_tells_the_label_is_named(tmp_path: Path) -> None:
     assert "--read 'kind code=drop'" in advice(folder)
 
 
+@pytest.mark.core
 def test_what_features_explain() -> None:
     rng = np.random.default_rng(0)
     noise, amounts = rng.normal(size=500), rng.normal(size=500)
@@ -227,6 +230,7 @@ def test_several_runs_beside_each_other(tmp_path: Path) -> None:
     assert "29 runs" in shown.text and "optim.lr" in shown.text and not shown.open
 
 
+@pytest.mark.slow
 def test_a_long_run_makes_a_small_page(tmp_path: Path) -> None:
     folder = write_run(tmp_path / "run", FALLING * 1000, ranks=[STEP] * 3000)
     assert len(render([read_facts(folder)])) < 300_000
@@ -253,6 +257,7 @@ def test_any_numbers_can_be_drawn(values: list[float], log: bool) -> None:
     assert not Page(figure).open and "nan" not in figure and "inf" not in figure
 
 
+@pytest.mark.core
 def test_thinning_keeps_the_extremes() -> None:
     values = np.sin(np.arange(10_000.0))
     values[5000] = 9
@@ -260,6 +265,7 @@ def test_thinning_keeps_the_extremes() -> None:
     assert len(steps) == len(means) <= 240 and high.max() == 9 and low.min() < -0.99
 
 
+@pytest.mark.core
 def test_a_parameter_server_does_not_make_its_worker_a_straggler():
     def advice(*seconds):
         ranks = [Rank(n, "node", {"forward": time}, 0) for n, time in enumerate(seconds)]
@@ -269,6 +275,7 @@ def test_a_parameter_server_does_not_make_its_worker_a_straggler():
     assert "rank 1" in advice(5.0, 10.0, 0.0).what
 
 
+@pytest.mark.core
 @pytest.mark.filterwarnings("error")
 def test_a_leak_need_not_be_linear() -> None:
     rng = np.random.default_rng(0)
@@ -298,6 +305,7 @@ def test_the_report_shows_the_confusion_matrix_with_class_names(
     assert f"<elm>{a}{b}oak{c}{d}" in text and "soil (2 categories)" in text
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("supported", "precision", "terms"),
     [

@@ -54,6 +54,7 @@ def test_the_time_of_a_resumed_run_is_that_of_all_its_jobs(tmp_path: Path) -> No
     assert run.seconds == 3.5
 
 
+@pytest.mark.ci
 def test_a_table_shows_the_settings_that_differ(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -81,6 +82,7 @@ def test_what_is_no_run(tmp_path: Path) -> None:
         read_run(write(tmp_path / "a", "auto", 0.1))
 
 
+@pytest.mark.slow
 def test_many_runs_make_a_plot_of_usual_size(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     folders = [

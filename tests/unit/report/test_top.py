@@ -22,6 +22,8 @@ from mpidl.report.status import SILENT, Watcher, draw, spark
 from tests.support.raising import raises
 from tests.unit.report.folder import write_run
 
+pytestmark = pytest.mark.ci
+
 console = pytest.importorskip("rich.console")
 RANK = {"forward": 50.0, "backward": 50.0}
 TESTS = [{"loss": 0.5, "accuracy": 0.75, "samples": 100}]
@@ -81,6 +83,7 @@ def test_a_run_that_goes_on_for_longer(tmp_path: Path) -> None:
     assert watcher.look().total == 128_000
 
 
+@pytest.mark.core
 def test_speed_without_evaluations_and_time_left_with_them(tmp_path: Path) -> None:
     folder = run_of(tmp_path)
     steps = [
@@ -95,11 +98,13 @@ def test_speed_without_evaluations_and_time_left_with_them(tmp_path: Path) -> No
     assert status.overall == 300 / 12 and status.left == (64_000 - 400) / 25
 
 
+@pytest.mark.core
 def test_values_as_blocks() -> None:
     assert spark([0.0, 1.0], 10) == "▁█" and spark([3.0] * 50, 10) == "▁" * 10
     assert spark([0.0, float("nan"), 1.0], 10) == "▁ █" and spark([float("inf")], 10) == ""
 
 
+@pytest.mark.slow
 def test_q_leaves(tmp_path: Path) -> None:
     """On a real terminal; the screen of before is there again."""
     folder = run_of(tmp_path)

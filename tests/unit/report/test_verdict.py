@@ -26,6 +26,8 @@ from tests.support.training.outcome import (
 )
 from tests.support.training.trainer import Recorder
 
+pytestmark = pytest.mark.ci
+
 X = np.random.default_rng(0).normal(size=(120, 3)).astype("f4")
 Y = X[:, 0] + 2 * np.abs(X[:, 1])
 DATASET = """
@@ -51,6 +53,7 @@ def last_json(capsys):
     return json.loads(capsys.readouterr().out.splitlines()[-1])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("model", "linear", "verdict", "rival", "has_failed"),
     [
@@ -72,6 +75,7 @@ def test_the_rule_of_the_verdict(model, linear, verdict, rival, has_failed):
     assert found.list_lines()[0].startswith(label)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("samples", "has_failed"), [(50, True), (5000, False)])
 def test_a_small_sample_cannot_tell_a_classifier_from_chance(samples, has_failed):
     baselines = [Baseline("majority", {"accuracy": 0.5})]
@@ -80,6 +84,7 @@ def test_a_small_sample_cannot_tell_a_classifier_from_chance(samples, has_failed
     assert found.has_failed == has_failed
 
 
+@pytest.mark.core
 def test_the_variable_with_the_largest_numbers_does_not_decide():
     found = BaselineComparison(
         model={"rmse": 64, "rmse[p]": 90, "rmse[t]": 4},
@@ -113,6 +118,7 @@ def test_every_front_end_gives_the_verdict(capsys):
     assert "loses to" in printed.err and len(printed.out.splitlines()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("table")
 def test_the_best_checkpoint_is_judged_and_the_weights_stay():
     settings = {"optim": {"lr": 0.1, "schedule": "constant"}, "train": {"epochs": 12}}

@@ -16,6 +16,8 @@ from scripts import api_reference
 from tests.interface import declared
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 MAX_USED = """
     fit load init load_config Run Trainer Predictor create_ops
     nn.Model nn.Layer nn.Dense nn.Conv2D nn.Sequential nn.CrossEntropy nn.from_torch
@@ -33,6 +35,7 @@ def public_objects(with_torch):
             yield f"{package}.{name}", api_reference.load(package, name)
 
 
+@pytest.mark.ci
 @pytest.mark.static
 def test_every_name_of_the_interface_is_on_a_page():
     text = "".join(page.read_text() for page in api_reference.FOLDER.glob("*.md"))

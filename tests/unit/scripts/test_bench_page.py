@@ -11,6 +11,8 @@ import pytest
 from mpidl.observe.table import markdown_table
 from tests.paths import ROOT
 
+pytestmark = pytest.mark.ci
+
 BENCH = ROOT / "scripts" / "bench"
 PAGE = """before
 <!-- begin bench loader -->

@@ -23,6 +23,7 @@ def document(monkeypatch: pytest.MonkeyPatch) -> Any:
     return document
 
 
+@pytest.mark.slow
 @pytest.mark.static
 def test_the_pages_are_up_to_date(document: Any) -> None:
     for page in document.PAGES:
@@ -30,6 +31,7 @@ def test_the_pages_are_up_to_date(document: Any) -> None:
         assert "<!-- begin" in text and document.update(text) == text, "run scripts/document.py"
 
 
+@pytest.mark.slow
 def test_a_page_that_is_not_is_found(document: Any) -> None:
     text = document.PAGE.read_text()
     old = text.replace("| `lr` | 0.05 |", "| `lr` | 0.06 |")
@@ -37,6 +39,7 @@ def test_a_page_that_is_not_is_found(document: Any) -> None:
     assert document.update(re.sub(r"<!-- begin .*", "", text, flags=re.DOTALL)) != text
 
 
+@pytest.mark.ci
 @pytest.mark.static
 def test_every_loss_and_environment_variable_is_on_it(document: Any) -> None:
     from mpidl.environment import VARIABLES

@@ -39,6 +39,7 @@ def run(script: str, *args: str, folder: Path) -> subprocess.CompletedProcess[st
     )
 
 
+@pytest.mark.slow
 def test_counts_of_a_step_without_a_gpu(tmp_path: Path) -> None:
     done = run("bench/gpu/run.py", "--dry", "--models", "fno", folder=tmp_path)
     assert done.returncode == 0, done.stderr
@@ -46,6 +47,7 @@ def test_counts_of_a_step_without_a_gpu(tmp_path: Path) -> None:
     assert name == "FNO" and int(counts[0]) > 10 and counts[-1] == "-"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("script", ["bench/gpu/run.py", "test_gpu.py"])
 def test_one_line_where_no_gpu_answers(script: str, tmp_path: Path) -> None:
     done = run(script, folder=tmp_path)
@@ -53,6 +55,7 @@ def test_one_line_where_no_gpu_answers(script: str, tmp_path: Path) -> None:
     assert done.stderr.startswith("no GPU to ") and "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_all_tables_have_their_numbers(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -87,6 +90,7 @@ gpu_exchange.measure(gpu.row, time.monotonic() + 60, (1 << 16, 1 << 18))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bare", "words", "ways"),
     [
@@ -117,6 +121,7 @@ def test_gpus_exchange_with_and_without_mpi(
     assert all(float(cell) > 0 for line in rows for cell in line[24:].split()[:ways])
 
 
+@pytest.mark.ci
 def test_one_gpu_has_nothing_to_exchange(capsys: pytest.CaptureFixture[str]) -> None:
     fake_cupy.install()
     from scripts.bench.gpu import exchange as gpu_exchange
@@ -126,11 +131,13 @@ def test_one_gpu_has_nothing_to_exchange(capsys: pytest.CaptureFixture[str]) -> 
     assert "nothing" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_whole_steps_are_compared_with_the_cpu(tmp_path):
     done = run("test_gpu.py", "--dry", "--steps", "FNO", folder=tmp_path)
     assert done.returncode == 0 and done.stdout.count("ok ") == 2, done.stdout + done.stderr
 
 
+@pytest.mark.ci
 def test_an_incomplete_run_does_not_pass(tmp_path, monkeypatch, capsys):
     from scripts import test_gpu
 

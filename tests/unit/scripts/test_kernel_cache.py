@@ -9,6 +9,8 @@ import pytest
 from tests.paths import ROOT
 from tests.support.mock_commands import executable
 
+pytestmark = pytest.mark.ci
+
 # Only the last step of a build has -lm. Its output is the number of that build.
 COMPILER = """#!/bin/bash
 [[ $* = *-dM* ]] && echo "#define __VERSION__ $VERSION" && exit

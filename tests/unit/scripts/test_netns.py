@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.support.hosts import Hosts
+
+pytestmark = [pytest.mark.needs("cluster"), pytest.mark.slow]
 
 # Both hosts read the page before either writes it back.
 UPDATE_ONE_PAGE = """

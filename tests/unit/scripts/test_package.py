@@ -15,6 +15,7 @@ import pytest
 from tests.paths import ROOT
 
 
+@pytest.mark.slow
 def test_each_module_and_kernel_is_installed(tmp_path: Path) -> None:
     """A folder that setuptools does not find is missed on other machines only."""
     command = [sys.executable, "setup.py", "-q", "egg_info", "--egg-base", str(tmp_path)]
@@ -45,6 +46,7 @@ while [ "$1" != -o ]; do shift; done; : >"$2"
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.parametrize(
     ("rejected", "kernels", "levels"),
@@ -71,6 +73,8 @@ def test_kernels_are_built_with_cc_as_far_as_it_can(tmp_path, rejected, kernels,
     assert ("MPIDL_KERNELS" in done.stderr) == (levels is None)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.needs("clients")
 @pytest.mark.skipif(not shutil.which("clang"), reason="Clang is not installed")
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="needs an x86-64 processor")
 @pytest.mark.parametrize("level", ["v2", "v3", "v4"])

@@ -11,6 +11,8 @@ import pytest
 
 from scripts import fashion_mnist as script
 
+pytestmark = pytest.mark.ci
+
 LAST = "train-images-idx3-ubyte.gz"
 
 
@@ -83,6 +85,7 @@ def test_an_incomplete_folder_is_an_error_and_not_replaced(mirror, monkeypatch):
         script.main()
 
 
+@pytest.mark.slow
 def test_the_checksums_are_those_of_the_real_files():
     folder = script.find_package() or pytest.skip("Fashion-MNIST is not installed")
     for name, checksum in script.CHECKSUMS.items():

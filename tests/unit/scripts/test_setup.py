@@ -101,6 +101,7 @@ def own(tmp_path: Path) -> SetUp:
     return SetUp(tmp_path)
 
 
+@pytest.mark.slow
 def test_each_stage_is_done_once(own: SetUp) -> None:
     done = own.run(INSTALLED)
     assert done.returncode == 0, done.stderr
@@ -118,6 +119,7 @@ def test_each_stage_is_done_once(own: SetUp) -> None:
     assert own.installed == ["install ."]
 
 
+@pytest.mark.slow
 def test_a_stage_that_failed_is_done_again(own: SetUp) -> None:
     failed = own.run(BARE, PIP_FAILS="--require-hashes")
     assert failed.returncode != 0 and own.installed == ["install requirements/run.txt"]
@@ -131,6 +133,7 @@ def test_a_stage_that_failed_is_done_again(own: SetUp) -> None:
     assert "install requirements/dev.txt" in own.installed and "install ." not in own.installed
 
 
+@pytest.mark.slow
 def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) -> None:
     own._write(own.commands / "sbatch", "")  # on a cluster, it gets all levels of the kernels
     done = own.run(INSTALLED, "run")
@@ -142,17 +145,20 @@ def test_a_first_training_needs_few_packages_and_no_build_of_h5py(own: SetUp) ->
     assert own.run(INSTALLED, "run").stdout == "" and own.installed == []
 
 
+@pytest.mark.slow
 def test_without_root_or_a_compiler_it_installs_and_calls_no_sudo(own):
     done = own.run(BARE | {"cc": "exit 127"})
     assert done.returncode == 0 and done.stderr == ""
     assert "NumPy kernels" in done.stdout and "install ." in own.installed
 
 
+@pytest.mark.ci
 def test_sudo_is_used_only_on_request(own):
     assert own.run(BARE, "slurm").stderr == ""
     assert "slurm-wlm" in own.run(BARE, "slurm", USE_SUDO="1").stderr
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("pip_says", "term"),
     [
@@ -170,6 +176,7 @@ def test_missing_pytorch_fails_with_its_cause(own, pip_says, term):
     assert done.returncode != 0 and "torch" in cause and REMEDY in remedy and term in cause + remedy
 
 
+@pytest.mark.ci
 def test_the_core_tests_need_only_native_kernels_and_may_lack_pytorch(own):
     path = f"{own.commands}:/usr/bin:/bin"  # without the guards of the scheduler's commands
     done = own.run(INSTALLED, "tests", PIP_FAILS="torch==2.13.0", PATH=path)
@@ -180,6 +187,7 @@ def test_the_core_tests_need_only_native_kernels_and_may_lack_pytorch(own):
     assert (own.venv / "levels").read_text() == ""  # a cluster gets all levels
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("status", [0, 1])
 def test_uv_installs_the_lock_files_and_pip_takes_over(own, status):
     uv = {"mock-uv": f'echo "uv $*" >>"$PIP_CALLS"; exit {status}'}
@@ -192,12 +200,14 @@ def test_uv_installs_the_lock_files_and_pip_takes_over(own, status):
     assert own.calls.read_text().count("--require-hashes") == 2 + 2 * status
 
 
+@pytest.mark.ci
 def test_any_other_failure_ends_with_a_remedy(own):
     own.venv.write_text("not a folder")
     done = own.run(BARE, "run")
     assert done.returncode != 0 and REMEDY in done.stderr.splitlines()[-1]
 
 
+@pytest.mark.ci
 def test_no_python_is_said_clearly(own: SetUp) -> None:
     none = dict.fromkeys(("python3", "python3.11", "python3.12", "python3.13", "apt-get"), "exit 1")
     path = f"{own.commands}:/usr/bin:/bin"
@@ -206,6 +216,7 @@ def test_no_python_is_said_clearly(own: SetUp) -> None:
     assert own.installed == []
 
 
+@pytest.mark.slow
 def test_loaded_mpi_replaces_that_of_pypi(own):
     failed = own.run(INSTALLED, "run", LOADEDMODULES="gcc/12:cray-mpich/8.1.28")
     assert failed.returncode != 0 and "MPIDL_MPI" in failed.stderr  # there is no mpi4py yet
@@ -220,6 +231,7 @@ def test_loaded_mpi_replaces_that_of_pypi(own):
     assert own.installed == ["install requirements/run.txt"]
 
 
+@pytest.mark.slow
 def test_the_gpu_extra_is_installed_on_request(own):
     venv.create(own.venv, symlinks=True)
     (own.commands.parent / "packages/cupy.py").write_text("raise ImportError")

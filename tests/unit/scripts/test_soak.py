@@ -19,6 +19,8 @@ SCRIPTS = ROOT / "scripts"
 sys.path.insert(0, str(SCRIPTS))
 import soak_serve  # noqa: E402
 
+pytestmark = pytest.mark.ci
+
 SECONDS = np.linspace(0, 100, 501)
 
 

@@ -25,6 +25,8 @@ from mpidl.storage.settings import SecurityConfig, site_security
 from tests.support.jobs.small_run import blobs, write
 from tests.unit.security.certified import new_ec, write_key
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def key(tmp_path: Path) -> Path:
@@ -213,6 +215,7 @@ def test_weights_have_to_be_signed(tmp_path: Path, key: Path, strict: SecurityCo
         pass
 
 
+@pytest.mark.slow
 def test_without_the_section_nothing_is_loaded() -> None:
     code = (
         "import sys, mpidl.cli.main, mpidl.train.trainer, mpidl.inference.jobs.job\n"

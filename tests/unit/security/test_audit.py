@@ -27,6 +27,8 @@ from tests.support.security.audit import KEY, SIGNER, TRUSTED, problems
 from tests.unit.security.certified import EXAMPLES, Authority
 from tests.unit.security.site import Site
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
 
 
@@ -238,6 +240,7 @@ def test_rollback(tmp_path: Path) -> None:
     assert has_finding(logs, 0, r"missing.*\bb\b.* 8 ", heads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["a.jsonl", "a.heads.jsonl"])
 def test_every_flipped_bit_is_found(folder: Path, file: str) -> None:
     path, draw = folder / file, random.Random(1)
@@ -341,6 +344,7 @@ def test_a_job_of_the_site_signs(site: Site, tmp_path: Path) -> None:
     assert logs.findings == [] and list(logs.signatories) == ["job:run-7 of ada"]
 
 
+@pytest.mark.core
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.binary(max_size=200) | st.text(max_size=200).map(str.encode))
 def test_other_lines_are_refused(line: bytes) -> None:
@@ -355,6 +359,7 @@ details = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.text(max_size=30), details, st.integers(0, 99))
 def test_records_come_back(text: str, values: dict[str, Any], rank: int) -> None:

@@ -14,6 +14,8 @@ from mpidl.security.audit.log import AuditLog
 from tests.support.raising import raises
 from tests.support.security.audit import SIGNER, TRUSTED, problems
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(("every", "file"), [(64, "a.jsonl"), (1, "a.heads.jsonl")])
 @pytest.mark.parametrize("room", [0, 30])  # bytes of the next line that fit

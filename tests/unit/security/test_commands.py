@@ -27,6 +27,8 @@ from tests.support.security.commands import (
 )
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

@@ -23,6 +23,8 @@ from mpidl.storage.settings import SecurityConfig
 from tests.support.raising import raises
 from tests.unit.security.certified import new_ec, write_key
 
+pytestmark = pytest.mark.ci
+
 DATA = Path("data")
 
 

@@ -16,6 +16,8 @@ from mpidl.security.signing.trusted import TrustedSigners
 from mpidl.storage.settings import SecurityConfig
 from tests.unit.security.site import Site, write
 
+pytestmark = pytest.mark.ci
+
 POLICY = """
 version = {version}
 site = "cluster.example.org"

@@ -17,9 +17,12 @@ from tests.fuzz.target import mutate
 from tests.support.security.parsers import NAMES, SIGNED, parsers
 from tests.unit.security.site import Site
 
+pytestmark = pytest.mark.ci
+
 COUNT = int(os.environ.get("MPIDL_TEST_FUZZ", "200"))
 
 
+@pytest.mark.slow("claims")
 @pytest.mark.parametrize("name", NAMES)
 def test_mutations_are_refused_as_ours(site: Site, name: str) -> None:
     content, parse = parsers(site)[name]

@@ -25,6 +25,8 @@ from tests.unit.security.attacks import ATTACKS
 from tests.unit.security.attempts import GRANT, OTHERS, Attempt, policy
 from tests.unit.security.site import Site, make_site
 
+pytestmark = pytest.mark.ci
+
 PAGE = Path(__file__).with_name("attempts.md")
 COMMANDS = {"login": "client", "tokens": "client", "server": "serve", "job-rank": "train"}
 COMMANDS |= {"seal": "seal", "sign": "verify"}

@@ -15,6 +15,8 @@ from mpidl.security.identity import keystore
 from mpidl.security.identity.certificates import dump_chain
 from tests.unit.security.site import Site
 
+pytestmark = pytest.mark.ci
+
 HOST = "portal.example.org"
 LIMIT = 20  # seconds in which a handshake ends
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+import pytest
+
 from mpidl.generation import Engine, Request, Sampling
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import generate
@@ -13,6 +15,7 @@ from mpidl.serving.workers.worker import TextWriter
 from tests.support.serving.generation import tiny
 
 
+@pytest.mark.ci
 def test_texts_with_a_cache_of_int8() -> None:
     model, prompt = tiny(), tuple(b"abcdef")
     model.parameters.initialize(5)

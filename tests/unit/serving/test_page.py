@@ -16,6 +16,8 @@ from mpidl.serving.page import FILES, FOLDER
 from mpidl.serving.scheduling.stats import LIMITS, Histogram
 from tests.unit.serving.helpers import Made, with_server
 
+pytestmark = pytest.mark.ci
+
 
 def path_of(name: str) -> Path:
     """The file behind /ui/`name`."""
@@ -91,6 +93,7 @@ def test_requests_are_in_the_histogram(tmp_path: Path) -> None:
     with_server(tmp_path, test)
 
 
+@pytest.mark.core
 @given(st.lists(st.integers(0, 10**12), max_size=200))
 def test_histogram_counts_what_does_not_exceed_a_limit(latencies: list[int]) -> None:
     histogram = Histogram()

@@ -67,6 +67,7 @@ def tensors() -> Any:
     )
 
 
+@pytest.mark.slow
 @given(tensors())
 def test_raw_tensors_go_and_come_back(given_: tuple[str, np.ndarray]) -> None:
     name, array = given_
@@ -77,6 +78,7 @@ def test_raw_tensors_go_and_come_back(given_: tuple[str, np.ndarray]) -> None:
         decode_raw("x", name, array.shape, encode_raw(array) + b"1")
 
 
+@pytest.mark.ci
 def test_bfloat16_and_bytes() -> None:
     array = np.array([1.5, -2], ml_dtypes.bfloat16)
     np.testing.assert_array_equal(decode_raw("x", "BF16", (2,), array.tobytes()), array)
@@ -96,6 +98,7 @@ def test_sizes_that_lie_are_refused(datatype: str, shape: list[int], data: bytes
     assert datatype == "BYTES" or found.nbytes == len(data)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("datatype", "numbers"),
     [("UINT8", [256]), ("INT8", [-129]), ("INT64", [1 << 63]), ("UINT64", [-1]), ("UINT8", [1, 2])],
@@ -151,6 +154,7 @@ def test_any_body_is_read_or_refused(body: bytes, header: int | None) -> None:
         assert isinstance(request, InferRequest)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("depth", [100, 100_000])
 def test_deep_nesting_is_refused(depth: int) -> None:
     deep = b"[" * depth + b"]" * depth
@@ -165,6 +169,7 @@ def body(**changes: Any) -> bytes:
     return msgspec.json.encode({"inputs": [one]})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "changes",
     [
@@ -186,11 +191,13 @@ def test_bodies_that_lie_are_refused(changes: dict[str, Any]) -> None:
         parse_infer(body(**changes), None, "m", "")
 
 
+@pytest.mark.ci
 def test_what_the_server_does_not_have_is_said() -> None:
     with pytest.raises(Unsupported, match="shared_memory_region"):
         parse_infer(body(parameters={"shared_memory_region": "r"}), None, "m", "")
 
 
+@pytest.mark.ci
 def test_answers_in_json_and_in_bytes() -> None:
     spec, array = TensorSpec("y", "FP32", (2,)), np.array([[1, 2.5]], np.float32)
     response = InferResponse("m", "1", "i", [(spec, array), (spec, array)])
@@ -203,6 +210,7 @@ def test_answers_in_json_and_in_bytes() -> None:
 
 
 # --- gRPC ---
+@pytest.mark.ci
 def test_the_carried_descriptors_are_those_of_the_proto_file(tmp_path: Any) -> None:
     from scripts.compile_protocol import compile_protocol
 
@@ -210,6 +218,7 @@ def test_the_carried_descriptors_are_those_of_the_proto_file(tmp_path: Any) -> N
     assert (tmp_path / "made").read_bytes() == DESCRIPTORS.read_bytes()
 
 
+@pytest.mark.ci
 def test_our_fields_are_the_published_ones() -> None:
     from tritonclient.grpc import model_config_pb2, service_pb2
 
@@ -332,6 +341,7 @@ def test_any_message_between_ranks_is_read_or_refused(data: bytes) -> None:
 TENSOR = {"name": "x", "data_type": "FP32", "dims": [3]}
 
 
+@pytest.mark.ci
 def test_the_example_of_the_docs() -> None:
     page = ROOT / "docs" / "how-to" / "serving.md"
     (text,) = re.findall(r"```text\n(\[server\].*?)```", page.read_text(), re.DOTALL)
@@ -339,6 +349,7 @@ def test_the_example_of_the_docs() -> None:
     assert settings.models["both"].weight == 2 and len(settings.models["both"].versions) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("tree", "text"),
     [

@@ -14,6 +14,8 @@ from mpidl.serving.protocol.messages import Head, Kind, TensorBatch, pack_values
 from tests.support.serving.channel import beside_channel, gone, put
 from tests.unit.serving.helpers import Made, rows_of, settle, until, with_server
 
+pytestmark = pytest.mark.ci
+
 
 def test_a_stale_listing_does_not_answer_a_request_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

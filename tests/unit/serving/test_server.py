@@ -24,6 +24,8 @@ from tests.support.raising import raises
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, rows_of, settle, sums, until, with_server
 
+pytestmark = pytest.mark.ci
+
 
 def test_loading_an_unchanged_model_keeps_its_statistics(tmp_path: Path) -> None:
     async def test(made: Made) -> None:

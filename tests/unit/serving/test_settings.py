@@ -10,6 +10,7 @@ from mpidl.errors import ConfigError
 from mpidl.serving.settings import read_settings
 
 
+@pytest.mark.ci
 def test_variables_and_home_are_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNS", "/runs")
     monkeypatch.setenv("HOME", "/home/ada")

@@ -138,12 +138,17 @@ def test_every_command_and_entry_point_is_listed():
     assert {*mpidl._PUBLIC, *methods} - used - uses.OTHER_ENTRY_POINTS == set()
 
 
+@pytest.mark.core("index")
+@pytest.mark.ci("predict", "fleet")
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "use"), _cases())
 def test_no_plaintext_is_left(name, use, scanner, curves):
     assert _succeeds(name, use)
     assert scanner.leaks() == []
 
 
+@pytest.mark.ci("fit", "fleet")
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "use"), _cases())
 def test_site_that_requires_signatures(name, use, scanner, own_site, monkeypatch):
     _enforce(own_site, monkeypatch, POLICY, STRICT)
@@ -158,6 +163,9 @@ def test_site_that_requires_signatures(name, use, scanner, own_site, monkeypatch
                 pass
 
 
+@pytest.mark.core("Predictor")
+@pytest.mark.ci("report", "Reader")
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "use"), _cases())
 def test_site_that_denies_reading(name, use, scanner, own_site, monkeypatch):
     _enforce(own_site, monkeypatch, POLICY + DENIED)
@@ -168,6 +176,7 @@ def test_site_that_denies_reading(name, use, scanner, own_site, monkeypatch):
     assert [path for path in opened if "shard" in path.name or path.name == "fields.h5"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", uses.OTHER_COMMANDS)
 def test_other_commands_with_an_audit_log(name, scanner, own_site, monkeypatch):
     """`query` needs a server, and has such a test in test_query.py."""
@@ -191,6 +200,8 @@ def _spy(record, opened):
     return record_and_remember
 
 
+@pytest.mark.core("True")
+@pytest.mark.ci
 @pytest.mark.parametrize("deleted", [False, True])
 def test_planted_plaintext_write_is_found(scanner, monkeypatch, deleted):
     monkeypatch.setattr(storage.Protection, "create_key", lambda self: None)
@@ -201,6 +212,7 @@ def test_planted_plaintext_write_is_found(scanner, monkeypatch, deleted):
     assert scanner.leaks() == ["config.json"]
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_encrypted_records_with_a_policy_and_an_audit_log(
     scanner, own_site, monkeypatch, capfd, tmp_path

@@ -24,6 +24,7 @@ train = {global_batch = 8, epochs = 1, output = "run"}
 """
 
 
+@pytest.mark.ci
 def test_plain_training_imports_no_security_module(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     rows = [f"{n % 7},{n % 5},{'ab'[n % 2]}" for n in range(32)]

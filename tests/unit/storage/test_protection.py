@@ -117,6 +117,7 @@ def test_rewrapping_a_copy_leaves_the_original(copy):
         read_bytes(Path("copy"))
 
 
+@pytest.mark.ci
 def test_continued_run_follows_a_change_of_recipients():
     run = mpidl.fit(*_samples(), security={"seal_for": ["ada", "bob"]}, output="run", **QUIET)
     assert main(["rewrap", "run/checkpoints", "--remove", "bob", "--add", "portal"]) == 0
@@ -124,6 +125,7 @@ def test_continued_run_follows_a_change_of_recipients():
     assert set(recipients(max(Path("run/checkpoints").glob("step-*.h5")))) == {"ada", "portal"}
 
 
+@pytest.mark.ci
 def test_plaintext_is_an_explicit_choice():
     mpidl.fit(*_samples(), security={"seal_for": ["ada"]}, output="run", **QUIET)
     (data,) = Path("data").iterdir()
@@ -151,6 +153,7 @@ def test_failed_decryption_leaves_no_plaintext():
     assert not any(buffer)
 
 
+@pytest.mark.ci
 def test_program_that_leaves_an_encrypted_dataset_open_exits_cleanly():
     np.savez("samples.npz", x=_samples()[0], y=_samples()[1])
     assert main(["shard", "samples.npz", "--out", "data", "--seal-for", "ada"]) == 0
@@ -161,6 +164,7 @@ def test_program_that_leaves_an_encrypted_dataset_open_exits_cleanly():
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.ci
 def test_a_copy_of_a_checkpoint_includes_its_frozen_weights(capsys):
     model = {"name": "mlp", "hidden": [6000], "frozen": ["dense1"]}
     run = mpidl.fit(*_samples(), output="run", **QUIET | {"model": model})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -67,6 +68,7 @@ class Network:
             self.clocks.ask(index)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 5), st.sampled_from([0, 1, 2, 5, None]), EVENTS)
 @settings(max_examples=300, deadline=None)
 def test_the_bound_holds_and_every_gradient_counts_once(

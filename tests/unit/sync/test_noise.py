@@ -8,6 +8,8 @@ import pytest
 from mpidl.sync.synchronous.allreduce.noise import NoiseScale
 
 
+@pytest.mark.core("1.0-2-8")
+@pytest.mark.ci
 @pytest.mark.parametrize(("sigma", "ranks", "each"), [(1.0, 2, 8), (4.0, 4, 16), (0.2, 3, 4)])
 def test_it_finds_the_ratio_of_noise_to_gradient(sigma: float, ranks: int, each: int) -> None:
     rng, size = np.random.default_rng(0), 50

@@ -46,6 +46,7 @@ def distance(x: np.ndarray) -> float:
     return float(np.linalg.norm(x - x.mean(axis=0)))
 
 
+@pytest.mark.ci("*-256")
 @pytest.mark.parametrize("size", [2, 3, 8, 16, 64, 256])
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "complete"])
 def test_consensus_shrinks_as_the_spectral_gap_says(kind: str, size: int) -> None:
@@ -64,6 +65,9 @@ def test_consensus_shrinks_as_the_spectral_gap_says(kind: str, size: int) -> Non
         np.testing.assert_allclose(np.linalg.norm(matrices[0] @ mode), rate, rtol=1e-6)
 
 
+@pytest.mark.core("8")
+@pytest.mark.ci("32")
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [8, 32, 128])
 def test_random_matchings_reach_consensus_at_their_mean_square_rate(size: int) -> None:
     graph, squares = Graph("random", size), []
@@ -113,6 +117,8 @@ def test_graphs_that_fall_apart_are_refused() -> None:
     assert 0 < custom.spectral_gap() < 1
 
 
+@pytest.mark.core("exponential")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ring", "torus", "exponential", "random", "complete"])
 def test_long_runs_keep_no_more_than_a_few_steps(kind: str) -> None:
     """The weights of a step are worked out once for all ranks, and forgotten."""

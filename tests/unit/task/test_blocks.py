@@ -18,6 +18,8 @@ from mpidl.task.device import score_outputs
 from mpidl.task.regression import Regression
 from mpidl.task.spec import TargetSpec
 
+pytestmark = pytest.mark.ci
+
 xr = pytest.importorskip("xarray")
 
 FORECAST = "--feature t --label t --frames 2 --ahead 1"
@@ -53,6 +55,8 @@ def train(folder):
     return numbers
 
 
+@pytest.mark.ci("weights", "rollout")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "settings", "levels"),
     [

@@ -56,6 +56,8 @@ def make(name: str, shape: tuple[int, ...], seed: int) -> tuple[np.ndarray, np.n
     return x, t, rng.random((6, *shape))
 
 
+@pytest.mark.core("values-shape1", "values-shape2")
+@pytest.mark.ci
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("name", CASES)
 @given(temperature=st.floats(0.25, 20), seed=st.integers(0, 1 << 30))

@@ -38,6 +38,8 @@ def evaluate(task: Task, cuts: list[int], outputs: Any, arrays: Any, result: Any
     return task.evaluation(total)
 
 
+@pytest.mark.core("language_model")
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", KINDS)
 @settings(max_examples=25, deadline=None)
 @given(data=st.data(), count=st.integers(2, 23))

@@ -56,6 +56,7 @@ def test_frames_are_what_the_axes_say(shape: Any, options: Any, frame: Any, inpu
     assert found.predictions(targets)["value"].shape == (2, 9 - history, *shape[1:])
 
 
+@pytest.mark.ci
 @settings(max_examples=50, deadline=None)
 @given(
     frames=st.integers(2, 9),

@@ -70,6 +70,7 @@ def train_in_pytorch(torch, density, velocity, sun, viscosity, mask):
     return expected, state, job["loss"](roll(), true[:, 2:]).item()
 
 
+@pytest.mark.ci
 def test_training_evaluation_and_prediction_equal_pytorch(tmp_path, rng, monkeypatch, capsys):
     torch = pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
@@ -104,6 +105,7 @@ def test_training_evaluation_and_prediction_equal_pytorch(tmp_path, rng, monkeyp
     assert metrics["relative_l2"] == pytest.approx(mean_error)
 
 
+@pytest.mark.ci
 def test_static_variables_of_netcdf_are_repeated(tmp_path, rng):
     xarray = pytest.importorskip("xarray")
     height = rng.random((4, 5))

@@ -35,6 +35,7 @@ torch.compile(module.eval(), backend="eager", fullgraph=True)(x)
 """
 
 
+@pytest.mark.slow
 def test_only_compiling_imports_the_compiler(tmp_path):
     (tmp_path / "program.py").write_text(PROGRAM)
     subprocess.run([sys.executable, "program.py"], cwd=tmp_path, check=True, timeout=300)

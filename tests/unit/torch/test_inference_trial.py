@@ -8,6 +8,8 @@ import pytest
 import mpidl
 from mpidl.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 
 CODE = """
@@ -75,6 +77,7 @@ def train(tmp_path, monkeypatch, is_recorded):
     return run
 
 
+@pytest.mark.ci("recorded-*", "*-squeezes-*")
 @pytest.mark.parametrize(
     ("kind", "others"),
     [
@@ -92,6 +95,7 @@ def test_the_trial_is_as_small_as_the_module_allows(train, context, kind, others
     assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)
 
 
+@pytest.mark.ci("recorded")
 def test_an_export_does_not_miss_a_cache_of_training(train, capfd, is_recorded):
     assert not main(
         ["export", str(train("caches", None).path), "--names=module", "--out=a.safetensors"]
@@ -100,10 +104,12 @@ def test_an_export_does_not_miss_a_cache_of_training(train, capfd, is_recorded):
     assert "latest" not in "".join(capfd.readouterr())
 
 
+@pytest.mark.ci("recorded")
 def test_a_module_with_other_outputs_in_evaluation_mode_still_loads(train, context):
     assert mpidl.Predictor(train("labels", None).path, context).model.output_shape == (3,)
 
 
+@pytest.mark.ci("recorded-*", "*-centers")
 @pytest.mark.parametrize("kind", ["samples", "centers"])
 def test_a_module_that_samples_gets_the_batches_of_its_validation(kind, train, monkeypatch):
     monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
@@ -112,35 +118,42 @@ def test_a_module_that_samples_gets_the_batches_of_its_validation(kind, train, m
     assert error == pytest.approx(run.metrics["rmse"][-1], rel=1e-5)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_recorded", [True])
 def test_any_operator_may_mix_the_samples_of_a_recorded_module(train, monkeypatch):
     test_a_module_that_samples_gets_the_batches_of_its_validation("sorts", train, monkeypatch)
 
 
+@pytest.mark.ci
 def test_a_module_that_mixes_samples_keeps_its_batches_without_validation(train, monkeypatch):
     monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
     train("centers", None).predict(X)
     assert max(samples for samples, *_ in sys.passes) > 1
 
 
+@pytest.mark.ci("recorded")
 def test_activations_that_autograd_does_not_keep_limit_the_batch(train, monkeypatch):
     monkeypatch.setattr("mpidl.backend.ops.Ops.pass_bytes", 8192)
     train("wide", None).predict(X)
     assert set(sys.passes) == {(1, False, False)}
 
 
+@pytest.mark.ci("recorded")
 def test_a_module_that_needs_its_precision_keeps_it(train):
     assert train("half", None, train={"precision": "bfloat16"}).predict(X).shape == X.shape
 
 
+@pytest.mark.ci("recorded")
 def test_a_module_may_squeeze_before_its_only_output(train):
     assert train("pools", None, X[:, 0]).predict(X).shape == (16,)
 
 
+@pytest.mark.ci("recorded")
 def test_a_module_that_training_has_converted_predicts_in_float32(train):
     assert train("double", None).predict(X).dtype == np.float32
 
 
+@pytest.mark.ci("recorded-*", "*-y.squeeze(0)")
 @pytest.mark.parametrize("result", ["y.squeeze(0)", "y[0] if len(y) == 1 else y"])
 def test_a_module_may_return_a_single_image_without_its_batch(
     result, tmp_path, monkeypatch, is_recorded

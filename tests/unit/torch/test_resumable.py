@@ -73,6 +73,9 @@ def through_file(state):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
+@pytest.mark.core("unbatched", "stream")
+@pytest.mark.ci("subclass")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)
 def test_a_loader_resumes_after_every_batch(name):
     torch.manual_seed(0)
@@ -101,6 +104,8 @@ def test_the_order_is_that_of_pytorch(name):
     assert order(resumable) == order(lambda loader: loader)
 
 
+@pytest.mark.core("1-options0", "3-options2")
+@pytest.mark.ci
 @pytest.mark.parametrize(("ranks", "options"), [(1, {}), (2, WORKERS), (3, {})])
 def test_samples_are_those_of_the_trainer_on_any_ranks_and_workers(ranks, options):
     expected = CustomDataset(Augmented(), "samples").read(range(22), seed=7, epoch=2)

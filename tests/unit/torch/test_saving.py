@@ -47,6 +47,7 @@ def trained(module: Any, *x: Any) -> Any:
     return module
 
 
+@pytest.mark.ci
 def test_a_model_of_a_loop_is_exported_and_predicts(folder: Path) -> None:
     (folder / "own_net.py").write_text(NET)
     from own_net import Net  # type: ignore[import-not-found]
@@ -111,6 +112,9 @@ CASES: dict[str, tuple[Any, Any, Any]] = {
 }
 
 
+@pytest.mark.core("values")
+@pytest.mark.ci("fields", "texts", "two")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_samples_and_targets_say_what_a_model_is_for(name: str) -> None:
     module, x, y = CASES[name]
@@ -131,6 +135,7 @@ def test_samples_and_targets_say_what_a_model_is_for(name: str) -> None:
     np.testing.assert_allclose(found.reshape(wanted.shape), wanted, atol=1e-5)
 
 
+@pytest.mark.ci
 def test_files_without_a_model_say_how_to_add_it(capfd: pytest.CaptureFixture[str]) -> None:
     model = nn.Linear(2, 3)
     hvd.State("runs/loop", model=model).commit()
@@ -173,6 +178,7 @@ class Unclear(torch.nn.Module):  # type: ignore[name-defined,misc]
         return self.inner(x) * self.scales[0]
 
 
+@pytest.mark.ci
 def test_a_model_that_no_file_makes_again_is_named(folder: Path) -> None:
     module, y = Unclear(3), torch.arange(4) % 3
     with pytest.raises(ConfigError, match=r"save_model: .*'scales'") as caught:

@@ -21,7 +21,10 @@ from torch.nn.utils import parametrizations, prune  # noqa: E402
 
 import mpidl.torch as hvd  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")  # the older weight norm
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::FutureWarning"),
+    pytest.mark.slow,
+]  # the older weight norm
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
 Y = X[:, :1]
 FAST = {"epochs": 1, "test": None, "verbose": False, "optim": {"name": "sgd", "lr": 1e-12}}
@@ -122,6 +125,8 @@ def predict(module):
     return module.eval()(X.to(next(module.parameters()).dtype)).detach()
 
 
+@pytest.mark.core("function")
+@pytest.mark.ci("state", "weight norm")
 @pytest.mark.parametrize("name", MODULES)
 def test_a_saved_module_predicts_the_same(name, capfd):
     module = MODULES[name]()
@@ -157,6 +162,7 @@ def hooked():
     return changed(Net(), lambda net: net.first.register_forward_hook(double_output))
 
 
+@pytest.mark.ci
 def test_a_difference_is_named_and_leaves_no_file():
     with raises(ConfigError, match="hook 'double_output'"):
         hvd.save_model("runs/saved", hooked(), X, Y)
@@ -168,6 +174,7 @@ def test_a_difference_is_named_and_leaves_no_file():
     hvd.save_model("runs/saved", hooked(), X, Y, model=hooked)
 
 
+@pytest.mark.core
 def test_fit_rejects_a_module_that_it_cannot_rebuild():
     with raises(ConfigError, match="hook 'double_output'"):
         mpidl.fit(X.numpy(), Y.numpy(), model=hooked(), **FAST)
@@ -200,6 +207,7 @@ class Branching(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.ci("values")
 @pytest.mark.parametrize("kind", ["values", "batch", "len", "operation"])
 def test_a_wrong_onnx_model_is_not_written(kind, capfd):
     hvd.save_model("saved", Branching(kind), X.abs(), Y)
@@ -245,6 +253,7 @@ def converted():
     return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.ReLU6(), nn.Linear(4, 1))
 
 
+@pytest.mark.ci("pytorch")
 @pytest.mark.parametrize("kernels", ["pytorch", "mpidl"])
 def test_exported_weights_are_the_state_dict(kernels):
     make = Typed if kernels == "pytorch" else converted

@@ -21,6 +21,8 @@ def test_a_short_spatial_axis_is_not_moved_if_the_names_count(run, capsys):
     assert 'channels_first="axes"' in capsys.readouterr().err
 
 
+@pytest.mark.core("8")
+@pytest.mark.ci
 @pytest.mark.parametrize("batch", [2, 8])
 def test_a_look_before_set_epoch_costs_nothing(run, capsys, batch):
     write_arrays("a.h5", {"clean": np.arange(8.0), "noisy": np.ones((8, 2))})

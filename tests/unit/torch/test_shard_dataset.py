@@ -49,6 +49,9 @@ def test_batches_use_the_method_of_a_subclass(data):
     assert next(iter(DataLoader(Named(data), 2)))["label"].tolist() == [0, 1]
 
 
+@pytest.mark.core("None")
+@pytest.mark.ci("fork")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [None, "fork", "spawn"])
 def test_splits_samplers_and_workers(data, method):
     def batches(dataset, **options):
@@ -69,6 +72,7 @@ def test_random_transforms_resume(data):
     assert_same(second, list(batches))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("kind", ["map", "loader", "bare"])
 def test_lightning_sees_each_sample_in_each_epoch(data, tmp_path, kind):
@@ -121,6 +125,7 @@ torch.distributed.destroy_process_group()
 """
 
 
+@pytest.mark.exhaustive
 def test_torchrun_needs_no_mpi(data, tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     (tmp_path / "loop.py").write_text(TORCHRUN)

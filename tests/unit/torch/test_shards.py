@@ -60,6 +60,9 @@ def test_a_state_of_0_5_0_keeps_its_order(data, shuffle):
     assert labels(shards) == [rows.tolist() for rows in window.rows]
 
 
+@pytest.mark.core("0", "2", "3")
+@pytest.mark.ci("1", "4", "5")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(150))
 def test_ranks_divide_an_epoch_and_resume_on_other_counts(data, monkeypatch, seed):
     rng = np.random.default_rng(seed)
@@ -103,6 +106,8 @@ def test_an_epoch_ends_without_exhausting_its_iterator(data):
     assert labels(shards) == labels(straight)
 
 
+@pytest.mark.core("480-False")
+@pytest.mark.ci
 @pytest.mark.parametrize("shuffle", [True, False])
 @pytest.mark.parametrize("window_bytes", [None, 480])
 def test_a_peek_within_a_loop_takes_no_batch_from_it(data, shuffle, window_bytes):
@@ -142,6 +147,8 @@ def test_workers_do_not_repeat_batches(data, monkeypatch):
         list(Shards(data, 8))
 
 
+@pytest.mark.core("<lambda>0-3")
+@pytest.mark.ci
 @pytest.mark.parametrize("stop", [0, 2, 3])
 @pytest.mark.parametrize("wrap", [lambda s: s, lambda s: resumable(DataLoader(s, batch_size=None))])
 def test_state_resumes_at_the_next_batch(data, tmp_path, wrap, stop):

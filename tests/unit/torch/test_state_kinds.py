@@ -60,6 +60,7 @@ def assert_state_after(steps, outputs):
     assert list(itertools.compress(KINDS, ~is_restored)) == []
 
 
+@pytest.mark.slow
 def test_a_resumed_run_has_every_kind(settings, capfd):
     assert main(["train", settings, "--set", "train.max_steps=1"]) == 0
     assert main(["train", settings, "--resume"]) == 0
@@ -78,11 +79,13 @@ def test_state_restores_every_kind(capfd):
     assert_state_after(4, outputs)
 
 
+@pytest.mark.ci
 def test_a_saved_model_has_every_kind():
     hvd.save_model("saved", advanced(3), X, Y, model=f"{state_kinds.__file__}:Net")
     assert_state_after(3, mpidl.load("saved").predict(X))
 
 
+@pytest.mark.slow
 def test_check_passes_with_every_kind(settings, capsys):
     assert main(["check", settings, "--json"]) == 0
     checks = json.loads(capsys.readouterr().out.splitlines()[-1])["checks"]

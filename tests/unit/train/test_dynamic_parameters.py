@@ -21,6 +21,8 @@ def make_step(context):
     return partial(modules.make_step, ops=NumpyOps(), context=context)
 
 
+@pytest.mark.core("True-Branches")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["Branches", "Staged", "Tables"])
 @pytest.mark.parametrize("scale_loss", [False, True])
 def test_scaled_and_unscaled_steps_equal_pytorch(make_step, name, scale_loss):
@@ -29,6 +31,8 @@ def test_scaled_and_unscaled_steps_equal_pytorch(make_step, name, scale_loss):
     modules.assert_close(actual, modules.train_with_pytorch(kind, "sgd"))
 
 
+@pytest.mark.core("Staged")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Branches", "Staged", "Constrained", "Tables"])
 def test_queued_device_steps_equal_pytorch(make_step, torch_ops, name):
     kind = getattr(modules, name)
@@ -42,6 +46,8 @@ class Decaying(AdamW):
         self.parameters.values *= 0.9
 
 
+@pytest.mark.core("Decaying")
+@pytest.mark.ci
 @pytest.mark.parametrize("optimizer", ["lars", "lamb", "lbfgs", Decaying])
 def test_every_optimizer_leaves_unused_parameters_alone(make_step, optimizer):
     step = make_step(modules.Branches, optimizer=optimizer)
@@ -126,6 +132,8 @@ class Hiding(modules.Base):
         return self.block(hidden)
 
 
+@pytest.mark.core("Hiding")
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [Shrinking, modules.DataInitialized, Hiding])
 def test_changes_that_cannot_be_exact_are_named(make_step, kind, capsys):
     modules.train(make_step(kind))

@@ -81,6 +81,8 @@ def test_unknown_direction_gives_a_warning(maximized: Any, warnings: int) -> Non
     assert sum("warning" in line and "task.maximize" in line for line in lines) == warnings
 
 
+@pytest.mark.ci("flag")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "name"),
     [
@@ -103,6 +105,7 @@ def test_change_by_a_callback_gives_one_warning(change: Any, name: str, capsys: 
     assert torch.nn.Module.train is original
 
 
+@pytest.mark.ci
 def test_schedule_free_optimizer_is_evaluated_and_exported_in_eval_mode() -> None:
     torch = pytest.importorskip("torch")
     Path("job.py").write_text(AVERAGING)

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from mpidl import checkpoint as ckpt
 from mpidl.config import build_config
@@ -44,6 +45,7 @@ def parameters(saved: ckpt.Checkpoint) -> dict[str, np.ndarray]:
     }
 
 
+@pytest.mark.ci
 def test_fine_tuning_in_steps(tmp_path: Path, context: Any) -> None:
     """A whole net, then its last layer alone, then all of it again."""
     rng = np.random.default_rng(0)

@@ -54,6 +54,8 @@ def saved(folder: Path, context: Any) -> Path:
     return folder / "run" / "checkpoints"
 
 
+@pytest.mark.core("step-00000005.h5.bad")
+@pytest.mark.ci
 @pytest.mark.parametrize("source", ["best.h5", f"{NEWEST}.bad", f"../../{NEWEST}"])
 def test_what_a_run_resumes_from_is_there_for_the_next_job(
     saved: Path, context: Any, source: str
@@ -71,6 +73,8 @@ def test_what_a_run_resumes_from_is_there_for_the_next_job(
         assert trainer.position.step == 5 and trainer.saver.files.saved == saved / NEWEST
 
 
+@pytest.mark.core("step-00000005.h5.superseded")
+@pytest.mark.ci
 @pytest.mark.parametrize("left", ["best.h5", f"{NEWEST}.bad", f"{NEWEST}.superseded"])
 def test_nothing_is_deleted_without_being_told(saved: Path, context: Any, left: str) -> None:
     (saved / NEWEST).rename(saved / "aside")

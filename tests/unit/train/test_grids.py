@@ -59,6 +59,7 @@ def test_a_model_with_a_fixed_grid_rejects_another(tmp_path: Path, context: Any)
         Trainer(build_config(tree, "test"), context, observers=[])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in MODELS if name != "cnn"])
 def test_other_grids(tmp_path: Path, context: Any, name: str) -> None:
     tree, x, classes = two_grids(tmp_path, context, name)

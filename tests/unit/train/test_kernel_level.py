@@ -7,6 +7,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cli.main import main
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("level", ["x86-64-v3", "x86-64-v4"])
 def test_another_kernel_level_is_noted_on_resume(level, tmp_path, monkeypatch, capfd, context):
     monkeypatch.chdir(tmp_path)

@@ -26,7 +26,7 @@ from tests.support.training.callbacks import (  # noqa: F401
 )
 from tests.unit.nn.lightning_modules import CLASSIFIER
 
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 BATCH = 12  # the last batch is smaller
 PLAIN = """
 import torch

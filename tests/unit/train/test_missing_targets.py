@@ -46,6 +46,8 @@ def train(tmp_path: Path, context: Any, train: str, test: str, **sections: Any) 
     return trainer.run()
 
 
+@pytest.mark.core("2-0")
+@pytest.mark.ci
 @pytest.mark.parametrize(("here", "there"), [(0, 2), (2, 0), (2, 3)])
 def test_the_loss_is_the_mean_over_labels_that_are_there(
     tmp_path: Path, context: Any, here: int, there: int

@@ -11,6 +11,8 @@ from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.cli.main import main
 
 
+@pytest.mark.core("False")
+@pytest.mark.ci
 @pytest.mark.parametrize("is_standardized", [False, True])
 def test_a_resumed_run_keeps_its_normalization(tmp_path, monkeypatch, is_standardized):
     monkeypatch.chdir(tmp_path)

@@ -19,6 +19,7 @@ from tests.paths import ROOT
 pytestmark = pytest.mark.peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["cnn", "mlp"])
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_a_whole_step_equals_pytorch(name: str, nesterov: bool, rng: np.random.Generator) -> None:

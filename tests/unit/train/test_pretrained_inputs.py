@@ -37,6 +37,8 @@ def normalize(tmp_path, monkeypatch, context):
     return train
 
 
+@pytest.mark.core("mean0-std0")
+@pytest.mark.ci
 @pytest.mark.parametrize(("mean", "std"), [([1, 2, 3], [4, 5, 6]), (1, [4, 5, 6]), ([1, 2, 3], 4)])
 def test_mean_and_std_per_channel(normalize, mean, std):
     expected = (IMAGES - np.float64(mean)) / std
@@ -45,6 +47,7 @@ def test_mean_and_std_per_channel(normalize, mean, std):
         normalize(mean=[1, 2], std=std)
 
 
+@pytest.mark.ci
 def test_timm_weights_keep_their_normalization(normalize):
     by_dataset = normalize()
     declared = {"mean": [0.1, 0.2, 0.3], "std": [0.5, 0.25, 1]}

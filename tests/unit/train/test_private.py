@@ -17,6 +17,8 @@ from mpidl.train.trainer import Trainer
 from tests.support.raising import raises
 from tests.support.training.teacher import MLP, samples, write
 
+pytestmark = pytest.mark.ci
+
 PRIVATE: dict[str, Any] = {"privacy": {"clip": 1.0, "noise": 1.0}}
 
 

@@ -51,6 +51,7 @@ def test_sealed_checkpoints_hold_what_plain_ones_do(
     assert ckpt.read_checkpoint(tmp_path / "plain.h5").meta == sealed.meta
 
 
+@pytest.mark.ci
 def test_every_flipped_bit_is_noticed(tmp_path: Path, context: Any, keys: Path) -> None:
     path = save(tmp_path, 1, context, "alice")
     raw, rng = path.read_bytes(), random.Random(3)

@@ -19,6 +19,8 @@ torch = pytest.importorskip("torch")
 from mpidl.nn.torch.loss import TorchLoss  # noqa: E402  (needs PyTorch)
 from mpidl.nn.torch.module import TorchModule  # noqa: E402
 
+pytestmark = [pytest.mark.environments("host", "cupy"), pytest.mark.ci, pytest.mark.slow(on="cupy")]
+
 nn = torch.nn
 
 
@@ -53,6 +55,9 @@ def make(
     return step
 
 
+@pytest.mark.core("cupy_with_torch-*")
+@pytest.mark.ci("torch_ops-CrossEntropy")
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [entropy, CrossEntropy])
 def test_gpu_steps_are_those_of_processors(ops: Any, context: Any, loss: Any) -> None:
     options = {"loss": loss, "graphs": "auto", "micro_batches": 2}
@@ -62,6 +67,7 @@ def test_gpu_steps_are_those_of_processors(ops: Any, context: Any, loss: Any) ->
     np.testing.assert_allclose(values, expected, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.core("cupy_with_torch")
 def test_gpu_steps_draw_the_same_whoever_takes_them(ops: Any, context: Any) -> None:
     """Each micro-batch has masks of its own, which follow from the step."""
     taken = [
@@ -71,6 +77,7 @@ def test_gpu_steps_draw_the_same_whoever_takes_them(ops: Any, context: Any) -> N
     np.testing.assert_allclose(taken[0][0], taken[1][0], rtol=1e-5)
 
 
+@pytest.mark.core("cupy_with_torch")
 def test_gpu_graphs_are_left_out_where_pytorch_computes(ops: Any, context: Any) -> None:
     """Also where it only computes the loss."""
     for dropout in (0.0, -1.0):

@@ -153,6 +153,8 @@ def test_observers_are_closed_after_an_error(folder: Path, context: Any) -> None
     assert recorder.events[-1] == "closed" and "finished" not in recorder.events
 
 
+@pytest.mark.core("7-2")
+@pytest.mark.slow
 @pytest.mark.parametrize(("stop", "warmup"), [(7, 0), (12, 0), (5, 2), (7, 2)])
 def test_stopping_at_max_steps_does_not_use_up_patience(
     folder: Path, context: Any, stop: int, warmup: int
@@ -164,6 +166,8 @@ def test_stopping_at_max_steps_does_not_use_up_patience(
     assert run(folder, context, resume=True, **settings).steps == expected
 
 
+@pytest.mark.core("4-overwrite-4-False")
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("saved", "start", "expected", "is_rebuilt"),
     [

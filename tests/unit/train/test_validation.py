@@ -83,6 +83,7 @@ def test_early_stopping_follows_the_validation_set():
     assert result.epochs == 2 and result.test.checkpoint_step == 6
 
 
+@pytest.mark.ci
 def test_a_run_without_a_complete_epoch_tests_its_last_checkpoint():
     _, result = train(max_steps=3)
     assert result.test.checkpoint == result.checkpoint
@@ -97,6 +98,7 @@ def test_an_interrupted_run_is_tested_when_it_finishes():
         assert len(records("test")) == 1
 
 
+@pytest.mark.ci
 def test_with_only_a_test_set_results_keep_their_keys():
     _, result = train(data={"test": "data/validation"})
     assert result.evaluated_on == "test" and "test" not in result.record()
@@ -117,6 +119,8 @@ def test_scores_of_another_validation_set_are_discarded_on_resume():
     assert not any("start again" in note for note in notes)
 
 
+@pytest.mark.core("validation")
+@pytest.mark.ci
 @pytest.mark.parametrize("split", ["validation", "test"])
 def test_a_split_with_other_fields_is_rejected_before_training(split):
     shard("wide", *samples(20, 5, width=6))
@@ -138,6 +142,8 @@ def test_init_assigns_the_splits():
     assert held_out("--validation", "other") == {"validation": "other", "test": "data/test"}
 
 
+@pytest.mark.core("arguments2-expected2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -166,11 +172,13 @@ def test_fit_holds_out_disjoint_splits(arguments, expected):
     assert tested == ([expected["test"]] if len(expected) == 3 else [])
 
 
+@pytest.mark.ci
 def test_fit_with_the_setting_data_test_selects_by_it():
     run = mpidl.fit("data", model=MODEL, epochs=1, data={"test": "data/test"})
     assert run.metrics["samples"] == [45] and not run.test_metrics
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("split", ["validation", "test"])
 def test_a_dataset_in_the_settings_is_kept_when_fitting_new_samples(split):
     first = mpidl.fit(*samples(100, 9), model=MODEL, epochs=1, verbose=False)
@@ -189,6 +197,7 @@ def test_fit_stores_nothing_if_a_held_out_split_is_invalid():
     assert not Path("runs").exists()
 
 
+@pytest.mark.ci
 def test_fit_uses_all_splits_of_a_folder_and_rejects_too_large_fractions():
     run = mpidl.fit("data", model=MODEL, epochs=1, verbose=False)
     assert [Path(run.settings["data"][split]).name for split in SIZES] == list(SIZES)

@@ -9,6 +9,8 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import pytest
+
 import mpidl
 from mpidl.cli.main import main
 from mpidl.config import Config, DataConfig, OptimConfig, SyncConfig
@@ -44,6 +46,7 @@ def follow(command: list[str]) -> dict[str, list[str]]:
     return visited
 
 
+@pytest.mark.ci
 def test_a_setting_is_found_in_few_files(folder: Path) -> None:
     run = folder / "run.toml"
     data = f'train = "{folder}/data"\ntest = "{folder}/data"\n'

@@ -86,6 +86,7 @@ def test_a_checkpoint_alone_runs_nothing(folder: Path, monkeypatch: pytest.Monke
     assert not Path("ran").exists()
 
 
+@pytest.mark.ci
 def test_changed_or_missing_code_is_refused_and_a_copy_can_be_given(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

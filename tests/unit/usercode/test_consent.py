@@ -25,6 +25,8 @@ from mpidl.options import Place
 from mpidl.registry import NoOptions
 from mpidl.usercode.allowed import distrust, find_code
 
+pytestmark = pytest.mark.ci
+
 NET = """
 from mpidl.nn import Dense, Flatten, {activation}
 
@@ -81,6 +83,8 @@ def forge(model):
     ckpt.save_file(Path("forged.h5"), meta, saved.buffers, mpidl.init())
 
 
+@pytest.mark.ci("{'name': 'other.py:net'}", "{'name': 'mlp', 'code': 'other.py:net'}")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
     [
@@ -116,6 +120,7 @@ def test_code_without_a_checksum_runs_once_the_user_lists_it(monkeypatch):
     assert Predictor("forged.h5").shape == (2,)
 
 
+@pytest.mark.core
 def test_a_weights_file_cannot_name_new_code():
     write()
     about = {"format": "mpidl", "model": json.dumps({"name": "net.py:net"})}
@@ -153,6 +158,8 @@ def test_no_package_is_imported_before_consent():
     assert not Path("ran").exists()
 
 
+@pytest.mark.ci("True-False")
+@pytest.mark.slow
 @pytest.mark.parametrize("imported", [False, True])
 @pytest.mark.parametrize("listed", [False, True])
 def test_the_checked_copy_of_a_module_runs_and_not_its_edited_file(imported, listed, monkeypatch):
@@ -227,6 +234,7 @@ def test_imports_come_from_the_runs_own_project_and_never_from_a_foreign_one(mon
     assert import_folder("run") == "moved"
 
 
+@pytest.mark.core
 def test_sections_take_the_positional_arguments_of_all_releases():
     assert ModelConfig(NoOptions(), "mlp", "tiny", "w.h5") == ModelConfig(
         name="mlp", size="tiny", weights="w.h5"

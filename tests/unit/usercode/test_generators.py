@@ -86,12 +86,14 @@ def test_generators_are_found_wherever_a_dataset_keeps_them():
     }
 
 
+@pytest.mark.ci
 def test_long_containers_are_searched_only_if_they_start_with_an_owner():
     owners = [Transform() for _ in range(300)]
     assert len(generators.find({"x": owners})) == 300
     assert generators.find({"x": [{"image": "a.png"}, *owners]}) == {}
 
 
+@pytest.mark.ci
 def test_pytorch_is_not_imported():
     code = (
         "import random, sys; from mpidl.usercode import generators as g\n"

@@ -184,6 +184,7 @@ def test_an_error_in_an_import_names_its_line():
         name("net.py:net").load()
 
 
+@pytest.mark.ci
 def test_a_saved_run_predicts_with_the_imports_that_it_was_trained_with(context):
     net = "def net(input_shape, outputs):\n    return [b.Dense(4), b.Layer(), b.Dense(outputs)]\n"
     blocks = "from mpidl.nn import Dense, {} as Layer\n"

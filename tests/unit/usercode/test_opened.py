@@ -64,6 +64,7 @@ def test_only_the_inputs_in_the_project_are_recorded(monkeypatch):
     assert list(before) == ["large", "read"]
 
 
+@pytest.mark.slow
 def test_a_changed_file_is_reported_on_resume_and_in_prediction(capfd, monkeypatch):
     pytest.importorskip("torch")
     helper = "import json\ndef load():\n    with open('settings.json') as file:\n"

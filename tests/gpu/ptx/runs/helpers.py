@@ -12,7 +12,7 @@ from tests.jobs.helpers import environment
 from tests.paths import ROOT
 
 PYTHON = Path(sys.prefix, "cuda", "bin", "python")
-WHOLE = os.environ.get("MPIDL_TEST_INTERPRETER") == "whole"  # `make test-interpreter`
+WHOLE = os.environ.get("MPIDL_TEST_INTERPRETER") == "whole"
 
 
 def interpret(*args, architecture=80, ranks=1):

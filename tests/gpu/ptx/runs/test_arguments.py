@@ -1,6 +1,10 @@
 """Forms of arguments, and several GPUs in one process, with the real CuPy."""
 
+import pytest
+
 from tests.gpu.ptx.runs.helpers import WHOLE, interpret
+
+pytestmark = [pytest.mark.needs("cuda"), pytest.mark.timeout(3600), pytest.mark.slow]
 
 PROGRAM = """
 import os

@@ -1,7 +1,11 @@
 """The RawKernel layer of examples/toolkit, with the real CuPy."""
 
+import pytest
+
 from tests.gpu.ptx.runs.helpers import interpret
 from tests.paths import ROOT
+
+pytestmark = [pytest.mark.needs("cuda"), pytest.mark.timeout(3600)]
 
 PROGRAM = """
 import os, runpy, sys

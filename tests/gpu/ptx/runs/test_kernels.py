@@ -6,6 +6,8 @@ import pytest
 
 from tests.gpu.ptx.runs.helpers import WHOLE, interpret
 
+pytestmark = [pytest.mark.needs("cuda"), pytest.mark.timeout(3600), pytest.mark.slow]
+
 PROLOGUE = """
 import json, os, ml_dtypes, numpy as np, mpidl
 from tests.gpu.ptx.install import install
@@ -76,6 +78,7 @@ def test_self_test_passes(architecture, share):
     assert job.returncode == 0 and job.stdout.count("passed") > 80, job.stdout + job.stderr
 
 
+@pytest.mark.ci
 def test_sample_of_the_self_test_passes():
     names = "kernel relu_forward", "way graphs", "way epilogue DGELU"
     job = interpret("-m", "tests.gpu.ptx.selftest", "--share=0/9", *names, architecture=90)

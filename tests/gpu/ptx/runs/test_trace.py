@@ -5,7 +5,7 @@ import pytest
 from tests.gpu.ptx.costs import GPUS, count, estimate
 from tests.gpu.ptx.trace import MODELS, trace
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("cuda")]
 BFLOAT16 = {"train.precision": "bfloat16"}
 # Upper limits for a step in bfloat16: launches, GB of memory traffic, and the fraction of that
 # traffic in CuPy's own kernels, which move one element per thread
@@ -29,6 +29,8 @@ def run(*args, **options):
     return results
 
 
+@pytest.mark.slow("gpt2", "unet", "volume", "fno", "encoder")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 def test_a_step_is_one_graph(model):
     step = run(model, BFLOAT16, steps=5)[0]["steps"][-1]
@@ -42,6 +44,8 @@ def test_a_step_is_one_graph(model):
         assert 1e3 * seconds <= A100_MILLISECONDS[model]
 
 
+@pytest.mark.slow("unet")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("model", MODELS)
 def test_graphs_need_no_more_memory_than_eager_steps(model):
     """Two epochs of five full batches, a smaller one, and a validation of more than a batch."""
@@ -53,6 +57,7 @@ def test_graphs_need_no_more_memory_than_eager_steps(model):
     assert count(graphs["steps"][9])["graphs"] == 1
 
 
+@pytest.mark.slow
 def test_validation_does_not_copy_logits():
     settings = BFLOAT16 | {"model.depth": 1, "model.width": 64, "model.heads": 1}
     sizes = {"shape": [257], "batch": 4, "samples": 8, "validation": 4, "steps": 3}
@@ -65,6 +70,7 @@ def test_validation_does_not_copy_logits():
     assert sum(e["bytes"] for e in copies) - 2 * sum(e["bytes"] for e in others) < 1024
 
 
+@pytest.mark.slow
 def test_ranks_capture_and_replay_together():
     """Validate 4 and 5 samples on the two ranks, so that only one needs more memory."""
     ranks = run("cnn", ranks=2, batch=4, samples=32, validation=9, steps=10)
@@ -75,6 +81,8 @@ def test_ranks_capture_and_replay_together():
     assert 'train.precision = "bfloat16"' in ranks[0]["log"]
 
 
+@pytest.mark.slow("compression=powersgd")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "setting",
     [*(f"compression={name}" for name in ("bf16", "int8", "sign", "powersgd")), "strategy=gossip"],

@@ -10,6 +10,8 @@ from tests.gpu.ptx.runs.helpers import WHOLE, interpret
 from tests.support.commands import series
 from tests.support.jobs.small_run import blobs, write
 
+pytestmark = [pytest.mark.needs("cuda"), pytest.mark.timeout(3600)]
+
 STEPS = 4  # eager, captured, and twice as a graph
 CONFIG = """
 [data]
@@ -63,6 +65,8 @@ def read_weights(run):
         return file["parameters"][()]
 
 
+@pytest.mark.ci("70-2-mlp")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "ranks", "models"),
     [(70, 2, "mlp"), *([(*case, ",".join(MODELS)) for case in EVERYTHING] if WHOLE else SAMPLE)],

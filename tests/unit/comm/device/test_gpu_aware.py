@@ -26,6 +26,7 @@ def test_the_library_of_this_process_can_be_asked(context: Any) -> None:
     assert not gpu_aware.claimed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("devices", "works"), [(2, True), (0, False)])
 def test_a_message_is_tried_between_two_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, devices: int, works: bool

@@ -34,6 +34,7 @@ def physical(cores: Sequence[int]) -> int:
     return len({binding._place(core)[:2] for core in cores})
 
 
+@pytest.mark.slow
 def test_no_launcher_gives_a_rank_more_threads_than_cores() -> None:
     """PBS sets OMP_NUM_THREADS to the cores of a node, sites to those of another one."""
     every, most = len(binding.allowed_cores()), physical(binding.allowed_cores())
@@ -87,6 +88,7 @@ def bound(rank: int, ranks: int, **variables: str) -> list[str]:
 two_cores = pytest.mark.skipif(len(binding.allowed_cores()) < 2, reason="needs two cores")
 
 
+@pytest.mark.ci
 @two_cores
 def test_all_threads_of_a_rank_are_bound_to_its_share() -> None:
     for rank in 0, 1:
@@ -97,6 +99,7 @@ def test_all_threads_of_a_rank_are_bound_to_its_share() -> None:
         assert places.strip() == f"[{len(mine)}]"
 
 
+@pytest.mark.slow
 @two_cores
 def test_no_more_than_slurm_allots_and_not_on_cores_of_other_jobs() -> None:
     every = len(binding.allowed_cores())
@@ -115,6 +118,7 @@ def test_no_more_than_slurm_allots_and_not_on_cores_of_other_jobs() -> None:
     ]
 
 
+@pytest.mark.ci
 @two_cores
 def test_the_share_is_told_by_the_mask_of_the_launcher() -> None:
     """As under mpirun: the parent may use all cores; the child is bound to one."""
@@ -157,6 +161,7 @@ def test_neighbors_on_a_socket_stay_together(monkeypatch: pytest.MonkeyPatch) ->
     assert [divide_cores(rank, [allowed] * 2) for rank in range(2)] == [(0, 4, 1, 5), (2, 6, 3, 7)]
 
 
+@pytest.mark.ci
 @two_cores
 def test_a_part_of_the_ranks_leaves_the_others_their_cores() -> None:
     """One rank of two trains: it took all cores, those of the simulation beside it too."""

@@ -20,6 +20,8 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 NAN = np.nan
 UNWRITTEN = 9.969209968386869e36  # what the NetCDF library writes where nobody has written
 # rule -> dtype, attributes, stored numbers, values
@@ -60,6 +62,7 @@ RULES: dict[str, tuple[str, dict[str, Any], list[float], list[float]]] = {
 }
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("rule", RULES)
 def test_each_rule(rule: str) -> None:
     dtype, attributes, stored, values = RULES[rule]
@@ -80,6 +83,7 @@ def every_rule(tmp_path: Path) -> Path:
     return tmp_path / "all.nc"
 
 
+@pytest.mark.slow
 def test_files_are_copied_and_shown_by_these_rules(every_rule: Path) -> None:
     source = open_source([every_rule])
     (part,) = (part for part in open_parts([every_rule]) if part.samples == 3)
@@ -131,6 +135,7 @@ def test_a_user_names_missing_values(tmp_path: Path) -> None:
         open_source([tmp_path / "a.nc"], plan=read_words(missing=["u=n/a"]))
 
 
+@pytest.mark.core
 def test_unwritten_whole_numbers_need_a_file_that_says_so() -> None:
     """-32767 is a sound in one file, and nothing in another."""
     stored = np.array([1, -32767], np.int16)

@@ -43,6 +43,7 @@ def test_a_change_anywhere_in_a_sample_changes_its_hash(wrap):
     assert all(differ(wrap(x), wrap(other)) for other in (x[::-1].copy(), 2 * x, -x))
 
 
+@pytest.mark.ci
 def test_rounding_never_changes_a_hash():
     generator = np.random.default_rng(0)
     for _ in range(300):

@@ -98,6 +98,7 @@ def test_a_batch_that_cannot_be_pickled_is_an_error():
         read_all(reader)
 
 
+@pytest.mark.slow
 def test_a_busy_worker_dies_with_its_killed_rank():
     program = """
 import os, time

@@ -19,6 +19,8 @@ from mpidl.errors import DataError
 from tests.support.data.columnar import NAMES, encoded, photos, write
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 pillow = pytest.importorskip("PIL.Image")
 TEXTS = ["Grüße aus Köln", "", "two\nlines\n", "end"] * 3
 
@@ -58,6 +60,7 @@ def test_json_cells_stay_as_written(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "text", ["", '[{"x": 1}]', '{"x": {"0": 1, "1": 2}}', '{"x": 1}\n{"x": "a"}', '{"x": 1}\n{"x"']
 )
@@ -187,6 +190,7 @@ def test_a_corpus_equals_the_text_file_of_its_rows(
         assert open_source([path], known=known, **named).fields["tokens"].shape == (4,)
 
 
+@pytest.mark.slow
 def test_images_from_shard_to_predict(tmp_path: Path) -> None:
     path, images, _ = photos(tmp_path / "a.parquet")
     rows = train_and_predict(tmp_path, [path, "--size", "4"], path, "--metrics")
@@ -204,6 +208,7 @@ def test_images_from_shard_to_predict(tmp_path: Path) -> None:
     assert main(["shard", str(path), "--like", str(tmp_path / "data"), "--out", f"{out}.data"]) == 0
 
 
+@pytest.mark.slow
 def test_partitions_from_shard_to_predict_on_jsonl(tmp_path: Path) -> None:
     new = write(tmp_path / "new.jsonl", truth := partitioned(tmp_path / "table"))
     rows = train_and_predict(tmp_path, [tmp_path / "table"], new, "--join")

@@ -76,6 +76,7 @@ def test_control_characters_stay_text(capfd):
     assert "a?[2Jb" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["shard", "index"])
 def test_predictions_have_the_projection_of_their_input(verb, capfd):
     xr = pytest.importorskip("xarray")

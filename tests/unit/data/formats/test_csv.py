@@ -16,6 +16,8 @@ from mpidl.data.formats import open_source
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 @dataclass
 class Table:
@@ -212,6 +214,7 @@ def test_what_is_no_text(table: Any, tmp_path: Path, content: bytes) -> None:
         table(content)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=80) | st.text('0129.,;\t|\n"-exyE', max_size=60).map(str.encode))
 @settings(
     max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -225,6 +228,7 @@ def test_anything_is_a_table_or_a_data_error(table: Any, content: bytes) -> None
         assert found.features.shape[1] == len(found.columns) and len(found.features) >= 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.lists(st.floats(-8, 1e6, width=32), min_size=3, max_size=3), min_size=2, max_size=20

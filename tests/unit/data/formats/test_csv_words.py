@@ -12,6 +12,8 @@ from mpidl.data.tables.columns.kinds import MAX_ONE_HOT
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 TABLE = "soil,depth,kind\nclay,1,a\n sand,2,b\nclay,3,a\n"
 COLUMNS = ("soil=clay", "soil=sand", "depth")
 

@@ -20,9 +20,12 @@ from mpidl.options import documented
 from tests.support.data.formats import EXAMPLES, idx
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 OTHERS = ("parquet", "huggingface", "hdf5-table", "netcdf", "zarr", "webdataset", "text")
 
 
+@pytest.mark.core
 def test_each_format_has_an_example() -> None:
     """Of images; what holds no images has tests of its own."""
     assert [name for name in IMPORTERS if name not in OTHERS] == list(EXAMPLES)
@@ -61,6 +64,7 @@ def test_no_format_takes_the_files_of_another_one(
                 open_source(paths[:1], format=other)
 
 
+@pytest.mark.core("npz")
 @pytest.mark.parametrize("name", [name for name in EXAMPLES if not IMPORTERS[name].SEVERAL_FILES])
 def test_each_format_says_how_many_files_it_takes(name: str, example: Any) -> None:
     paths, *_ = example
@@ -98,6 +102,7 @@ def test_a_format_can_be_chosen(tmp_path: Path) -> None:
     assert "'csv'" in wrong.value.remedy
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("value", ["yes", 3])
 def test_options_have_types(tmp_path: Path, value: Any) -> None:
     (tmp_path / "a.csv").write_text("a,label\n1,0\n")
@@ -105,6 +110,7 @@ def test_options_have_types(tmp_path: Path, value: Any) -> None:
         open_source([tmp_path / "a.csv"], header=value)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("code", "dtype"), [(8, ">u1"), (9, ">i1"), (11, ">i2"), (12, ">i4"), (13, ">f4"), (14, ">f8")]
 )
@@ -278,6 +284,7 @@ def test_channels_last_are_taken_as_they_are(tmp_path: Path, shape: tuple[int, .
     assert open_source([tmp_path / "a.npz"]).read(0, 2)["x"].shape == (2, *shape)
 
 
+@pytest.mark.core
 def test_nothing_to_turn(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.zeros((2, 9)))
     with raises(DataError, file=tmp_path / "a.npz", option="--channels-first"):

@@ -18,6 +18,8 @@ from mpidl.data.sources.hdf5_discovery import examine
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def write_netcdf(path: Path, seed: int = 0, **changes: Any) -> np.ndarray:
     """Temperatures (time, lat, lon), packed into int16 with a scale; the exact values."""
@@ -60,6 +62,8 @@ def test_netcdf_files_are_joined_and_decoded(tmp_path: Path, context: Any) -> No
     assert list(open_source(paths[:1], variables="rain", dim="lat").read(0, 1)) == ["rain"]
 
 
+@pytest.mark.ci("changes0-'units'.*'degC'.*'K'", "changes2-'lat'")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "words"),
     [

@@ -20,6 +20,7 @@ xarray = pytest.importorskip("xarray")
 pytestmark = [
     pytest.mark.filterwarnings("ignore:Consolidated metadata"),
     pytest.mark.filterwarnings("ignore:saving variable"),
+    pytest.mark.ci,
 ]
 CRS = {"grid_mapping_name": "latitude_longitude", "earth_radius": 6371000.0}
 
@@ -63,6 +64,8 @@ PACKINGS: dict[str, dict[str, Any]] = {
 SUFFIXES = (".nc", ".zarr", ".v2.zarr")
 
 
+@pytest.mark.ci("float32 scaled-.v2.zarr")
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @pytest.mark.parametrize("name", PACKINGS)
 def test_packed_values(tmp_path: Path, name: str, suffix: str) -> None:
@@ -89,6 +92,7 @@ def test_missing_values_are_refused_by_their_sample(
         write_dataset(source, tmp_path / "set", WriteOptions(3), context, lambda count: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", (".nc", ".zarr"))
 def test_several_stores(tmp_path: Path, suffix: str) -> None:
     paths = [
@@ -105,6 +109,7 @@ def test_several_stores(tmp_path: Path, suffix: str) -> None:
         assert caught.value.file == str(other)
 
 
+@pytest.mark.needs("cluster")
 def test_links_out_of_a_file_are_not_followed(tmp_path: Path) -> None:
     path = save(tmp_path / "a.nc", weather())
     with h5py.File(path, "r+") as file:

@@ -17,6 +17,8 @@ from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 X = np.random.default_rng(0).normal(size=(9, 4, 3)).astype(np.float32)
 
 

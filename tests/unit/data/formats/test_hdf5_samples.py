@@ -32,6 +32,8 @@ def run(capsys, *words):
     return err if status else json.loads(out)
 
 
+@pytest.mark.ci("file-field_map-shard", "group-molecule-index")
+@pytest.mark.slow
 @COMMANDS
 @pytest.mark.parametrize("make", [field_map, molecule])
 @pytest.mark.parametrize("per", ["file", "group"])
@@ -45,6 +47,7 @@ def test_samples_are_exact_and_in_natural_order(tmp_path, capsys, command, make,
     assert not run(capsys, "look", tmp_path / "set")["notes"]
 
 
+@pytest.mark.ci
 def test_named_axes_or_a_trained_model_mean_one_sample_per_file(tmp_path, capsys):
     paths = write_files(tmp_path, field_map, 3)
     names = ["--feature", "climate/data", "--label", "climate/label"]
@@ -55,6 +58,8 @@ def test_named_axes_or_a_trained_model_mean_one_sample_per_file(tmp_path, capsys
     assert open_source(paths, known={"data": {}}, training=training).samples == 3
 
 
+@pytest.mark.ci("write_files-*", "*-index")
+@pytest.mark.slow
 @COMMANDS
 @pytest.mark.parametrize(("write", "option"), [(write_files, "file"), (write_groups, "group")])
 def test_doubtful_rows_name_the_option(tmp_path, capsys, command, write, option):
@@ -65,6 +70,8 @@ def test_doubtful_rows_name_the_option(tmp_path, capsys, command, write, option)
     assert not any("--sample-per" in note for note in notes)
 
 
+@pytest.mark.ci("shard")
+@pytest.mark.slow
 @COMMANDS
 def test_errors_are_short(tmp_path, capsys, command):
     paths = write_files(
@@ -75,6 +82,7 @@ def test_errors_are_short(tmp_path, capsys, command):
         assert "--sample-per group" in message and len(message) < 600
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "odd", [{"x": np.ones(2, "f4")}, {"x": np.ones((2, 2))}, {"y": 1}, {"x": np.ones(2), "y": 1}]
 )
@@ -85,6 +93,7 @@ def test_a_different_file_is_named(tmp_path, odd):
     assert "2.h5" in str(caught.value)
 
 
+@pytest.mark.ci
 def test_each_file_is_unpacked_by_its_own_attributes(tmp_path):
     paths = write_files(tmp_path, lambda index: {"x": np.int16([2, 4])}, 2)
     for path, scale in zip(paths, (0.5, 2.0), strict=True):
@@ -93,6 +102,7 @@ def test_each_file_is_unpacked_by_its_own_attributes(tmp_path):
     assert open_source(paths, sample_per="file").read(0, 2)["x"].tolist() == [[1, 2], [4, 8]]
 
 
+@pytest.mark.ci
 def test_datasets_of_variable_length(tmp_path, capsys):
     tokens, names = [[1, 2], [], [3]], ["MK", "", "ÅV"]
     with h5py.File(tmp_path / "a.h5", "w") as file:
@@ -108,6 +118,7 @@ def test_datasets_of_variable_length(tmp_path, capsys):
     assert reader.fields["label"].classes == 2
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_files(tmp_path, capsys):
     peaks = []
     for count in (6, 60):

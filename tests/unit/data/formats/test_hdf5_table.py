@@ -6,12 +6,15 @@ import pickle
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from mpidl.data.formats import detect_format, open_source
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.commands import Run, mpidl
 from tests.support.raising import raises
+
+pytestmark = pytest.mark.ci
 
 __all__ = ["mpidl"]  # a fixture
 

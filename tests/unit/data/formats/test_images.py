@@ -16,6 +16,8 @@ from mpidl.data.prepare.split import read_classes
 from mpidl.errors import ConfigError, DataError, UnreadableError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize(
     "name",

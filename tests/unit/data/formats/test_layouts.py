@@ -21,6 +21,8 @@ from mpidl.errors import DataError
 from tests.support.commands import Run, mpidl
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 __all__ = ["mpidl"]  # a fixture
 
 RNG = np.random.default_rng(0)
@@ -39,6 +41,7 @@ def save(path: Path, arrays: dict[str, Any]) -> Path:
     return path
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "names",
     [
@@ -58,6 +61,7 @@ def test_names_of_parts(names: str) -> None:
     assert (first[0], second[0]) == (third[0], fourth[0])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "names", ["x y", "x_train y_train", "x_train x_test y_test", "strain rest"]
 )
@@ -167,6 +171,7 @@ def test_words_say_what_labels_are(tmp_path: Path) -> None:
         open_source([path], plan=read_words(["y=class"])).read(0, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["load_iris", "load_digits"])
 def test_bunches_of_scikit_learn(tmp_path: Path, name: str, context: Context) -> None:
     bunch = getattr(pytest.importorskip("sklearn.datasets"), name)()

@@ -12,6 +12,8 @@ from mpidl.data.formats import open_source
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 pillow = pytest.importorskip("PIL.Image")
 IMAGE = np.arange(60, dtype=np.uint8).reshape(6, 10)
 

@@ -13,6 +13,8 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 scipy = pytest.importorskip("scipy")
 X, WORDS = np.arange(24.0).reshape(6, 4), ["rest", "move"] * 3
 KINDS = {"iq": "complex", "graph": "sparse", "mixed": "cell", "meta": "struct", "fs": "single"}

@@ -17,6 +17,8 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 TAS, PR = np.random.default_rng(0).random((2, 12, 4, 6), np.float32)
 SUFFIXES = ("nc", "zarr", "h5", "npz")
 
@@ -44,6 +46,8 @@ def write(path, start=0, lat=(0, 1, 2, 3), **arrays):
     return path
 
 
+@pytest.mark.ci("*-zarr", "*-h5", "*-npz")
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
 @pytest.mark.parametrize("features", [(), ("tas",)])
 def test_files_with_one_variable_each_are_merged(tmp_path, suffix, features):
@@ -72,6 +76,8 @@ def test_variables_may_be_cut_into_different_periods_or_be_static(tmp_path):
     np.testing.assert_equal(open_source(paths, **options).read(0, 12), expected)
 
 
+@pytest.mark.ci("other1-'lat'", "other2-11")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "what"),
     [
@@ -109,6 +115,8 @@ def predict(files, *options, model='name = "mlp", hidden = [2]'):
     return len(np.load("out.npz")["sample"])
 
 
+@pytest.mark.ci("nc")
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", SUFFIXES)
 def test_a_forecast_takes_the_past_of_its_target(tmp_path, suffix):
     series = TAS[:, 0, 0].copy()

@@ -15,6 +15,8 @@ from mpidl.data.sources.hdf5_discovery import examine
 from mpidl.data.sources.series_order import order_steps
 from mpidl.data.sources.variables import to_seconds
 
+pytestmark = pytest.mark.ci
+
 xarray = pytest.importorskip("xarray")
 pytest.importorskip("h5netcdf")
 
@@ -197,6 +199,8 @@ def write(path: Path, style: Style) -> Any:
     return xarray.load_dataset(path, engine="h5netcdf", decode_times=False)
 
 
+@pytest.mark.ci("CESM, all cells in a row")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STYLES)
 def test_styles(tmp_path: Path, name: str) -> None:
     style = STYLES[name]
@@ -260,6 +264,7 @@ def test_steps_are_sorted_by_the_coordinate_of_time(tmp_path: Path) -> None:
     assert steps.rows is None and steps.stops.tolist() == [12], "one series without a gap"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("units", "calendar", "seconds"),
     [

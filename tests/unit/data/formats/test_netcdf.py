@@ -14,6 +14,8 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 xarray = pytest.importorskip("xarray")
 pytest.importorskip("h5netcdf")
 U = np.random.default_rng(0).normal(size=(4, 3, 5)).astype(np.float32)

@@ -18,6 +18,8 @@ from mpidl.data.sources.source import NO_ROLES, Roles
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 arrow = pytest.importorskip("pyarrow")
 parquet = pytest.importorskip("pyarrow.parquet")
 feather = pytest.importorskip("pyarrow.feather")
@@ -48,6 +50,8 @@ def write(path: Path, table: Any, group: int = 7) -> Path:
     return path
 
 
+@pytest.mark.ci(".arrow")
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".parquet", ".arrow", ".feather"])
 @settings(max_examples=10, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(

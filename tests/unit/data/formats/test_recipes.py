@@ -142,6 +142,7 @@ WRITERS: dict[str, tuple[str, Callable[[Path], Written]]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: recipe.name)
 def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: FormatRecipe) -> None:
     assert f"pip install {recipe.package}" in SECTIONS[recipe.name]
@@ -155,6 +156,7 @@ def test_files_and_folders_point_to_their_recipe(tmp_path: Path, recipe: FormatR
             assert f"{RECIPES_PAGE}#{recipe.name.lower()}" in caught.value.remedy
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.parametrize("name", [recipe.name for recipe in RECIPES])
 def test_recipe_reads_what_its_library_wrote(tmp_path: Path, name: str) -> None:

@@ -10,6 +10,8 @@ from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.storage.hdf5 import h5py
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def run(tmp_path, monkeypatch, capsys):

@@ -19,6 +19,8 @@ from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 TEXT = "In the beginning was the Wörd,\n\n and 日本語 too.  Ends 🙂 here.\n" * 9
 
 
@@ -35,6 +37,7 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.core
 @settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.binary(min_size=3, max_size=60), st.integers(1, 9), st.integers(0, 60))
 def test_every_byte_but_the_first_is_a_target_once(

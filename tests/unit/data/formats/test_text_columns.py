@@ -10,6 +10,8 @@ from mpidl.cli.main import main
 from mpidl.data import Reader
 from tests.jobs.helpers import has_line
 
+pytestmark = pytest.mark.ci
+
 TEXTS = ["# not a comment", ' said "no",\nthen left ', "12", "NA", "größer", "Total"]
 CHAT = [{"role": "user", "content": "Hé"}, {"role": "assistant", "content": "2020-01-01"}]
 CALL = [

@@ -16,6 +16,8 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import DataError, PlatformError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 tifffile = pytest.importorskip("tifffile")
 pillow = pytest.importorskip("PIL.Image")
 

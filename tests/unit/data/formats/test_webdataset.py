@@ -13,6 +13,8 @@ from mpidl.data.formats import detect_format, open_source
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def npy(array: np.ndarray) -> bytes:
     out = io.BytesIO()

@@ -11,6 +11,8 @@ import pytest
 from mpidl.data.formats import open_source
 from mpidl.errors import DataError
 
+pytestmark = pytest.mark.ci
+
 VALUES = np.arange(6, dtype=np.float32).reshape(3, 2)
 WORDS = ["pine", " oak", "pine"]
 

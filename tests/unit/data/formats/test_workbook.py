@@ -17,6 +17,8 @@ from mpidl.errors import DataError
 from tests.support.data.workbooks import write_workbook
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 ROWS: list[list[str | float]] = [
     ["Temperatur", "Stoff", "Ausbeute"],
     ["[°C]", "", "[%]"],
@@ -126,6 +128,7 @@ def test_a_far_away_cell_of_libreoffice_is_rejected(tmp_path: Path, last: str) -
         assert open_source([tmp_path / "a.ods"]).samples == 3
 
 
+@pytest.mark.core
 def test_the_cells_of_a_binary_sheet_are_located(tmp_path: Path) -> None:
     """Use four records: a long one of another type, a row, a blank cell and a number."""
     records = b"\x94\x01\x80\x01" + bytes(128) + struct.pack("<BBI", 0, 4, 999_999)

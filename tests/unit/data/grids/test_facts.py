@@ -20,6 +20,8 @@ from tests.support.data.gridded import (  # noqa: E402
     weather,
 )
 
+pytestmark = pytest.mark.slow
+
 FORECAST = "--feature u --label u --frames 2 --ahead 1"
 JITTER = np.random.default_rng(0).uniform(0.9, 1.1, 14)
 STEPS = {
@@ -44,6 +46,7 @@ def save_series(kind):
     return time
 
 
+@pytest.mark.ci("nights-hole-source_time valid_time", "None-adaptive-source_time")
 @pytest.mark.parametrize(
     ("trained", "given", "at_next_row"),
     [
@@ -72,6 +75,7 @@ def test_the_time_of_a_forecast_before_a_long_step(trained, given, at_next_row, 
         assert out[name].values[last - 1] == pytest.approx(expected, abs=0.1), name
 
 
+@pytest.mark.ci("shard a.nc-True")
 @pytest.mark.parametrize("is_coordinate", [True, False])
 @pytest.mark.parametrize("start", ["shard a.nc", "index a.nc", "shard a.h5", "index last.h5"])
 def test_a_named_time_variable_is_the_clock(start, is_coordinate):
@@ -96,6 +100,7 @@ def test_a_named_time_variable_is_the_clock(start, is_coordinate):
     np.testing.assert_array_equal(predict(path).source_time[:-1], valid[2:])
 
 
+@pytest.mark.ci
 def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     array = weather()[:, 0].drop_vars("level")
     save("a.nc", u=array, v=array)
@@ -108,6 +113,7 @@ def test_outputs_follow_the_stored_links(monkeypatch, capfd):
     np.testing.assert_array_equal(predict("b.nc").value.lat, array.lat + 1)
 
 
+@pytest.mark.ci("station")
 @pytest.mark.parametrize("declared", ["", "station", "site"])
 def test_stations_are_aligned_only_if_they_are_declared(declared, capfd):
     array = xarray.DataArray(
@@ -132,6 +138,7 @@ def test_stations_are_aligned_only_if_they_are_declared(declared, capfd):
     assert (other == loss) == (declared == "station")
 
 
+@pytest.mark.ci("ijk-ijk-v")
 @pytest.mark.parametrize(
     ("trained", "given", "label"), [("ijk", "ijk", "v"), ("xyz", "xyz", "w"), ("kji", "ijk", "w")]
 )

@@ -49,6 +49,8 @@ def save_parts(array, prefix, suffix, rng, change):
     return f"'{prefix}?.{suffix}'", parts[0]
 
 
+@pytest.mark.ci("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(LAYOUTS))
 def test_any_layout_agrees_by_coordinate(seed, capfd):
     pytest.importorskip("torch")

@@ -23,6 +23,8 @@ from tests.support.data.gridded import (  # noqa: E402
     weather,
 )
 
+pytestmark = pytest.mark.ci
+
 FORECAST = "--feature t --label t --frames 2 --ahead 1"
 LOCAL = 'data.layout = "axes"; model.rank = 2; model.inputs = 6; model.outputs = 3'
 HOUR = np.timedelta64(1, "h")
@@ -42,6 +44,8 @@ def predict(options="", **arrays):
     return load("out.nc")
 
 
+@pytest.mark.ci("", "--output forecast:2")
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--output forecast:2", "--tile 4,4:1"])
 def test_outputs_keep_the_order_of_the_file(options, capfd):
     array = weather()
@@ -133,6 +137,8 @@ def test_fine_tuning_follows_the_order_of_the_weights(suffix):
     assert_same(predict(t=load("b.nc").t).value_t, forecast)
 
 
+@pytest.mark.ci("*-index")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["index", "shard"])
 @pytest.mark.parametrize("levels", ["500,700", "700"])
 def test_outputs_have_the_targets_levels_and_the_new_region(name, levels):
@@ -155,6 +161,7 @@ def test_outputs_have_the_targets_levels_and_the_new_region(name, levels):
     np.testing.assert_array_equal(actual.nav_lat, degrees[:, 1:5])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "dimension", "coordinate"),
     [("0.8", "value_q_axis_3", "level_q"), ("0.9", "level", "level")],
@@ -217,6 +224,8 @@ def test_a_stack_with_as_many_channels_as_planes_is_not_transposed():
     assert actual.dims == ("sample", "z", "y", "x", "probability_axis_4")
 
 
+@pytest.mark.ci("x.permute(0, 2, 3, 1)[:, None]-False", "x-False")
+@pytest.mark.slow
 @pytest.mark.parametrize("defaults", [True, False])
 @pytest.mark.parametrize(
     "body",
@@ -241,6 +250,7 @@ def test_cubes_meet_their_labels(body, defaults):
     )
 
 
+@pytest.mark.slow
 def test_a_run_with_transposed_cubes_resumes_with_a_warning(monkeypatch, capfd):
     with h5py.File("a.h5", "w") as file:
         file["u"] = file["v"] = np.random.default_rng(0).normal(size=(4, 4, 4, 4)).astype("f4")
@@ -340,6 +350,7 @@ def test_axes_that_the_user_has_named_apply_to_unrecognized_dimensions(capfd):
     assert not list_warnings(capfd)
 
 
+@pytest.mark.slow
 def test_a_teacher_on_another_grid_is_reported(capfd):
     train_forecast(weather())
     shutil.move("run", "teacher")
@@ -350,6 +361,7 @@ def test_a_teacher_on_another_grid_is_reported(capfd):
     assert any("'lat'" in text and "teacher" in text for text in list_warnings(capfd))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("axis", ["lat", "level"])
 def test_a_resume_keeps_the_order_of_its_checkpoint(axis):
     train_forecast(weather())
@@ -363,6 +375,7 @@ def test_a_resume_keeps_the_order_of_its_checkpoint(axis):
     assert train("net.py:Local", LOCAL, data="other", options=options)["loss"] == expected
 
 
+@pytest.mark.slow
 def test_outputs_have_the_axes_and_the_times_of_their_labels():
     weekdays = np.busday_offset("2020-01-01", np.arange(12)).astype("M8[ns]")
     age = "lon", np.arange(6.0), {"units": "years since planting"}
@@ -388,6 +401,7 @@ def test_targets_are_not_permuted_with_an_input_of_their_length():
     assert (np.diff(load("out.nc").value) > 100).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [2, 3, 5])
 def test_stations_are_aligned_unless_classes_may_name_them(classes, capfd):
     array = xarray.DataArray(
@@ -434,6 +448,7 @@ def test_future_dates_differ_although_their_files_store_the_same_numbers():
     np.testing.assert_array_equal(value[value.dims[1]], array.time[2:])
 
 
+@pytest.mark.slow
 def test_a_target_keeps_a_coordinate_that_varies_between_training_files():
     for number in range(3):
         array = weather()[:, 0].assign_coords(lon=np.arange(6.0) + 10 * number)
@@ -454,6 +469,7 @@ def test_a_class_for_each_node_has_the_coordinate_of_the_nodes():
     np.testing.assert_array_equal(predict(u=array).probability.node, array.node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["station", "site"])
 def test_a_label_file_may_describe_the_same_stations_in_its_own_way(name):
     array = xarray.DataArray(
@@ -470,6 +486,7 @@ def test_a_label_file_may_describe_the_same_stations_in_its_own_way(name):
     )
 
 
+@pytest.mark.slow
 def test_a_forecast_across_each_night_has_the_time_of_its_label():
     array = weather(steps=20)
     array = array[array.time.dt.hour > 0]
@@ -478,6 +495,7 @@ def test_a_forecast_across_each_night_has_the_time_of_its_label():
         np.testing.assert_array_equal(predict(t=part).source_time[:-1], part.time[2:])
 
 
+@pytest.mark.slow
 def test_numbered_targets_do_not_follow_numbered_sensors():
     array = xarray.DataArray(weather().values[:, 0, :, 0], {"sensor": range(4)}, ("time", "sensor"))
     save("a.nc", u=array, v=array.rename(sensor="mode"))

@@ -25,6 +25,8 @@ def count_read_bytes():
     return int(Path("/proc/self/io").read_text().split()[1])
 
 
+@pytest.mark.core("split")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_only_the_windows_are_read(run, name):
     command, arrays = LAYOUTS[name]
@@ -67,6 +69,7 @@ def test_training_depends_neither_on_the_reads_nor_on_the_time_axis(run, monkeyp
     np.testing.assert_array_equal(weights, weights[:1] * 3)
 
 
+@pytest.mark.slow
 def test_init_does_not_take_a_volume_for_channels(run):
     write_arrays("a.h5", {name: np.ones((4, 3, 20, 20, 20), "f4") for name in "uv"})
     run("index a.h5 --out data")

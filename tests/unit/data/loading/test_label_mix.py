@@ -77,6 +77,8 @@ def count_equal_pairs(groups: np.ndarray) -> float:
     return np.mean([(n * (n - 1) // 2).sum() for n in map(np.bincount, groups)])
 
 
+@pytest.mark.core("320-32-*", "9600-*")
+@pytest.mark.ci
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize(
     ("samples", "classes", "batch", "window"),
@@ -92,6 +94,9 @@ def test_micro_batches_have_the_labels_of_a_random_sample(order, samples, classe
         assert actual == pytest.approx(expected, rel=0.12)
 
 
+@pytest.mark.core("*-None-*")
+@pytest.mark.ci("False-*", "*-10-uniform")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("window", [None, 10])
 @pytest.mark.parametrize("is_weighted", [False, True])
@@ -108,6 +113,7 @@ def test_the_last_window_of_an_epoch_has_all_classes():
     assert len({sample * 4 // (64 * 103) for sample in last}) == 4
 
 
+@pytest.mark.ci
 def test_a_window_of_balanced_classes_is_not_limited_to_neighboring_classes():
     sizes = np.full(100, 64)
     strata = Strata(sizes, sizes, np.arange(6400))
@@ -115,6 +121,7 @@ def test_a_window_of_balanced_classes_is_not_limited_to_neighboring_classes():
     assert len({sample // 64 for sample in batch}) > 20  # a random sample has 27
 
 
+@pytest.mark.ci
 def test_all_pairs_meet_equally_often_in_the_uniform_order():
     sampler, meetings = LaneSampler(12, 4, order="uniform"), np.zeros((12, 12))
     for epoch in range(330):
@@ -132,6 +139,8 @@ def test_neighbors_get_independent_places(size):
     assert np.abs(counts - len(keys) / bins).max() <= 4.5 * np.sqrt(len(keys) / bins)
 
 
+@pytest.mark.core("None")
+@pytest.mark.ci
 @pytest.mark.parametrize("window", [None, 50])
 def test_a_rank_reads_only_its_own_blocks_in_every_epoch(window):
     sampler = LaneSampler(1 << 18, 64, 1, 4, window=window, order="blocks")

@@ -13,6 +13,8 @@ from mpidl.data.prepare.isolation import run_apart
 from mpidl.errors import ConfigError, DataError, MpidlError, UnreadableError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def test_the_result_is_that_of_the_function() -> None:
     here = os.getpid()

@@ -31,6 +31,8 @@ def read_samples(folder):
     return dict(zip(keys, pairs, strict=True))
 
 
+@pytest.mark.ci("0", "1", "2", "3", "4", "5")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_samples_match_h5py(seed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

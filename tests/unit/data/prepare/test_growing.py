@@ -67,6 +67,7 @@ def fail(*arguments):
     raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
 
+@pytest.mark.ci
 def test_xarray_shows_the_description():
     xarray = pytest.importorskip("xarray")
     write_fields()
@@ -104,6 +105,7 @@ def test_leading_channels_and_discarded_samples_are_reported(capfd):
     assert messages.count("describe(axes=") == 1 and "20 uncommitted" in messages
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("command", ["shard", "index"])
 def test_a_dataset_is_split_by_trajectory(command):
     write_fields()
@@ -127,6 +129,7 @@ def test_a_dataset_is_split_by_trajectory(command):
     assert (windows["before_past"][:, 0] == run[:3]).all()
 
 
+@pytest.mark.ci
 def test_a_run_follows_the_names_and_refuses_a_grown_dataset(capfd):
     xarray = pytest.importorskip("xarray")
     write_fields()
@@ -142,6 +145,8 @@ def test_a_run_follows_the_names_and_refuses_a_grown_dataset(capfd):
     assert "model.weights" in capfd.readouterr().err
 
 
+@pytest.mark.core("step0", "step2")
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "step", [(SplitWriter, "_create"), (ledger, "save_manifest"), (folders, "move")]
 )
@@ -204,6 +209,7 @@ def has_plaintext():
     return any(b"MARKED" in path.read_bytes() for path in Path().rglob("*") if path.is_file())
 
 
+@pytest.mark.ci
 def test_later_inputs_narrow_the_recipients(keys, monkeypatch):
     monkeypatch.setattr(spool, "SHARD_BYTES", X.nbytes)
     with ShardWriter(SET) as writer:
@@ -249,6 +255,7 @@ def test_a_source_that_decrypts_late_is_not_stored_in_plaintext(keys):
     assert not has_plaintext()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_the_site_requires_signatures(is_sealed, keys, monkeypatch):
     write()

@@ -23,6 +23,8 @@ from mpidl.storage.reading import content_sha256
 from tests.support.data.damage import edit_manifest
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 Index = Callable[..., IndexResult]
 RNG = np.random.default_rng(0)
 X = RNG.normal(3.0, 2.0, (37, 6, 4)).astype(np.float32)
@@ -74,6 +76,7 @@ def test_any_layout_and_dtype_is_read_as_it_is(
     assert found["x"].dtype.isnative and found["x"].dtype.kind in "fiu"
 
 
+@pytest.mark.slow
 @given(
     lengths=st.lists(st.integers(0, 9), min_size=1, max_size=5),
     start=st.integers(-3, 30),
@@ -274,6 +277,7 @@ def test_what_cannot_be_a_field(tmp_path: Path, index: Index, name: str) -> None
     assert caught.value.remedy and not (tmp_path / "set").exists()
 
 
+@pytest.mark.needs("cluster")
 def test_links_that_lead_back_and_out(tmp_path: Path, index: Index) -> None:
     path = make(tmp_path / "a.h5")
     with h5py.File(path, "r+") as file:
@@ -321,6 +325,7 @@ def test_files_whose_numbers_mean_other_things(
     assert units == ("K" if key == "units" else None)
 
 
+@pytest.mark.core
 def test_only_a_data_set_is_replaced(tmp_path: Path, index: Index) -> None:
     path = make(tmp_path / "a.h5")
     (tmp_path / "set").mkdir()

@@ -14,6 +14,8 @@ from mpidl.data.sources import series_windows
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 
+pytestmark = pytest.mark.ci
+
 xarray = pytest.importorskip("xarray")
 FORECAST = "--feature t --feature u --label t --frames 2 --ahead 3"
 
@@ -43,6 +45,8 @@ def read_all(command):
         return reader.read([(0, len(reader))])
 
 
+@pytest.mark.ci("0")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(20))
 def test_windows_match_xarray(seed, monkeypatch):
     rng = np.random.default_rng(seed)

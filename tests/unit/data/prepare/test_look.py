@@ -20,6 +20,8 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import MpidlError
 from mpidl.log import route_notes
 
+pytestmark = pytest.mark.ci
+
 
 @given(
     arrays(
@@ -84,12 +86,14 @@ def test_no_more_is_read_than_is_allowed(monkeypatch: pytest.MonkeyPatch) -> Non
     assert scan(part, 0)[1] == 300 == sum(reads)  # all, if all are asked for
 
 
+@pytest.mark.core
 def test_labels_beyond_counting() -> None:
     found = FieldValues(classes={})
     found.add(np.arange(look.MAX_CLASSES + 1))
     assert found.classes is None and found.moments.count == [look.MAX_CLASSES + 1]
 
 
+@pytest.mark.core
 def test_a_read_that_fails_is_noted_with_what_was_seen() -> None:
     def read(pieces: Any) -> dict[str, np.ndarray]:
         raise OSError(5, "Input/output error")
@@ -134,6 +138,7 @@ def test_files_of_any_kind(tmp_path: Path, make_dataset: Any) -> None:
     assert roles == {"g/x": "feature", "y": "label", "other": "feature"}
 
 
+@pytest.mark.slow
 @settings(derandomize=True)  # HDF5 itself crashes on some, which commands survive: see `apart`
 @given(st.lists(st.tuples(st.integers(0, 1 << 30), st.integers(0, 255)), max_size=12))
 @example([(3100728, 128)])  # a name that is no UTF-8

@@ -18,6 +18,8 @@ from mpidl.errors import DataError
 from tests.support.data.known_layouts import write_layout
 from tests.support.data.planned import make_runner, read_dataset, write_arrays
 
+pytestmark = pytest.mark.slow
+
 run = pytest.fixture(make_runner, name="run")
 BOTH = pytest.mark.parametrize("command", ["index", "shard"])
 DEMOS = {f"d/g{n}/{key}": np.full((6 + n, 2), float(n)) for n in range(4) for key in "xy"}
@@ -43,6 +45,7 @@ BAD = {
 }
 
 
+@pytest.mark.ci("missing array", "row to another file")
 @pytest.mark.parametrize("name", BAD)
 def test_bad_input_names_its_place(run, name):
     changes, row, options, place = BAD[name]

@@ -12,6 +12,8 @@ from mpidl.data.prepare import writer
 X = np.arange(600 * 8, dtype="f4").reshape(600, 8)
 
 
+@pytest.mark.ci("a.h5", "a.nc")
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Consolidated metadata")
 @pytest.mark.parametrize("name", ["a.h5", "a.nc", "a.zarr"])
 def test_splits_are_written_in_one_pass(tmp_path, monkeypatch, name):
@@ -38,6 +40,7 @@ def test_splits_are_written_in_one_pass(tmp_path, monkeypatch, name):
     np.testing.assert_array_equal(np.sort(np.concatenate(parts), axis=0), X)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("chunk_rows", [1, 37, 1000])
 def test_any_reads_give_the_rows_within_the_memory_limit(rng, monkeypatch, chunk_rows):
     monkeypatch.setattr(chunk_cache, "RECENT_BYTES", X[:20].nbytes)

@@ -21,6 +21,8 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import ConfigError, DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 @given(
     st.integers(0, 10_000),
@@ -64,11 +66,13 @@ def test_rounding_is_fair_over_classes(sizes: list[int], fractions: tuple[float,
         assert abs(sum(row[part] for row in rows) - sum(sizes) * fraction) < len(fractions)
 
 
+@pytest.mark.core
 def test_small_classes_are_not_all_rounded_in_favor_of_one_part() -> None:
     parts = divide(by_class(np.repeat(np.arange(10), 5)), {"train": 0.9, "test": 0.1}, 0)
     assert {name: len(part) for name, part in parts.items()} == {"train": 45, "test": 5}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("limit", [1, 100, 1 << 20])
 def test_classes_are_read_in_pieces(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("mpidl.data.prepare.split.READ_BYTES", limit)
@@ -117,18 +121,21 @@ def test_a_subset_reads_its_samples(chosen: set[int], data: Any) -> None:
     assert largest <= stop - start, "no more in memory than was asked for"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("text", ["1", "0.5,0.6", "a,b", "1.5,-0.5", "nan,1", "0,1", ""])
 def test_fractions_that_are_none(text: str) -> None:
     with raises(ConfigError, option="--split"):
         parse_split(text, "train,test")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("names", ["a", "a,a", "a,b,c", "a,../b", "a,"])
 def test_names_that_are_none(names: str) -> None:
     with raises(ConfigError, option="--split-names"):
         parse_split("0.5,0.5", names)
 
 
+@pytest.mark.core
 def test_an_empty_part_is_refused() -> None:
     with raises(DataError, match=r"'b'.*0\.1.*4 samples", option="--split") as caught:
         divide([np.arange(4)], {"a": 0.9, "b": 0.1}, 0)

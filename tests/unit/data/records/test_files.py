@@ -17,6 +17,8 @@ from tests.support.data.records import (
 )
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("name", FILES)
 def test_any_range_has_the_records_that_were_written(tmp_path, name):
@@ -125,6 +127,7 @@ def test_tsv_without_quoting_is_found_anywhere_and_so_is_its_encoding(tmp_path, 
         assert [record.text("text") for record in files.read(0, len(files))] == texts
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "content", ['[{"a": 1}, {"a": 2}', '[{"a": 1}] {}', '[{"a": "}, {"a": "}]']
 )
@@ -143,6 +146,8 @@ def test_record_over_the_limit_is_skipped(tmp_path, monkeypatch, name):
     assert (first.text("text"), long.problem, last.text("text")) == ("a", reader.TOO_LONG, "c")
 
 
+@pytest.mark.ci("packed.jsonl.gz")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain.csv", "array.json", "packed.jsonl.gz", "whole.parquet"])
 def test_every_other_range_is_read_in_one_pass(tmp_path, monkeypatch, name):
     monkeypatch.setattr(index, "MARKS", 1000)
@@ -157,6 +162,7 @@ def test_every_other_range_is_read_in_one_pass(tmp_path, monkeypatch, name):
         assert count_read_bytes() - before < 1.2 * size
 
 
+@pytest.mark.core
 def test_default_json_of_pandas_is_explained(tmp_path):
     (path := tmp_path / "a.json").write_text('{"text": {"0": "a", "1": "b"}}')
     with raises(DataError, file=path) as caught:

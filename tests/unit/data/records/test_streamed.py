@@ -10,6 +10,8 @@ from mpidl.errors import DataError
 from tests.support.data.records import FILES, count_read_bytes, to_jsonl
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def read(table, name, start, stop):
     return [cell for batch in table.read([name], start, stop) for cell in batch[0].to_pylist()]

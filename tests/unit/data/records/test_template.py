@@ -45,6 +45,7 @@ def test_ignored_fields_include_nested_ones():
     assert describe_ignored([RECORD], ["q", "a b.c[0]"]).split(", ") == ["n", "e", "a b.d"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("record", "options", "expected"),
     [
@@ -75,6 +76,7 @@ def test_shard_stores_the_inputs_and_the_template(tmp_path, record, options, exp
     assert actual == {name: [text, text] for name, text in expected.items()}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("options", [[], ["--text", "text"], ["--format", "text"]])
 def test_shard_names_a_deeply_nested_record(tmp_path, capsys, options):
     deep = "[" * 100_000 + "]" * 100_000
@@ -84,6 +86,7 @@ def test_shard_names_a_deeply_nested_record(tmp_path, capsys, options):
     assert "line 2" in error and "nested" in error
 
 
+@pytest.mark.ci
 def test_one_error_names_all_columns_of_lists(tmp_path, capsys):
     rows = ({"x": n, "tags": ["a"], "authors": [{"a": 1}], "y": n / 3} for n in range(9))
     (path := tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 from mpidl.config import build_config
 from mpidl.data.prepare.index import IndexOptions, index_files
@@ -19,6 +20,8 @@ from mpidl.errors import DataError
 from mpidl.log import route_notes
 from mpidl.modeling.inputs import choose_task
 from tests.support.raising import raises
+
+pytestmark = pytest.mark.ci
 
 X = np.random.default_rng(0).normal(size=(37, 4)).astype(np.float32)
 Y = np.linspace(0, 1, 37)

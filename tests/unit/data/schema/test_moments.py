@@ -23,6 +23,7 @@ SHAPES = st.tuples(st.integers(1, 30), st.integers(1, 4))
 VALUES = arrays.arrays(np.float64, SHAPES, elements=st.floats(-1e6, 1e6, allow_subnormal=False))
 
 
+@pytest.mark.ci
 @given(VALUES, st.lists(st.integers(0, 30), max_size=4))
 def test_any_division_among_ranks_gives_the_moments_of_all(x: Any, cuts: list[int]) -> None:
     parts = []

@@ -25,6 +25,8 @@ from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 STEPS = 90
 Write = Callable[[Source, str], Path]
 
@@ -76,6 +78,7 @@ def test_samples_are_the_same(
         assert other.locate(40)[0].endswith(".h5")
 
 
+@pytest.mark.core
 def test_the_description_is_the_same(
     series: Source, write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,6 +136,7 @@ def test_wrong_windows_are_refused(
             parse_manifest(f"{head}{new}{rest}".encode(), path)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("seed", range(30))
 def test_runs_and_covers(seed: int) -> None:
     """Any first steps come back from their runs, and each sample is found in what is read."""

@@ -50,6 +50,8 @@ KEYS = {
 }
 
 
+@pytest.mark.core("beyond float64", "beyond int64")
+@pytest.mark.ci
 @pytest.mark.parametrize("keys", KEYS.values(), ids=KEYS)
 def test_keys_identify_series_and_groups_exactly(tmp_path, keys):
     ships = [key for key in keys for _ in range(4)]

@@ -47,6 +47,8 @@ def write(command, box=..., **options):
             dataset.dims[axis].attach_scale(file[name])
 
 
+@pytest.mark.ci("index a.h5")
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_unwritten_samples_are_reported_but_masked_regions_are_not(run, command):
     for box, options, is_reported in [
@@ -62,6 +64,7 @@ def test_unwritten_samples_are_reported_but_masked_regions_are_not(run, command)
         assert status == 0 and ("never written" in output) == is_reported, output
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("libver", ["earliest", "latest"])
 def test_the_report_lists_the_unwritten_rows_that_are_used(run, libver):
     write("index a.h5", np.s_[4:12], fillvalue=-1, libver=libver)
@@ -69,6 +72,8 @@ def test_the_report_lists_the_unwritten_rows_that_are_used(run, libver):
     assert "never written" not in run("index a.h5 --rows 4:12")[1]
 
 
+@pytest.mark.ci("shard a.h5")
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_chunk_that_expands_too_far(run, command):
     write(command)
@@ -98,6 +103,7 @@ def enlarge_chunk(name, corner, **options):
         file["x"].id.write_direct_chunk(corner, larger.id.read_direct_chunk((0,) * len(shape))[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_chunks_that_hdf5_decodes_must_not_expand_too_far(run, command):
     for options in compressions():
@@ -112,6 +118,7 @@ def test_chunks_that_hdf5_decodes_must_not_expand_too_far(run, command):
             assert not is_damaged or (name in output and "declared size" in output)
 
 
+@pytest.mark.ci
 def test_a_chunk_of_a_table_must_not_expand_too_far(run):
     table = np.rec.fromarrays([VALUES[0, 0], VALUES[0, 1]], names="a,y")
     with h5py.File("a.h5", "w") as file:
@@ -123,6 +130,7 @@ def test_a_chunk_of_a_table_must_not_expand_too_far(run):
     assert status and "b.h5" in output and "declared size" in output
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("use_c", [True, False])
 def test_the_counted_size_of_lzf_data_is_the_original_size(tmp_path, use_c):
     rng = np.random.default_rng(0)
@@ -137,6 +145,8 @@ def test_the_counted_size_of_lzf_data_is_the_original_size(tmp_path, use_c):
             assert count_lzf_bytes(data, use_c=use_c) == len(values)
 
 
+@pytest.mark.ci("index a.h5")
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_an_unused_array_may_have_an_unknown_filter(run, command):
     write(command)
@@ -150,6 +160,7 @@ def test_an_unused_array_may_have_an_unknown_filter(run, command):
     assert status == 0, output
 
 
+@pytest.mark.ci
 def test_a_missing_filter_names_the_package_that_has_it(run, monkeypatch):
     monkeypatch.setitem(sys.modules, "hdf5plugin", None)
     write("index a.h5", compression=32999, allow_unknown_filter=True)
@@ -157,6 +168,7 @@ def test_a_missing_filter_names_the_package_that_has_it(run, monkeypatch):
     assert status and "hdf5plugin" in output
 
 
+@pytest.mark.slow
 def test_blosc_is_read_through_hdf5plugin(run):
     import hdf5plugin
 

@@ -12,6 +12,8 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def make(path: Path, place: str, code: int) -> Path:
     """A file of one variable, whose long CRS is said by itself, the file, or a grid mapping."""

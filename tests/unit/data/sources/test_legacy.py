@@ -47,6 +47,7 @@ class WindImporter(Importer):
         )
 
 
+@pytest.mark.ci
 def test_an_importer_with_all_old_arguments_is_sharded(mpidl, tmp_path, monkeypatch):
     monkeypatch.setitem(IMPORTERS.entries, "wind", f"{__name__}:WindImporter")
     (tmp_path / "a.wind").touch()

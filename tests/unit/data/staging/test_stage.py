@@ -140,6 +140,7 @@ def test_a_copy_is_completed_though_the_original_was_touched(
     check(second.folders[0], arrays)
 
 
+@pytest.mark.ci
 def test_readers_get_what_they_wait_for_first(
     make_dataset: Any, begin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +193,7 @@ def test_a_damaged_shard_ends_the_run_with_node_and_file(make_dataset: Any, begi
     assert 0 < again.bytes_read <= 3 * path.stat().st_size
 
 
+@pytest.mark.ci
 def test_files_in_place_are_copied_with_their_time(
     tmp_path: Path, begin: Any, context: Any
 ) -> None:
@@ -343,6 +345,7 @@ def test_readers_do_not_wait_for_lost_ranks(
     check(begin(folder).folders[0], arrays)
 
 
+@pytest.mark.ci
 def test_a_folder_that_does_not_fit_is_read_in_place(make_dataset, tmp_path, context, capfd):
     large, arrays = make_dataset(5000, name="large")
     small, _ = make_dataset(20, name="small")

@@ -66,6 +66,8 @@ def flip(path, offset):
         os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 1]), offset)
 
 
+@pytest.mark.core("False-plain")
+@pytest.mark.ci
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("signed", [False, True])
 def test_no_flipped_bit_reaches_a_sample(write, variant, signed):
@@ -117,6 +119,8 @@ def test_verified_neighbors_do_not_hide_a_damaged_block(write):
                 assert (reader.read([rows])["x"] == VALUES[slice(*rows)]).all()
 
 
+@pytest.mark.core("plain")
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["plain", "encrypted", "indexed"])
 def test_scattered_rows(write, variant):
     folder = write(variant)
@@ -153,6 +157,7 @@ def test_a_block_with_a_recomputed_digest_is_rejected(write):
         read_all(folder)
 
 
+@pytest.mark.ci("gzip-*")
 @pytest.mark.parametrize("has_kernels", [True, False])
 @pytest.mark.parametrize("variant", ["plain", "shared", "gzip", "lzf", "indexed"])
 def test_intact_blocks_need_no_sha256_in_any_process(write, variant, has_kernels, monkeypatch):
@@ -165,6 +170,8 @@ def test_intact_blocks_need_no_sha256_in_any_process(write, variant, has_kernels
         assert (reader.read([(0, 2400)], threads=3)["x"] == VALUES).all()
 
 
+@pytest.mark.core("1", "8")
+@pytest.mark.ci
 @pytest.mark.parametrize("width", [1, 8, 4096, 4099, 600_001])
 def test_generated_reads_match_numpy(write, width):
     rng = np.random.default_rng(width)
@@ -179,6 +186,7 @@ def test_generated_reads_match_numpy(write, width):
         assert (rows[place] == expected).all()
 
 
+@pytest.mark.ci
 def test_a_flipped_bit_in_each_block_is_found(write):
     folder = write()
     path = folder / "shard-00000.h5"

@@ -63,6 +63,7 @@ def test_what_mpidl_writes_is_good(make_dataset: Any) -> None:
         assert not found.is_bad and found.chunks == ((50, 4, 3) if options else None)
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(shutil.which("h5repack") is None, reason="h5repack is not installed")
 def test_the_command_mends_the_chunks(tmp_path: Path) -> None:
     """A map of each day in chunks of one place over all days, as time series are stored."""

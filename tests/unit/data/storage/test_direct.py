@@ -47,6 +47,9 @@ def compare_random_ranges(reader, expected, rng):
     assert (np.delete(out, place, axis=0) == 5).all()
 
 
+@pytest.mark.ci("c-0")
+@pytest.mark.slow("*-25", "c-50", "c-75", "c-100", "c-125", "numpy-0")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("first", range(0, 500, 25))
 def test_generated_files_equal_h5py(tmp_path, either_kernels, first):
     for seed in range(first, first + 25):
@@ -72,6 +75,8 @@ def write_values(tmp_path, values=VALUES, **options):
     return tmp_path / "a.h5"
 
 
+@pytest.mark.core("None", "chunks1", "chunks2")
+@pytest.mark.ci
 @pytest.mark.parametrize("chunks", [None, (1100, 301), (1, 301), (1, 30)])
 def test_long_ranges_and_many_chunks(tmp_path, chunks):
     rng = np.random.default_rng(0)
@@ -114,6 +119,8 @@ def test_a_flipped_bit_in_a_chunk(tmp_path, either_kernels, options):
             reader.read([(0, 30)])
 
 
+@pytest.mark.core("*-300", "*-302")
+@pytest.mark.ci
 @pytest.mark.parametrize("size", [300, 302, 1 << 24])
 def test_a_chunk_of_another_size_than_declared(tmp_path, either_kernels, size):
     path = write_values(tmp_path, VALUES[:3], chunks=(1, 301), compression="gzip")
@@ -162,6 +169,9 @@ def read_all(reader: Reader):
     assert (values == VALUES).all()
 
 
+@pytest.mark.core("None-fork")
+@pytest.mark.ci("gzip-fork")
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(
     ("compression", "method"),

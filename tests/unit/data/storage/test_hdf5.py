@@ -229,6 +229,7 @@ for options in ({"dcpl": early_allocation()}, {}, {"compression": "gzip"}):
 """
 
 
+@pytest.mark.ci
 def test_hdf5_survives_a_full_disk(tmp_path: Path) -> None:
     """HDF5 ends the process with a segmentation fault when it frees what it could not write."""
     done = subprocess.run(

@@ -22,6 +22,8 @@ from tests.support.threads import TIMEOUT
 FILES = 40
 
 
+@pytest.mark.core("*-1")
+@pytest.mark.ci
 @pytest.mark.parametrize("shards", [1, FILES])
 @pytest.mark.parametrize("seed", range(3))
 def test_slow_reads_overlap_and_keep_their_order(make_dataset, monkeypatch, shards, seed):
@@ -61,6 +63,8 @@ def many_files(request, make_dataset, tmp_path, context):
     return tmp_path / "index"
 
 
+@pytest.mark.ci("shards-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("verify", [False, True])
 def test_a_file_is_checked_once_before_its_first_read(many_files, monkeypatch, verify):
     checked, stat = [], shard_checks._stat_file

@@ -125,6 +125,7 @@ def test_a_reader_that_is_never_closed_leaks_no_descriptor(make_dataset):
     assert descriptors_below(folder) == []
 
 
+@pytest.mark.ci
 def test_descriptors_of_the_rest_of_the_process_reduce_the_cache(make_dataset):
     folder, arrays = make_dataset(SAMPLES, shards=SHARDS)
     with descriptor_limit(free=40), ExitStack() as stack:
@@ -135,6 +136,7 @@ def test_descriptors_of_the_rest_of_the_process_reduce_the_cache(make_dataset):
             assert len(set(descriptors_below(folder))) == 1
 
 
+@pytest.mark.ci
 def test_an_idle_reader_gives_its_files_to_an_active_reader(make_dataset):
     folders = [make_dataset(SAMPLES, shards=SHARDS, name=name)[0] for name in ("idle", "active")]
     gc.collect()
@@ -191,6 +193,7 @@ def open_variant(make_dataset, tmp_path, context, keys, monkeypatch):
         yield open_reader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variant", ["plain", "compressed", "encrypted", "indexed", "staged", "mixture"]
 )

@@ -14,6 +14,8 @@ from mpidl.data.tables.columns.dates import prefer_swapped, swap
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 DAY = 86400.0
 SERIES = ReadingPlan(series=SeriesPlan())
 

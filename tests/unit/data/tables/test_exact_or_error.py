@@ -19,6 +19,8 @@ from mpidl.errors import ConfigError, DataError
 from tests.support.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 
+pytestmark = pytest.mark.ci
+
 NAN = float("nan")
 
 
@@ -439,6 +441,7 @@ def test_a_word_across_two_aligned_columns_is_rejected(read):
         read("  x   z    y\n" + rows + "  123456  0.5\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("separator", "mark"), [(",", "."), (";", ",")])
 def test_a_wide_table(read, separator, mark):
     values = np.random.default_rng(0).normal(size=(9, 1200)).round(2)

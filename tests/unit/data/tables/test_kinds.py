@@ -22,6 +22,8 @@ from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 Cells = Sequence[Any]
 
 
@@ -235,6 +237,7 @@ def test_a_label_may_be_said_to_be_classes_or_amounts(table: Any) -> None:
     assert table(["0", "1"], "x", plan=read_words(["x=number"])).read(0, 2)["label"].dtype == float
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -16,6 +16,8 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 TABLE = 'day,price,soil,wet,kind\n2024-01-01,"1,200",clay,True,a\n2024-01-02,950,sand,False,b\n'
 VECTORS = [[1200, 1, 0, 1], [950, 0, 1, 0]]
 

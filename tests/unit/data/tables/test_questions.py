@@ -14,6 +14,8 @@ from mpidl.cli.main import main
 from mpidl.data import Reader
 from mpidl.data.schema.manifest import load_manifest
 
+pytestmark = pytest.mark.ci
+
 ROWS = 60
 REALS = [f"{n}.5" for n in range(ROWS)]
 # Cells of a feature that need an option

@@ -17,6 +17,8 @@ from mpidl.errors import DataError
 from tests.support.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 
+pytestmark = pytest.mark.ci
+
 ROWS = [
     f'{row},{row / 4},"{row * 1000:,}",{"clay" if row < 30 else "sand"},day {row},{row % 3}'
     for row in range(60)
@@ -37,6 +39,7 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
     return path
 
 
+@pytest.mark.slow
 def test_any_number_of_ranks_reads_the_same(path: Path) -> None:
     alone = open_source([path])
     for source in on_ranks(3, lambda rank: open_source([path], context=rank)):

@@ -22,6 +22,8 @@ from mpidl.errors import ConfigError, DataError
 from tests.support.data.text_tables import rows_of
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 A = [("1", "2"), ("3", "4"), ("5", "6")]
 BELOW = "1,2\n3,4\n5,6\n"
 

@@ -26,6 +26,8 @@ from tests.support.data.text_tables import rows_of
 from tests.support.raising import raises
 from tests.unit.data.tables.ranks import on_ranks
 
+pytestmark = pytest.mark.ci
+
 WORDS = ["cat", "a dog", "two\nlines", "two\r\nlines", 'a "quote"', "é", "1,5 m", ";", "a\tb", ""]
 
 
@@ -158,6 +160,8 @@ def test_a_file_that_changes_is_refused(tmp_path: Path, change: str) -> None:
         rows_of(table)
 
 
+@pytest.mark.ci("0")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.usefixtures("small")
 def test_blocks_do_not_depend_on_the_number_of_ranks(tmp_path, seed):

@@ -16,6 +16,8 @@ from mpidl.data.schema.plan_options import read_words
 from mpidl.errors import ConfigError, DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 GERMAN = "Zeit;Temperatur;Fluss;Stoff;Ausbeute\n[ISO];[°C];[ml/h];;[%]\n" + "".join(
     f"0{day}.01.2024 07:00;7{day},5;1.{day}00;{stoff};5{day},25\n"
     for day, stoff in enumerate("ABA", 1)

@@ -20,6 +20,8 @@ from tests.support.inference.config import CONFIG
 from tests.support.raising import raises
 from tests.unit.security.certified import new_ec
 
+pytestmark = pytest.mark.slow
+
 LIGHTNING = """
 import lightning, torch
 
@@ -46,6 +48,7 @@ class Lit(lightning.LightningModule):
 """
 
 
+@pytest.mark.ci("Energy")
 @pytest.mark.parametrize("model", ["Energy", "Alternating"])
 def test_init_writes_a_job_that_trains(command, model):
     result = command(f"init data.py:Clouds --model job.py:{model} --out new.toml")
@@ -54,6 +57,7 @@ def test_init_writes_a_job_that_trains(command, model):
     assert _total_samples(read_run_settings(Path("runs/new"))) == 44
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("command")
 def test_submit_checks_datasets_and_settings():
     def check(*settings, **options):

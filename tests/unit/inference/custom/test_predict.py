@@ -14,6 +14,8 @@ from mpidl.storage import is_sealed
 from tests.support.raising import REMEDY
 from tests.support.security.keys import keys as keys
 
+pytestmark = pytest.mark.slow
+
 LISTED = "train run.toml --set model.name=job.py:Listed"
 
 
@@ -45,6 +47,7 @@ def assert_plain_outputs(energy, forces, split="test"):
         np.testing.assert_allclose(rows, outputs["forces"], atol=1e-6)
 
 
+@pytest.mark.ci
 def test_forward_with_concatenated_outputs_and_evaluation_with_an_average(command):
     command("train run.toml --set optim.ema=0.5 --set task.best=forces")
     run = mpidl.load("run")
@@ -77,6 +80,7 @@ def test_ragged_stored_dataset(command):
     assert not command("check run.toml")["failed"]
 
 
+@pytest.mark.ci("")
 @pytest.mark.parametrize("seal", ["", "--seal-for alice"])
 def test_interrupted_prediction_of_lists_continues(command, request, seal):
     command(LISTED)
@@ -120,6 +124,7 @@ def test_output_that_cannot_be_stored_is_named(command, fault, name):
     assert not Path("all.h5").exists()
 
 
+@pytest.mark.ci
 def test_built_in_model_takes_a_custom_dataset(command):
     Path("run.toml").write_text(
         'data = { train = "data.py:Pairs", validation = "data.py:Pairs" }\nmodel.name = "mlp"\n'

@@ -10,6 +10,8 @@ from mpidl.cli.main import main
 from mpidl.data.schema.manifest import load_manifest
 from tests.support.training.outcome import command, in_temporary_folder  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 pd = pytest.importorskip("pandas")
 
@@ -124,6 +126,7 @@ def test_the_count_is_tested_for_the_global_batch(weight, capfd):
         assert mpidl.load("run").module.scale.item() == pytest.approx(1 - 0.001 * slope, rel=1e-5)
 
 
+@pytest.mark.ci
 def test_only_a_typed_role_keeps_a_column(capfd):
     save(draw_table(np.random.default_rng(0)), "a.csv")
     command("shard a.csv --label mass --feature row --out plain")

@@ -49,6 +49,8 @@ def normal(*shape):
     return np.random.default_rng(0).normal(size=(len(ROWS), *shape)).astype(np.float32)
 
 
+@pytest.mark.ci("resnet")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model", [MLP, 'name = "resnet"\ndepth = 10\nwidth = 4'], ids=["mlp", "resnet"]
 )
@@ -63,6 +65,7 @@ def test_photos_are_scaled_as_in_training(run, model):
     np.testing.assert_allclose(load("run").predict_proba("photos"), predict(run, "data"), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_axes_are_ordered_by_name(run):
     dimensions = ("time", "level", "lat", "lon")
     write_netcdf("old.nc", dimensions, normal(2, 4, 6))
@@ -71,12 +74,14 @@ def test_axes_are_ordered_by_name(run):
     assert_read_as_trained(run, "new.nc")
 
 
+@pytest.mark.slow
 def test_the_sample_dimension_is_kept(run):
     write_netcdf("a.nc", ("lat", "time"), normal(len(ROWS)), ("time", "lat"))
     train(run, "a.nc", "--dim", "lat")
     assert_read_as_trained(run, "a.nc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["shard", "index"])
 def test_missing_value_options_are_kept(run, command):
     write_hdf5(np.where(normal(4) > 1, np.float32(-999), normal(4)))
@@ -84,12 +89,14 @@ def test_missing_value_options_are_kept(run, command):
     assert_read_as_trained(run, "a.h5")
 
 
+@pytest.mark.ci
 def test_like_takes_over_missing_mean(run):
     write_table(a=["" if row % 9 == 0 else row / 4 for row in ROWS], y=ROWS % 2)
     train(run, "a.csv", "--missing", "mean")
     assert_read_as_trained(run, "a.csv")
 
 
+@pytest.mark.slow
 def test_like_takes_over_the_windows_of_a_series(run):
     write_table(a=normal(), y=ROWS / 7)
     train(run, "a.csv", "--label", "y", "--frames", "4", "--ahead", "2", model='name = "lstm"')
@@ -97,6 +104,8 @@ def test_like_takes_over_the_windows_of_a_series(run):
     np.testing.assert_array_equal(predict(run, "copy"), predict(run, "data"))
 
 
+@pytest.mark.ci("classes2")
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [(0, 1, 2), (0, 2, 5), (-1, 0, 1)])
 def test_a_file_without_some_classes_keeps_the_numbering(run, classes):
     labels = np.array(classes)[ROWS % 3]
@@ -111,6 +120,7 @@ def test_a_file_without_some_classes_keeps_the_numbering(run, classes):
         np.testing.assert_array_equal(reader.read([(0, len(reader))])["label"], indices)
 
 
+@pytest.mark.slow
 def test_quantize_takes_raw_files(run):
     write_table(a=ROWS / 4, y=np.array(["elm", "oak"])[ROWS % 2])
     train(run, "a.csv")
@@ -119,6 +129,7 @@ def test_quantize_takes_raw_files(run):
     assert result["before"]["loss"] == pytest.approx(loss)
 
 
+@pytest.mark.ci
 def test_python_predicts_files_of_another_grid_size_and_then_arrays(run):
     np.savez("a.npz", x=normal(8, 8, 1), y=normal(8, 8, 1))
     np.savez("large.npz", x=normal(12, 16, 1))
@@ -129,12 +140,14 @@ def test_python_predicts_files_of_another_grid_size_and_then_arrays(run):
 
 
 # --- models without a reading plan; `data` is made as 0.2.0 made it ---
+@pytest.mark.ci
 def test_unplanned_columns_are_numbers_as_written(run):
     write_table(a=np.where(ROWS == 3, -999, ROWS % 7), day=20240101 + ROWS % 28, y=ROWS % 25)
     train(run, "a.csv", "--read", "a=number day=number y=class", planned=False)
     assert_read_as_trained(run, "a.csv", "--label", "y")
 
 
+@pytest.mark.ci
 def test_an_unplanned_model_without_column_names_takes_all_columns(run):
     columns = {"id": ROWS, "a": np.where(ROWS == 3, -999, ROWS % 7)}
     np.savez("a.npz", features=np.stack([*columns.values()], 1).astype("f4"), label=ROWS % 2)
@@ -143,6 +156,8 @@ def test_an_unplanned_model_without_column_names_takes_all_columns(run):
     assert_read_as_trained(run, "a.csv")
 
 
+@pytest.mark.ci("shape1---channels-last")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "option"),
     [
@@ -157,6 +172,8 @@ def test_unplanned_arrays_get_the_trained_shape(run, shape, option):
     assert_read_as_trained(run, "a.npz")
 
 
+@pytest.mark.ci("options0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -172,6 +189,7 @@ def test_unplanned_hdf5_ignores_newer_conventions(run, options):
     assert_read_as_trained(run, "a.h5")
 
 
+@pytest.mark.ci
 def test_unplanned_netcdf_has_samples_first_and_no_valid_range(run):
     np.savez("a.npz", u=normal(5), y=ROWS % 2)
     write_netcdf("a.nc", ("lat", "time"), normal(5), valid_range=np.float32([-1, 1]))
@@ -179,6 +197,8 @@ def test_unplanned_netcdf_has_samples_first_and_no_valid_range(run):
     assert_read_as_trained(run, "a.nc")
 
 
+@pytest.mark.ci("0.2.0-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "arguments", "header"),
     [
@@ -195,6 +215,7 @@ def test_the_column_order_is_that_of_the_training_release(run, release, argument
     assert Path("out.csv").read_text().startswith(header)
 
 
+@pytest.mark.ci
 def test_ids_keep_their_leading_zeros_in_tables_and_datasets(run):
     ids = [f"{row:05}" for row in ROWS]
     write_table(id=ids, x=ROWS / 7, y=ROWS % 2)

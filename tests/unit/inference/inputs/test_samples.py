@@ -109,6 +109,8 @@ def files(folder: Path, how: str) -> tuple[list[Path], dict[str, Any]]:
     return [path], {"label": ["truth"]}
 
 
+@pytest.mark.core("*-npy", "*-npz")
+@pytest.mark.ci
 @pytest.mark.parametrize("how", ["npy", "npz", "h5 and --label"])
 @pytest.mark.parametrize("spec", [VECTORS, VALUES])
 def test_targets_of_raw_files(tmp_path: Path, how: str, spec: InputSpec) -> None:
@@ -227,6 +229,7 @@ def test_columns_are_found_by_their_names(tmp_path: Path, suffix: str) -> None:
 SEVERAL = st.integers(1, 9).map(lambda n: (n,))
 
 
+@pytest.mark.ci
 @given(
     hnp.arrays(st.sampled_from(["<i4", "<u8", ">i8"]), SEVERAL, elements=st.integers(0, 99))
     | hnp.arrays("<U3", SEVERAL, elements=st.text("ab,ü€😀", max_size=3))
@@ -295,6 +298,7 @@ def test_data_are_told_from_others(tmp_path: Path) -> None:
         identify_samples([tmp_path / "none"], {})
 
 
+@pytest.mark.ci
 @given(
     inputs=st.integers(1, 300),
     units=st.integers(1, 3000),

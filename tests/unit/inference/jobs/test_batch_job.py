@@ -21,6 +21,8 @@ from mpidl.storage import is_sealed
 from tests.support.inference.jsonl import read_jsonl, write_jsonl
 from tests.support.security.keys import keys as keys
 
+pytestmark = pytest.mark.ci
+
 COUNT = 100
 
 
@@ -64,6 +66,8 @@ def test_every_output_format_has_ids_and_texts(command):
     assert cells == [(row["id"], f"'{row['loud']}") for row in expected]  # not a formula
 
 
+@pytest.mark.ci("")
+@pytest.mark.slow
 @pytest.mark.parametrize("seal", ["", "--seal-for alice"])
 def test_bad_records_stop_the_job_or_go_to_the_error_file(command, request, seal):
     if seal:
@@ -95,6 +99,7 @@ def test_bad_first_sample_of_a_dataset_is_skipped(command):
         assert (2 * file["half"]).tolist() == file["sample"].tolist() == [2, 3, 4, 6]
 
 
+@pytest.mark.core
 def test_run_without_a_checkpoint_is_not_taken_for_a_hub_model(command):
     Path("run/checkpoints").mkdir(parents=True)
     Path("run/config.json").write_text("{}")
@@ -157,6 +162,7 @@ def test_resuming_does_not_rewind_for_an_unfinished_chunk(command, monkeypatch):
         assert (2 * file["half"]).tolist() == list(range(600))
 
 
+@pytest.mark.slow
 def test_raw_arrays_of_a_built_in_model_are_digested_and_skipped(command):
     x = np.random.default_rng(0).normal(size=(5000, 3)).astype(np.float32)
 

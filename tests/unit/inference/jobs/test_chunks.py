@@ -31,6 +31,7 @@ def test_a_thousand_ranks_get_similar_work(name, limits):
     assert min(loads) > 0 and max(loads) <= 1.3 * np.mean(loads)
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(1, 10**6), min_size=1), st.integers(1, 9), st.booleans())
 def test_chunks_cover_all_records(sizes, batch, keeps_batches):
     lengths = np.diff(cut(sizes, ChunkLimits(batch, 4 * batch, keeps_batches)))

@@ -15,7 +15,7 @@ from tests.support.inference.jsonl import read_jsonl, write_jsonl
 from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 
 
 def test_classifier_predicts_and_evaluates_a_csv_file(command):

@@ -8,12 +8,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl.inference.jobs.sharded import ChunkCounter, how_many, join_neighbors
 
 
+@pytest.mark.ci
 @given(st.integers(0, 300), st.lists(st.floats(0.5, 2), min_size=1, max_size=6), st.integers(1, 8))
 def test_ranks_take_each_number_once_and_end_together(
     count: int, seconds: list[float], most: int
@@ -38,6 +40,7 @@ def test_ranks_take_each_number_once_and_end_together(
     assert max(ends) - min(ends) <= (most + 1) * max(seconds), "at most one take"
 
 
+@pytest.mark.ci
 @given(st.sets(st.integers(0, 60), min_size=1), st.data())
 def test_runs_are_of_chunks_that_follow_each_other(chosen: set[int], data: st.DataObject) -> None:
     chunks = np.array(sorted(chosen))

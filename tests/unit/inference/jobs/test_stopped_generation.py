@@ -13,7 +13,7 @@ from tests.support.inference.jsonl import read_jsonl, write_jsonl
 from tests.support.tiny_decoders import save_decoder
 from tests.support.tiny_models import draw_texts
 
-pytestmark = pytest.mark.peer
+pytestmark = [pytest.mark.peer, pytest.mark.slow]
 LINE = "generate base --prompts in.jsonl --max-tokens 40 --stop a --batch-size 8 --out"
 
 

@@ -144,6 +144,7 @@ def test_a_failed_write_leaves_the_older_file(
 TEXTS = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0\r"), max_size=9)
 
 
+@pytest.mark.ci
 @given(st.lists(st.tuples(st.integers(-(2**63), 2**63 - 1), TEXTS), min_size=1, max_size=20))
 def test_tables_hold_large_numbers_and_any_key(rows: list[tuple[int, str]]) -> None:
     numbers = np.array([number for number, _ in rows], np.int64)

@@ -27,6 +27,7 @@ SECRET = Notes({"task": "classification"}, ("influenza", "b", "c"), {"label": "k
 SEALED = replace(LAYOUT, seal_for=("alice",), notes=SECRET)
 
 
+@pytest.mark.ci
 def test_a_sealed_prediction_is_that_of_the_plain_file(tmp_path: Path, keys: Path) -> None:
     plain = PredictionFile(
         tmp_path / "plain.h5", replace(LAYOUT, notes=SECRET), init(), restart=False

@@ -98,6 +98,7 @@ def test_a_file_that_somebody_has_made_meanwhile_stays(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["p.h5"]
 
 
+@pytest.mark.ci
 @given(st.integers(1, 200), st.integers(1, 30), st.data())
 def test_samples_of_chunks(samples: int, chunk: int, data: st.DataObject) -> None:
     layout = replace(LAYOUT, samples=samples, chunk=chunk)

@@ -21,7 +21,10 @@ from tests.support.data.gridded import (  # noqa: E402
     train,
 )
 
+pytestmark = pytest.mark.ci
 
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(300))
 def test_an_identity_has_no_error(seed):
     rng = np.random.default_rng(seed)
@@ -78,6 +81,8 @@ def index_cubes(shape=(4, 4, 4)):
     Path("net.py").write_text(Path("net.py").read_text() + CUBES)
 
 
+@pytest.mark.ci("Adds-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(4, 4, 4), (5, 6, 7)])
 @pytest.mark.parametrize("module", ["Adds", "Either", "Only", "Compensates"])
 def test_volumes_are_corrected_without_defaults(module, shape, capfd):
@@ -87,6 +92,7 @@ def test_volumes_are_corrected_without_defaults(module, shape, capfd):
     assert "shapes:" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_run_that_was_transposed_resumes_as_it_began():
     index_cubes()
     before = train("net.py:Either", "data.named_axes = false", defaults=False)
@@ -114,6 +120,7 @@ def index_levels(options="--label q --frames 2 --ahead 1"):
     return array
 
 
+@pytest.mark.slow
 def test_each_level_has_its_statistics_and_its_imputed_value():
     array = index_levels()
     Path("net.py").write_text(

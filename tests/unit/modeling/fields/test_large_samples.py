@@ -32,6 +32,7 @@ PATCH = "augment.patch.size = [4, 5, 5]; augment.flip.vertical = 0.5"
 MAPS = "augment.patch.size = [6, 6]; augment.rotate.reflect = true; model.rank = 2; "
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "options", "more"),
     [
@@ -66,6 +67,7 @@ def test_tiles_cover_an_axis_once_and_keep_their_margins(length):
         assert kept.stop == length == start + 5 or kept.stop <= start + 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [False, True])
 def test_tiles_give_the_result_of_whole_volumes(classes):
     index((9, 13, 11), classes=classes)
@@ -82,6 +84,7 @@ def test_tiles_give_the_result_of_whole_volumes(classes):
     assert mpidl.Predictor("run").model.input_shape == (6, 6, 6, 1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "more", ["data.tile = [4, 4]", "data.tile = [4, 4, 4]; data.tile_margin = 2"]
 )
@@ -100,6 +103,7 @@ class Step(Identity):
 """
 
 
+@pytest.mark.ci
 def test_a_step_predicts_a_folder_of_volumes_that_differ_in_each_axis():
     Path("scans").mkdir()
     volumes = [np.arange(z * (9 - z), dtype="f4").reshape(z, -1) for z in (2, 3, 4)]

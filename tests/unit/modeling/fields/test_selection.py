@@ -21,6 +21,8 @@ from tests.support.data.gridded import (  # noqa: E402
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 COMMANDS = "index", "shard"
 
 
@@ -54,6 +56,8 @@ def draw_selection(rng, array, name):
     return choices[rng.integers(len(choices))]
 
 
+@pytest.mark.ci("*25", "*50", "*75", "*00")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(300))
 def test_selections_equal_xarrays(seed):
     rng = np.random.default_rng(seed)
@@ -150,6 +154,8 @@ def test_files_out_of_order_are_named(capfd):
     assert "warning: late.nc" in capfd.readouterr().err
 
 
+@pytest.mark.ci("*-index")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 @pytest.mark.parametrize("suffix", ["nc", "h5"])
 def test_paired_files_may_use_one_name(name, suffix):
@@ -197,6 +203,7 @@ def test_a_bad_selection_lists_what_the_file_has(option, listed, capfd):
     assert listed in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_predict_remembers_the_selection():
     pytest.importorskip("torch")
     array = numbered(range(8)).expand_dims(level=[850, 500, 50], axis=1)

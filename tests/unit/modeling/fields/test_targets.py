@@ -22,6 +22,8 @@ from tests.support.data.gridded import (  # noqa: E402
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 AXES = 'data.layout = "axes"; '
 
 
@@ -41,6 +43,10 @@ def persistence(array, weights=1.0):
     return float(np.sqrt(squares.weighted(weights + 0 * array.lat).mean()))
 
 
+@pytest.mark.ci(
+    "data.mean = [270, 290]; data.std = 20", 'data.mean = "mean.npy"; data.std = "std.npy"'
+)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "given",
     [
@@ -77,6 +83,8 @@ def test_unusable_statistics_and_weights_are_errors(given, said, capfd):
     assert said in capfd.readouterr().err
 
 
+@pytest.mark.ci("1", "2", "3", "4")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_latitude_weights_equal_xarrays(seed):
     array = index(masks=seed % 2, seed=seed)
@@ -95,6 +103,7 @@ def test_a_rollout_is_weighted():
     assert result["rmse"] == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("name", "reference"), [("mse", "mse_loss"), ("mae", "l1_loss"), ("huber", "huber_loss")]
 )
@@ -148,6 +157,7 @@ def test_variables_keep_their_names_units_and_masks():
     assert out.value_t.level.values.tolist() == [500, 850] and out.value.notnull().all()
 
 
+@pytest.mark.slow
 def test_a_rollout_keeps_its_mask():
     array = index(masks=True)
     save("b.nc", t=array)
@@ -173,6 +183,7 @@ def test_unselected_arrays_and_grid_coordinates_are_noted(capfd):
     assert "coordinate" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_series_is_forecast_for_several_steps(capfd):
     rows = "".join(
         f"{day},{n % 7}.5,{n}.0\n" for n, day in enumerate(times(30, 24).astype("M8[D]"))

@@ -62,6 +62,8 @@ def predict_with_pytorch(scans, outputs):
         yield y.argmax(0) if outputs > 1 else y[0] * labels.std() + labels.mean()
 
 
+@pytest.mark.ci("True-index")
+@pytest.mark.slow
 @pytest.mark.parametrize(("classes", "store"), [(False, "index"), (True, "index"), (True, "shard")])
 def test_volumes_of_different_sizes_give_the_results_of_pytorch(classes, store, monkeypatch):
     monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", 5000)
@@ -94,6 +96,7 @@ def assert_equal_files(first, second, tolerance=0):
         np.testing.assert_allclose(actual["value"], expected["value"], rtol=0, atol=tolerance)
 
 
+@pytest.mark.slow
 def test_maps_of_different_sizes_give_the_same_result_on_a_gpu(gpu_ops):
     write_scans([(9, 14, 4), (12, 10, 4)])
     settings = "augment.patch.size = [4, 4]; data.tile = [8, 8]; data.tile_margin = 2"
@@ -103,6 +106,7 @@ def test_maps_of_different_sizes_give_the_same_result_on_a_gpu(gpu_ops):
     assert_equal_files("cupy.h5", "numpy.h5", tolerance=1e-3)
 
 
+@pytest.mark.slow
 def test_encrypted_volumes_are_not_spilled_in_plaintext(keys, monkeypatch):
     monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", 5000)
     write_scans(SIZES, store="shard")
@@ -116,6 +120,7 @@ def test_encrypted_volumes_are_not_spilled_in_plaintext(keys, monkeypatch):
     assert_equal_files("sealed.h5", "plain.h5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", ["more", "data-files --sample-per file"])
 def test_the_sizes_of_an_unused_field_do_not_change_the_output(data):
     write_scans([(8, 9, 10)] * 3)
@@ -131,6 +136,7 @@ def test_the_sizes_of_an_unused_field_do_not_change_the_output(data):
         np.testing.assert_array_equal(after["value"], before["value"])
 
 
+@pytest.mark.slow
 def test_patches_reach_all_of_each_volume_and_resume(monkeypatch):
     write_scans(SIZES)
     boxes, read = [], VolumeReader.read_box
@@ -142,6 +148,8 @@ def test_patches_reach_all_of_each_volume_and_resume(monkeypatch):
     assert resumed["loss"] == whole["loss"]
 
 
+@pytest.mark.core("augment.patch.size = [4, 4, 4]")
+@pytest.mark.ci
 @pytest.mark.parametrize("more", ["", "data.tile = [7, 7, 8]", "augment.patch.size = [4, 4, 4]"])
 def test_volumes_of_different_sizes_name_their_settings(more, capfd):
     write_scans(SIZES)
@@ -149,6 +157,7 @@ def test_volumes_of_different_sizes_name_their_settings(more, capfd):
     assert "data.tile" in capfd.readouterr().err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("store", ["index", "shard"])
 def test_channels_are_selected_from_samples_of_different_sizes(store):
     maps = [np.random.default_rng(n).random((3, n, 9 - n), "f4") for n in (4, 5, 7)]
@@ -164,6 +173,7 @@ def test_channels_are_selected_from_samples_of_different_sizes(store):
             np.testing.assert_array_equal(np.moveaxis(sample, along, 0), values[[2, 0]])
 
 
+@pytest.mark.ci
 def test_patches_of_large_volumes_suggest_tiles(monkeypatch, capfd):
     monkeypatch.setattr("mpidl.train.feed.data_sets.LARGE_SAMPLE_BYTES", 1000)
     write_scans([(8, 9, 10)] * 2)
@@ -171,6 +181,7 @@ def test_patches_of_large_volumes_suggest_tiles(monkeypatch, capfd):
     assert "data.tile" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_the_volume(monkeypatch):
     for name in ("spilled.BLOCK_BYTES", "journal._BLOCK"):
         monkeypatch.setattr(f"mpidl.inference.results.{name}", 1 << 16)
@@ -186,6 +197,8 @@ def test_memory_does_not_grow_with_the_volume(monkeypatch):
     assert peaks[2] - peaks[1] < 320 * 64 * 64  # a quarter of the volume's bytes
 
 
+@pytest.mark.ci("8", "9")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_tiles_write_the_arrays_of_whole_samples_in_any_axis_order(seed, monkeypatch):
     monkeypatch.setattr("mpidl.inference.results.spilled.BLOCK_BYTES", 8)

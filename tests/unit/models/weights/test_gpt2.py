@@ -13,7 +13,10 @@ from mpidl.errors import CheckpointError
 from mpidl.models.weights import check_model, load_weights, read_settings
 from tests.support.models.weights import make
 
+pytestmark = pytest.mark.ci
 
+
+@pytest.mark.slow
 @pytest.mark.peer
 @pytest.mark.parametrize("options", [{}, {"recompute": True}, {"tied": True}])
 def test_state_dicts_of_gpt2(

@@ -21,6 +21,7 @@ from tests.support.models.weights import make
 from tests.support.raising import raises
 
 
+@pytest.mark.ci
 def test_there_and_back(tmp_path: Path, rng: np.random.Generator) -> None:
     first, second = (make("resnet18", (16, 16, 3), 4, size="tiny") for _ in range(2))
     first.parameters.state[...] = rng.random(first.parameters.state.shape)
@@ -57,6 +58,7 @@ def test_what_does_not_fit_is_named_and_changes_nothing(
     np.testing.assert_array_equal(model.parameters.values, before)
 
 
+@pytest.mark.ci
 def test_a_model_with_other_classes_gets_new_outputs(tmp_path: Path) -> None:
     first, second = make("mlp", (4,), 3, hidden=[5]), make("mlp", (4,), 7, hidden=[5])
     first.parameters.values[...] += 1

@@ -16,6 +16,8 @@ from mpidl.nn import Model
 from mpidl.pretrained.hub import find_file
 from tests.support.models.weights import make
 
+pytestmark = pytest.mark.slow
+
 
 def make_block(torch: Any, before: int, inner: int, stride: int, *, bottleneck: bool) -> Any:
     """A residual block with the names and the arithmetic of torchvision's."""
@@ -99,6 +101,7 @@ def test_state_dicts_of_torchvision_resnets(
     compare(torch, module, model, rng)
 
 
+@pytest.mark.ci("None-None")
 @pytest.mark.parametrize(
     ("config", "refused"),
     [

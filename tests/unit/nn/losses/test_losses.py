@@ -104,6 +104,8 @@ def test_every_loss_is_registered_and_tested() -> None:
         assert set(documented(options)) == set(options.keys())
 
 
+@pytest.mark.core("c-*", "numpy-*")
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("name", sorted(CASES))
 def test_values_and_gradients(ops: Any, name: str, shape: Shape, rng: np.random.Generator) -> None:
@@ -298,6 +300,8 @@ def test_float32_agrees_with_float64(ops: Any, name: str, rng: np.random.Generat
     np.testing.assert_allclose(found[0][1], found[1][1], rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.slow("cross_entropy", "huber")
+@pytest.mark.ci
 @pytest.mark.parametrize("name", sorted(CASES))
 def test_16_bits_round_the_gradient_only(gpu_ops: Any, name: str, rng: np.random.Generator) -> None:
     loss = make(name, gpu_ops)
@@ -404,6 +408,8 @@ def test_missing_targets_are_left_out(kind: type[WeightedLoss], weights: tuple[f
     assert not gradient[:3].any()
 
 
+@pytest.mark.ci("numpy-False")
+@pytest.mark.slow
 @pytest.mark.parametrize("periodic", [True, False])
 def test_h1_has_the_derivatives_of_a_parabola(ops: Any, *, periodic: bool) -> None:
     """Exact to the edges where it does not go on at the other one; with the right gradient."""

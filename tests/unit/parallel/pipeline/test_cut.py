@@ -15,6 +15,7 @@ from mpidl.parallel.pipeline.cut import balance, cut_at, cut_layers, measure_lay
 from tests.support.raising import raises
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 50), min_size=1, max_size=9), st.data())
 @settings(max_examples=200, deadline=None)
 def test_no_cut_is_better(costs: list[int], data: st.DataObject) -> None:
@@ -58,6 +59,7 @@ def test_stages_begin_where_they_are_told_to() -> None:
         cut_at(tied, (8,), ["dense1"], 2)
 
 
+@pytest.mark.ci
 def test_the_time_of_each_layer_is_measured() -> None:
     layers = build_layers("gpt", (16,), 30, {"width": 16, "depth": 1, "heads": 2})
     seconds = measure_layers(layers, (16,), NumpyOps())

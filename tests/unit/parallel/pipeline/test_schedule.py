@@ -23,6 +23,7 @@ def idle(name: str, ranks: int, count: int, chunks: int = 1) -> float:
     return simulate(SCHEDULES[name], count, *even, chunks=chunks).bubble
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["1f1b", "gpipe"])
 @given(RANKS, st.integers(1, 64))
 @example(2, 1)
@@ -33,6 +34,7 @@ def test_idle_time_is_that_of_the_formula(name: str, ranks: int, count: int) -> 
     assert idle(name, ranks, count) == pytest.approx((ranks - 1) / (count + ranks - 1))
 
 
+@pytest.mark.slow
 @given(RANKS, st.integers(1, 64), st.integers(1, 4))
 @example(64, 1, 4)
 @EVERY
@@ -43,6 +45,7 @@ def test_chunks_divide_the_idle_time(ranks: int, most: int, chunks: int) -> None
     assert found == pytest.approx((ranks - 1) / (chunks * count + ranks - 1))
 
 
+@pytest.mark.slow
 @given(RANKS, st.integers(1, 64))
 @example(64, 64)
 @EVERY
@@ -61,6 +64,7 @@ def test_schedules_keep_few_activations() -> None:
     assert max(kept["zero-bubble"]) <= 7
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(sorted(SCHEDULES)),
     st.lists(st.tuples(st.floats(0.1, 9), st.floats(0.1, 9)), min_size=1, max_size=9),

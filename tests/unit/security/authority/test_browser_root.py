@@ -24,6 +24,8 @@ from mpidl.security.identity.names import Name
 from tests.support.security.commands import Run, mpidl  # noqa: F401 (a fixture)
 from tests.unit.security.site import PASSPHRASE, Site
 
+pytestmark = pytest.mark.ci
+
 HOSTS = (x509.DNSName("portal.example.org"), x509.IPAddress(ipaddress.ip_address("10.0.0.1")))
 
 

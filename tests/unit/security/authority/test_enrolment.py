@@ -21,6 +21,8 @@ from mpidl.security.identity.keystore import load_certificates
 from tests.support.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, flips, retired_keys
 
+pytestmark = pytest.mark.ci
+
 
 def request(kind: str = "person", name: str = "eve", **more: Any) -> tuple[Any, Any]:
     keys = requests.NewKeys.generate(kind, submits=more.pop("submit", False))

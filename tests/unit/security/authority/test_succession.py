@@ -20,6 +20,8 @@ from tests.support.security.commands import POLICY, Run, mpidl  # noqa: F401 (a 
 from tests.support.security.sites import HOUR
 from tests.unit.security.site import PASSPHRASE, Site, flips, now, write
 
+pytestmark = pytest.mark.ci
+
 
 def renewed(site: Site) -> Site:
     return Site(site.folder, succession.succeed(site.authority, PASSPHRASE))

@@ -15,6 +15,8 @@ from mpidl.security.channel.session import MemoryPool, Outbox
 from tests.support.raising import raises
 from tests.unit.security.site import Site
 
+pytestmark = pytest.mark.ci
+
 TREE: dict[str, Any] = {"data": {"train": "t", "test": "t"}}
 
 
@@ -49,6 +51,7 @@ def test_the_environment_names_a_scope(monkeypatch: pytest.MonkeyPatch) -> None:
         EncryptedRanks.from_environment()
 
 
+@pytest.mark.slow
 def test_a_run_without_a_channel_loads_nothing() -> None:
     code = (
         "import sys, mpidl.train.trainer, mpidl.cli.main, mpidl.distributed; "

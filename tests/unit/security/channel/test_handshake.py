@@ -18,6 +18,8 @@ from mpidl.security.channel.aead import AES, CHACHA
 from mpidl.security.channel.handshake import Handshake, Hello, Participant
 from tests.unit.security.ranks import agree, credentials, greet, key_of
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "60"))
 
 
@@ -200,6 +202,7 @@ def test_every_flipped_bit_is_noticed() -> None:
     one.finish(signatures)
 
 
+@pytest.mark.core
 @settings(max_examples=int(os.environ.get("MPIDL_TEST_FUZZ", "60")), deadline=None)
 @given(st.binary(max_size=400), st.integers(0, 400))
 def test_what_is_no_hello_is_refused(noise: bytes, cut: int) -> None:

@@ -19,6 +19,8 @@ from mpidl.security.channel import aead, records
 from mpidl.security.channel.aead import AES, CHACHA, SUITES, TAG
 from mpidl.security.channel.records import HEADER, KEPT, OVERHEAD, KeyLimits, Receiver, Sender
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "300"))
 COMM = b"comm-one"
 SECRET = bytes(range(32))
@@ -109,6 +111,7 @@ def opened(receiver: Receiver, number: int, sealed: Any, tag: int = 5, comm: byt
     return out.tobytes()
 
 
+@pytest.mark.core
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.binary(max_size=300), max_size=12), st.sampled_from(SUITES), st.integers(2, 5))
 def test_what_comes_out_is_what_went_in(parts: list[bytes], suite: str, limit: int) -> None:
@@ -229,6 +232,7 @@ def test_the_overhead_is_what_the_page_says() -> None:
     assert OVERHEAD == HEADER.size + TAG == 36
 
 
+@pytest.mark.core
 @settings(max_examples=int(os.environ.get("MPIDL_TEST_FUZZ", "100")), deadline=None)
 @given(st.binary(max_size=200))
 def test_noise_is_refused(noise: bytes) -> None:

@@ -23,6 +23,8 @@ from mpidl.security.identity.identity import load_identity, load_published
 from tests.support.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site, load_all, retired_keys, write
 
+pytestmark = pytest.mark.ci
+
 GENERATE = {
     "Ed25519": Ed25519PrivateKey.generate,
     "X25519": X25519PrivateKey.generate,
@@ -64,6 +66,7 @@ def test_keys_that_others_can_read_are_refused(copy: Path, mode: int, name: str)
     assert "chmod 600" in caught.value.remedy
 
 
+@pytest.mark.needs("cluster")
 @pytest.mark.parametrize("name", ["key.pem", "certificate.pem"])
 def test_links_are_refused(copy: Path, tmp_path: Path, name: str) -> None:
     (copy / name).rename(tmp_path / name)

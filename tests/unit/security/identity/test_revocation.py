@@ -24,6 +24,8 @@ from mpidl.security.identity.revocation import Seen, load_list, make_list
 from tests.support.raising import raises
 from tests.unit.security.site import Site, flips, now
 
+pytestmark = pytest.mark.ci
+
 DAY = timedelta(days=1)
 
 

@@ -28,6 +28,8 @@ from mpidl.security.identity.validation import check_path, check_root
 from tests.unit.security.attacks import EVE, HOUR, JOB, PUBLIC, SITE, by_ada, by_root
 from tests.unit.security.site import Site, flips, forge, now
 
+pytestmark = pytest.mark.ci
+
 ALLOWED = [
     ("ada", "login"),
     ("ada", "sign"),
@@ -199,6 +201,7 @@ def test_names_come_back(site: str, kind: Any, name: str, submitter: str) -> Non
     assert parse_uri(made.uri + "/") is None and parse_uri(made.uri.upper()) is None
 
 
+@pytest.mark.core
 @given(text=st.text() | st.text("abcz./-", max_size=30).map("spiffe://".__add__))
 def test_uris_have_one_spelling(text: str) -> None:
     found = parse_uri(text)

@@ -13,6 +13,8 @@ from mpidl.security.policy.access import PAUSE, SiteFiles, open_access, sign_pol
 from tests.support.raising import raises
 from tests.unit.security.site import PASSPHRASE, Site
 
+pytestmark = pytest.mark.ci
+
 POLICY = """version = {version}
 site = "cluster.example.org"
 [[grants]]

@@ -31,6 +31,8 @@ from tests.paths import ROOT
 from tests.support.raising import raises
 from tests.unit.security.site import Site, flips
 
+pytestmark = pytest.mark.ci
+
 SITE = "cluster.example.org"
 HEAD = f'version = 1\nsite = "{SITE}"\n'
 WEDNESDAY = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
@@ -214,6 +216,7 @@ def test_a_policy_has_a_version_and_a_site(head: str) -> None:
         parse_policy(head.encode(), "policy.toml")
 
 
+@pytest.mark.core
 @settings(max_examples=100, deadline=None)
 @given(content=st.binary(max_size=200) | st.text(max_size=200).map(str.encode))
 def test_anything_else_is_refused_with_our_error(content: bytes) -> None:
@@ -370,6 +373,7 @@ def test_a_policy_that_others_can_write_is_refused(own_site: Site) -> None:
         load_policy(own_site.trust())
 
 
+@pytest.mark.core
 @settings(
     max_examples=30, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

@@ -23,6 +23,8 @@ from mpidl.security.policy.tokens import LONGEST, TYPE, TokenVerifier, make_toke
 from tests.support.security.sites import HOUR
 from tests.unit.security.site import Site, flips, now
 
+pytestmark = pytest.mark.ci
+
 MANY = settings(
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -259,12 +261,14 @@ def test_no_bit_of_a_token_can_change(site: Site) -> None:
             checked.verify(changed, now())
 
 
+@pytest.mark.core
 @MANY
 @given(text=st.text(max_size=100) | st.binary(max_size=100))
 def test_anything_else_is_refused_with_our_error(site: Site, text: str | bytes) -> None:
     refused(site, text)
 
 
+@pytest.mark.slow
 @MANY
 @given(
     header=st.recursive(
@@ -296,6 +300,7 @@ def test_a_library_reads_our_tokens_and_we_read_its(site: Site) -> None:
     assert verifier(site).verify(theirs).name == "lab"
 
 
+@pytest.mark.core
 @MANY
 @given(payload=st.binary(max_size=200), kind=st.sampled_from(["a", "b+jwt"]))
 def test_messages_come_back(payload: bytes, kind: str) -> None:

@@ -20,6 +20,8 @@ from mpidl.storage.reading import read_bytes
 from mpidl.storage.sealed import require
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def test_a_write_that_failed_does_not_use_up_a_nonce_twice(
     keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -31,6 +31,8 @@ from mpidl.storage.sealed import is_sealed, require
 from tests.support.raising import raises
 from tests.unit.security.sealing.identities import make_identity, write_private
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "40"))
 CONTENT = np.random.default_rng(0).integers(0, 256, 5 * SEGMENT + 100, dtype=np.uint8).tobytes()
 PLACE = SEGMENT + TAG

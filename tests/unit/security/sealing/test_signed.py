@@ -21,6 +21,8 @@ from tests.support.jobs.small_run import blobs, write
 from tests.support.raising import raises
 from tests.unit.security.certified import new_ec, write_key
 
+pytestmark = pytest.mark.ci
+
 
 def seal(folder: Path) -> None:
     for path in (*folder.glob("*.h5"), folder / NAME):

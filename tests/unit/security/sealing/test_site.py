@@ -23,6 +23,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Site:
     return made
 
 
+@pytest.mark.ci
 def test_people_of_the_site(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     site.use(monkeypatch)
     sealing_keys.forget()

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from concurrent.futures import wait
 
+import pytest
+
 from mpidl.security.sealing import files
 from mpidl.security.sealing import keys as sealing_keys
 from mpidl.storage.reading import read_bytes
 from tests.support.threads import TIMEOUT, Pause, in_thread
 
 
+@pytest.mark.ci
 def test_a_thread_waits_while_another_loads_the_retired_keys(keys, tmp_path, monkeypatch):
     path = tmp_path / "file"
     path.write_bytes(b"secret")

@@ -22,6 +22,8 @@ from mpidl.security.sealing.reader import Cipher, SealedFile
 from mpidl.security.sealing.writer import SealedWriter
 from mpidl.storage.sealed import is_sealed
 
+pytestmark = pytest.mark.ci
+
 SLOW = settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
@@ -154,6 +156,7 @@ def header(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     return (folder / "file").read_bytes()[:ROOM]
 
 
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=300, deadline=None)
 def test_headers_from_outside(header: bytes, data: st.DataObject) -> None:
@@ -172,6 +175,7 @@ def test_headers_from_outside(header: bytes, data: st.DataObject) -> None:
     assert len(encode_header(found)) == ROOM - 32 and found.stored < 1 << 47
 
 
+@pytest.mark.core
 @given(content=st.binary(max_size=300))
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]

@@ -22,6 +22,8 @@ from mpidl.security.signing.trusted import TrustedSigners
 from tests.support.raising import raises
 from tests.unit.security.certified import EXAMPLES, Authority, new_ec, write_identity, write_key
 
+pytestmark = pytest.mark.ci
+
 FLIPS = int(os.environ.get("MPIDL_TEST_FLIPS", "150"))
 CURVES = (ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1())
 
@@ -154,6 +156,7 @@ def test_every_flipped_bit_is_refused(model: Path, tmp_path: Path) -> None:
         signing.verify(model, trusted)
 
 
+@pytest.mark.core
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.binary(max_size=300) | st.text(max_size=300).map(str.encode))
 def test_other_bytes_are_refused(raw: bytes) -> None:
@@ -168,6 +171,7 @@ json_values = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES, deadline=None)
 @given(st.data())
 def test_changed_structures_are_refused(data: st.DataObject) -> None:

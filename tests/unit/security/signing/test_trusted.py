@@ -33,6 +33,8 @@ from tests.unit.security.certified import (
 )
 from tests.unit.security.site import PASSPHRASE, Site
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def model(tmp_path: Path) -> Path:

@@ -27,6 +27,8 @@ from tests.support.security.sites import cheap_passphrases, own_site, shared_sit
 from tests.unit.security.site import Site, write
 from tests.unit.serving.helpers import FakeTransport, Made
 
+pytestmark = pytest.mark.ci
+
 POLICY = """
 version = {version}
 site = "cluster.example.org"
@@ -136,6 +138,7 @@ def test_refusals_say_the_same_to_clients_and_the_reason_to_the_record(site: Sit
         assert refused(made, Peer("10.0.0.2", None, wrong))
 
 
+@pytest.mark.core
 def test_what_clients_show_can_be_limited(site: Site) -> None:
     only = Secured(site, clients="certificates", failures=0)
     assert "neither" in refused(only, token(site))
@@ -153,6 +156,7 @@ def test_who_shows_nothing_locks_nobody(site: Site) -> None:
     made.access.authenticate_peer(token(site))
 
 
+@pytest.mark.core
 def test_revocation_and_policy_take_effect_while_it_runs(site: Site) -> None:
     made = Secured(site, failures=0)
     bob, lab = made.certificate(site, "bob"), token(site)

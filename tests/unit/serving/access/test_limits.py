@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from mpidl.serving.access.rules import Lockout, RateLimit, RecentEntries
 
+pytestmark = pytest.mark.ci
 
+
+@pytest.mark.core
 @given(st.floats(0.1, 100), st.integers(1, 20), st.lists(st.floats(0, 2), min_size=1, max_size=200))
 def test_no_span_of_time_has_more_than_its_rate_and_a_burst(
     rate: float, burst: int, pauses: list[float]

@@ -47,6 +47,7 @@ def answers(port: int, site: Site, root: bytes) -> bool:
         return caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.ci
 def test_grpc_takes_up_what_was_renewed(tls: ServerTls, own_site: Site) -> None:
     server = grpc.server(futures.ThreadPoolExecutor(1))
     port = server.add_secure_port("localhost:0", tls.credentials)

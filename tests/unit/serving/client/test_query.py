@@ -46,6 +46,8 @@ from tests.support.raising import raises
 from tests.support.security.keys import keys as keys
 from tests.unit.security.certified import new_ec, write_key
 
+pytestmark = pytest.mark.ci
+
 HERE = socket.gethostname()
 X, Y = TensorSpec("x", "FP32", (2, 3)), TensorSpec("y", "FP32", (2,))
 MODEL = ModelDescription("m", (X,), (Y,), 4, 2)
@@ -106,6 +108,7 @@ def test_where_the_file_is(tmp_path: Path) -> None:
         endpoints.place_of(tmp_path / "run")
 
 
+@pytest.mark.core
 def test_a_table_is_read_as_the_training_data_were(tmp_path: Path) -> None:
     """By the names of its columns, in any order, in CSV and in Parquet."""
     names = ("wind", "soil=clay", "soil=sand")
@@ -138,6 +141,7 @@ def test_a_file_that_lies_is_refused(changes: dict[str, Any], tmp_path: Path) ->
         endpoints.read_endpoint(path)
 
 
+@pytest.mark.core
 @ANYTHING
 @given(st.binary(max_size=300), st.integers(0, 300))
 def test_any_file_is_read_or_refused(tmp_path: Path, content: bytes, at: int) -> None:
@@ -222,6 +226,7 @@ def test_objects_are_not_read(tmp_path: Path) -> None:
             read_arrays(tmp_path / name)
 
 
+@pytest.mark.core
 @given(
     hnp.arrays(
         st.sampled_from(["?", "u1", "<i8", ">i4", "<f2", ">f4", "<f8"]),
@@ -378,6 +383,7 @@ def test_what_a_server_says(status: int, content: bytes, kind: type[MpidlError],
             c.model("m")
 
 
+@pytest.mark.core
 @ANYTHING
 @given(
     st.binary(max_size=40), st.integers(0, 200), st.integers(-2, 300), st.sampled_from([200, 400])
@@ -402,6 +408,7 @@ def parse_form() -> Any:
     return AnswerForm(binary=True)
 
 
+@pytest.mark.core
 def test_the_output_for_an_encrypted_input_is_encrypted(
     tmp_path: Path, keys: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

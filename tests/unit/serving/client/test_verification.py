@@ -23,6 +23,8 @@ from tests.support.security.sites import cheap_passphrases, own_site, shared_sit
 from tests.unit.security.site import PASSPHRASE, write
 from tests.unit.serving.helpers import rows_of, with_server
 
+pytestmark = pytest.mark.ci
+
 HOST = "127.0.0.1"
 
 

@@ -27,6 +27,8 @@ from tests.support.raising import raises
 from tests.support.serving.channel import beside_channel, gone, put
 from tests.unit.serving.helpers import Made, rows_of, with_server
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def _fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,6 +210,7 @@ def test_a_folder_that_cannot_be_made_is_refused(tmp_path: Path) -> None:
     with_server(tmp_path, run)
 
 
+@pytest.mark.core
 @settings(
     max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

@@ -62,6 +62,7 @@ async def infer(port: int) -> Any:
         return await call(request, timeout=10)
 
 
+@pytest.mark.ci
 def test_messages_that_never_end(tmp_path: Path) -> None:
     async def test(made: Made, port: int) -> None:
         pushing = Pushing(port, 200, MIB)
@@ -78,6 +79,7 @@ def test_messages_that_never_end(tmp_path: Path) -> None:
     with_port(tmp_path, test)
 
 
+@pytest.mark.ci
 def test_idle_connections_are_asked_whether_they_are_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from mpidl.serving.settings import ServerSettings
 from tests.support.raising import raises
 from tests.unit.serving.helpers import Made, sums, until, with_server
 
+pytestmark = pytest.mark.ci
+
 LIVE = b"GET /v2/health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 

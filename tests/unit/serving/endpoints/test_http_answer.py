@@ -20,6 +20,8 @@ from mpidl.serving.endpoints.http_access import (
     make_protocol,
 )
 
+pytestmark = pytest.mark.ci
+
 T = TypeVar("T")
 
 

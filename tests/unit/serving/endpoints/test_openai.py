@@ -14,6 +14,8 @@ from tests.support.serving.generation import (  # noqa: F401
     with_writers,
 )
 
+pytestmark = pytest.mark.ci
+
 CHAT = {"messages": [{"role": "user", "content": "a"}]}
 
 
@@ -38,6 +40,7 @@ async def post(made, route, leave_after=None, **body):
     return sent[0]["status"], b"".join(message["body"] for message in sent[1:]).decode()
 
 
+@pytest.mark.core
 def test_completions_whole_and_streamed(tmp_path):
     async def test(made):
         neutral = {"n": 1, "echo": False, "logprobs": None, "presence_penalty": 0.0, "user": "x"}

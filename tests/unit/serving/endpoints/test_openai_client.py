@@ -12,7 +12,11 @@ from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 from tests.unit.serving.served import serve
 
 openai, httpx = pytest.importorskip("openai"), pytest.importorskip("httpx2")
-pytestmark = [pytest.mark.peer, pytest.mark.filterwarnings("ignore:deprecated")]  # completions
+pytestmark = [
+    pytest.mark.peer,
+    pytest.mark.filterwarnings("ignore:deprecated"),
+    pytest.mark.slow,
+]  # completions
 GREEDY = {"temperature": 0, "max_tokens": 8}
 
 

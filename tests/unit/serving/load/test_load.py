@@ -31,6 +31,8 @@ from mpidl.serving.protocol.tensors import TensorSpec
 from mpidl.serving.wire import SERVICE, load_messages
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 class VirtualTime(asyncio.SelectorEventLoop):
     """An event loop in which sleeping takes no time: its clock jumps to what comes next."""
@@ -73,6 +75,7 @@ class OneAtATime:
         return OK
 
 
+@pytest.mark.core
 @given(st.lists(st.floats(1e-6, 1e3), min_size=1, max_size=300))
 def test_percentiles_are_measured_values_of_nearest_rank(seconds: list[float]) -> None:
     found = percentiles(seconds)
@@ -330,6 +333,7 @@ def test_grpc_servers_that_cannot_be_measured(answers: dict[str, Any], message: 
         make_infer("grpc", address, "", 1, 0, 20.0)
 
 
+@pytest.mark.core
 @given(
     st.sampled_from(["FP32", "INT64", "UINT8", "FP16"]),
     st.lists(st.integers(-1, 9) | st.integers(1 << 30, 1 << 40), max_size=4),

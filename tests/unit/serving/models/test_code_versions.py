@@ -35,6 +35,7 @@ def train(run: str, activation: str) -> np.ndarray:
         return np.array(file["probability"])
 
 
+@pytest.mark.slow
 def test_rolling_back_and_serving_both_versions(
     tmp_path: Path, context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

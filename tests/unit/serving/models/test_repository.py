@@ -20,6 +20,8 @@ from mpidl.serving.settings import ModelSettings
 from mpidl.storage.journal import AuditedCommand
 from tests.unit.serving.helpers import FakeTransport, Made, rows_of, settle, until, with_server
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("fails", ["on the second rank", "its tokenizer", "another version"])
 def test_a_load_that_fails_leaves_nothing_on_the_ranks(tmp_path: Path, fails: str) -> None:

@@ -23,6 +23,8 @@ from mpidl.task import FieldSpec, InputSpec
 from mpidl.task.spec import TargetSpec
 from tests.unit.serving.served import Served, serve
 
+pytestmark = pytest.mark.ci
+
 WIDE = [f"x{number}" for number in range(70)]
 NEW = {
     "soil": ["clay", " sand ", "peat", None, "a=b", "NA"],
@@ -113,6 +115,7 @@ def test_rest_equals_predict(folder: Path, context: Any, expected: np.ndarray) -
     serve(folder / "models.toml", context, test)
 
 
+@pytest.mark.slow
 def test_the_feature_vector_still_works(folder: Path, context: Any, expected: np.ndarray) -> None:
     async def test(served: Served) -> None:
         vector = [2.5, 0, 1, 0, 1, 1200.5, 0, 0, 1]
@@ -124,6 +127,7 @@ def test_the_feature_vector_still_works(folder: Path, context: Any, expected: np
     serve(folder / "models.toml", context, test)
 
 
+@pytest.mark.slow
 def test_grpc_with_the_triton_client(folder: Path, context: Any, expected: np.ndarray) -> None:
     def as_input(name: str, array: np.ndarray, datatype: str) -> Any:
         return triton.InferInput(name, array.shape, datatype).set_data_from_numpy(array)
@@ -204,6 +208,7 @@ def test_errors_name_the_column(folder: Path, context: Any) -> None:
     serve(folder / "models.toml", context, test)
 
 
+@pytest.mark.slow
 def test_a_model_stays_loaded_while_columns_are_encoded(
     folder: Path, context: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

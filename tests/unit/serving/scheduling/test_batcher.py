@@ -20,6 +20,8 @@ from mpidl.serving.scheduling.batcher import (
 )
 from mpidl.serving.settings import ModelSettings
 
+pytestmark = pytest.mark.ci
+
 US = 1000
 
 
@@ -104,6 +106,7 @@ def test_a_request_may_not_say_its_timeout_where_that_is_off() -> None:
     assert queue.next_deadline() is None
 
 
+@pytest.mark.core
 @given(st.lists(st.tuples(st.integers(1, 8), st.integers(0, 3), st.booleans()), max_size=60))
 def test_each_request_is_taken_once_and_batches_keep_their_limit(
     given_: list[tuple[int, int, bool]],

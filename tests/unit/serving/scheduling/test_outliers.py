@@ -16,6 +16,8 @@ from mpidl.storage.journal import AuditedCommand
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, with_server
 
+pytestmark = pytest.mark.ci
+
 USUAL = ((10.0, -5.0), (2.0, 0.5))  # mean and std of two channels
 
 

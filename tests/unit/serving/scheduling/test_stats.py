@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from mpidl.serving.scheduling.stats import ModelStatistics
 
 
+@pytest.mark.ci
 def test_compute_time_counts_per_request_in_totals_and_once_per_batch() -> None:
     """As in Triton, `ns / count` of `inference_stats` is the mean time of a request."""
     statistics = ModelStatistics()

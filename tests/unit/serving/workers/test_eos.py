@@ -14,6 +14,8 @@ from mpidl.generation.text import Coder
 from tests.support.serving.generation import stream
 from tests.unit.serving.served import Served, serve
 
+pytestmark = pytest.mark.ci
+
 tokenizers = pytest.importorskip("tokenizers")
 
 

@@ -25,6 +25,8 @@ from tests.support.serving.generation import Writers, expect, stream, with_write
 from tests.unit.serving.helpers import FakeTransport, Made, sums, with_server
 from tests.unit.serving.served import Served, serve
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def rejecting(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,6 +76,7 @@ def test_a_rank_is_lost_during_the_retries(tmp_path: Path) -> None:
     with_server(tmp_path, test, ranks=2, max_batch_size=2, max_queue_delay_microseconds=10**7)
 
 
+@pytest.mark.slow
 def test_non_finite_outputs_fail_their_request(tmp_path: Path, context: Any) -> None:
     x = np.random.default_rng(0).normal(size=(16, 3)) * 1e-3
     np.savez(tmp_path / "a.npz", x=x, label=np.arange(16) % 2)

@@ -14,6 +14,8 @@ from mpidl.serving.settings import ServerSettings
 from mpidl.serving.workers import health
 from tests.unit.serving.helpers import FakeTransport, settle, sums, until, with_server
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def broken(monkeypatch):

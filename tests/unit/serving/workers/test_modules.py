@@ -17,6 +17,8 @@ from mpidl.serving.server import InferRequest
 from tests.support.raising import raises
 from tests.unit.serving.served import serve
 
+pytestmark = pytest.mark.ci
+
 torch = pytest.importorskip("torch")
 NET = """
 import random
@@ -241,6 +243,7 @@ def test_a_run_publishes_the_fields_that_its_module_reads(run):
     run(test, m='path = "run"')
 
 
+@pytest.mark.slow
 def test_a_run_with_a_collate_function(run):
     async def test(served):
         outputs = await infer(served, x=np.tile(np.stack([0 * X[0], X[0]]), (10, 1)))
@@ -252,6 +255,7 @@ def test_a_run_with_a_collate_function(run):
     run(test, m='path = "run"')
 
 
+@pytest.mark.slow
 def test_a_run_that_has_only_seen_single_samples_still_takes_several(run):
     async def test(served):
         np.testing.assert_array_equal((await infer(served, x=X))["value"], X)
@@ -260,6 +264,7 @@ def test_a_run_that_has_only_seen_single_samples_still_takes_several(run):
     run(test, m='path = "run"')
 
 
+@pytest.mark.slow
 def test_a_run_with_a_built_in_task(run):
     async def test(served):
         values = [(await infer(served, seed=s, x=X))["value"][0].item() for s in (None, None, 1, 1)]

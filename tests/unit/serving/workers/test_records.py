@@ -21,6 +21,8 @@ from tests.support.raising import raises
 from tests.support.tiny_models import LENGTH, draw_texts, save_tiny
 from tests.unit.serving.served import serve
 
+pytestmark = pytest.mark.ci
+
 torch = pytest.importorskip("torch")
 NET = """
 import torch
@@ -121,6 +123,7 @@ def test_the_name_of_a_single_model(path, name, tmp_path, monkeypatch):
         load_settings(Path("models.toml"), ModelOptions(truncate=True))
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_classifiers_of_texts_and_images(tmp_path, context):
     images = pytest.importorskip("PIL.Image")

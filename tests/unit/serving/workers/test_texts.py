@@ -32,6 +32,8 @@ from tests.support.serving.generation import (
 from tests.unit.serving import helpers
 from tests.unit.serving.helpers import Made, settle, until
 
+pytestmark = pytest.mark.ci
+
 
 def test_long_prompts_are_encoded_beside_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -56,6 +58,7 @@ def test_long_prompts_are_encoded_beside_the_event_loop(
     with_writers(tmp_path, test)
 
 
+@pytest.mark.core
 def test_whole_and_streamed_texts(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         wanted = expect("abc", 30, seed=5)
@@ -287,6 +290,7 @@ def test_draining_waits_for_texts(tmp_path: Path) -> None:
     with_writers(tmp_path, test)
 
 
+@pytest.mark.core
 @given(st.binary(max_size=200) | st.text().map(str.encode))
 def test_any_body_is_parsed_or_refused(body: bytes) -> None:
     with suppress(InvalidRequest):
@@ -297,6 +301,7 @@ NAMES = ["max_tokens", "temperature", "top_k", "top_p", "seed", "stop", "timeout
 values = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.lists(st.text())
 
 
+@pytest.mark.core
 @given(st.dictionaries(st.sampled_from(NAMES), values))
 def test_any_parameters_are_parsed_or_refused(parameters: dict[str, Any]) -> None:
     try:

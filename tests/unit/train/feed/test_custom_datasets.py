@@ -45,12 +45,14 @@ def check_against_pytorch(tree, context, module, dataset, loss):
     torch.testing.assert_close(dict(trained), dict(module.state_dict()), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.ci
 def test_a_custom_step_trains_as_in_pytorch(context):
     dataset, module = CustomDataset(custom_datasets.Noisy(), "Noisy"), custom_datasets.Pool()
     tree = settings("run", train={"micro_batches": 1})
     check_against_pytorch(tree, context, module, dataset, custom_datasets.Pool.training_step)
 
 
+@pytest.mark.ci
 def test_a_module_gets_the_samples_in_their_own_layout(context):
     def loss(module, batch):
         return torch.nn.functional.mse_loss(module(batch[0]), batch[1])
@@ -64,6 +66,8 @@ def test_a_module_gets_the_samples_in_their_own_layout(context):
     assert not Path("run/dataset-statistics.json").exists()  # nothing needed a scan
 
 
+@pytest.mark.ci("step")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "job",
     [
@@ -87,6 +91,7 @@ def test_workers_and_resuming_change_no_bit(context, job):
     assert not [note for note in notes if "statistics" in note or "warning" in note]
 
 
+@pytest.mark.ci
 def test_a_scan_finds_classes_and_statistics_and_is_not_reused_by_a_new_run(context):
     for size in 24, 30, 30:
         noise = 0.3 if Path("run").exists() else 0.0
@@ -106,6 +111,7 @@ def test_a_job_without_data_gets_the_indices(context):
     assert train(tree, context)[0][0] == 7.5
 
 
+@pytest.mark.ci
 def test_stored_samples_reach_a_collate_function(context):
     np.savez("x.npz", x=np.full((8, 2), 3, np.int16))
     assert main(["shard", "x.npz", "--out", "shards", "--shards", "1"]) == 0
@@ -117,6 +123,8 @@ def test_stored_samples_reach_a_collate_function(context):
         train(settings("run", model="Mean", data=data | {"train": "longer"}), context, resume=True)
 
 
+@pytest.mark.ci("broken-0", "fatal-1")
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "workers"), [("broken", 0), ("broken", 2), ("fatal", 1)])
 def test_a_failed_read_names_its_sample_and_keeps_the_checkpoint(context, fault, workers):
     expected = train(settings("straight"), context)
@@ -127,6 +135,7 @@ def test_a_failed_read_names_its_sample_and_keeps_the_checkpoint(context, fault,
     np.testing.assert_equal(train(settings("run"), context, resume=True), expected)
 
 
+@pytest.mark.ci
 def test_resuming_rejects_another_length_and_warns_of_other_arguments(context):
     train(settings("run", train={"epochs": 1}), context)
     with raises(ConfigError, setting="data.train", match="27"):

@@ -24,6 +24,8 @@ from tests.support import custom_runs, seeded_datasets  # noqa: E402
 from tests.support.custom_runs import start, train  # noqa: E402
 from tests.support.raising import raises  # noqa: E402
 
+pytestmark = pytest.mark.ci
+
 FILE = seeded_datasets.__file__
 
 
@@ -59,6 +61,7 @@ def list_inputs(reader):
     return reader.dataset.batch(range(len(reader)))[0].flatten().tolist()
 
 
+@pytest.mark.core("masked_part-validation3-None")
 @pytest.mark.parametrize(
     ("name", "validation", "test"),
     [
@@ -77,6 +80,7 @@ def test_splits_share_no_number(context, name, validation, test):
         assert sorted(joined) == sorted(whole["train"])
 
 
+@pytest.mark.core("generate")
 @pytest.mark.parametrize("name", ["Simulated", "generate"])
 def test_evaluation_gets_the_held_out_samples_of_the_run(context, name):
     tree = settings("run", name, held_out(name, {"size": 9}), train={"epochs": 1})
@@ -90,6 +94,7 @@ def test_evaluation_gets_the_held_out_samples_of_the_run(context, name):
         assert list_inputs(open_custom_reader(config, choice, context, collates=True)) == expected
 
 
+@pytest.mark.core
 def test_fit_stores_other_draws_for_validation():
     class Draws(seeded_datasets.Table):
         def __getitem__(self, index):
@@ -106,6 +111,8 @@ def test_fit_stores_other_draws_for_validation():
     assert validation and set(validation).isdisjoint(x[0].item() for x in draws)
 
 
+@pytest.mark.ci("nested")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["nested", "curriculum_part"])
 def test_workers_and_resuming_change_no_bit(context, name):
     notes = []
@@ -116,6 +123,7 @@ def test_workers_and_resuming_change_no_bit(context, name):
     assert not [note for note in notes if "warning" in note]
 
 
+@pytest.mark.core
 def test_owned_generators_draw_anew_for_each_sample_and_are_restored():
     samples = seeded_datasets.Transformed()
     samples.x.zero_()
@@ -134,6 +142,7 @@ def test_workers_know_the_epoch_of_each_job_that_they_prefetch(context):
         assert [batch[1][0] for (batch,) in batches] == epochs
 
 
+@pytest.mark.core
 def test_set_epoch_must_keep_the_length():
     class Growing(list):
         def set_epoch(self, epoch):
@@ -143,12 +152,15 @@ def test_set_epoch_must_keep_the_length():
         CustomDataset(Growing([1]), "Growing").read([0])
 
 
+@pytest.mark.core
 def test_legacy_seeds_are_those_of_release_0_4():
     dataset = CustomDataset(seeded_datasets.Simulated(), "Simulated", "data.validation")
     dataset.legacy_seeds = True
     assert dataset.read([3], seed=5, epoch=1)[0][0][0].item() == pytest.approx(1.1709479, abs=1e-6)
 
 
+@pytest.mark.ci("Trainer")
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["Trainer", "command"])
 def test_a_run_of_an_earlier_release_keeps_its_seeds(context, monkeypatch, caller):
     def without_setting(config, stored=saver.settings_to_store):
@@ -170,6 +182,8 @@ def test_a_run_of_an_earlier_release_keeps_its_seeds(context, monkeypatch, calle
     np.testing.assert_equal(actual, expected)
 
 
+@pytest.mark.core("Counting-data5-again", "Table-data11-")
+@pytest.mark.slow("Transformed-data8-")
 @pytest.mark.parametrize(
     ("name", "data", "expected"),
     [
@@ -201,6 +215,7 @@ def test_changed_samples_are_reported_on_resume(context, monkeypatch, scale, is_
     assert any("data.train has changed" in note for note in notes) == is_reported
 
 
+@pytest.mark.slow
 def test_a_moved_project_resumes_without_a_warning(context, monkeypatch, tmp_path):
     Path("first").mkdir()
     monkeypatch.chdir("first")
@@ -211,6 +226,7 @@ def test_a_moved_project_resumes_without_a_warning(context, monkeypatch, tmp_pat
     assert not [note for note in notes if "warning" in note]
 
 
+@pytest.mark.slow
 def test_a_private_run_stores_no_sample_hashes(context):
     def stored(**sections):
         tree = custom_runs.settings("run", "Images", "mlp", train={"epochs": 1}, **sections)
@@ -221,6 +237,7 @@ def test_a_private_run_stores_no_sample_hashes(context):
     assert not stored(privacy={"noise": 1.0, "clip": 1.0, "delta": 1e-3})
 
 
+@pytest.mark.slow
 def test_a_stuck_worker_is_named_and_a_spawned_one_works(context):
     watchdog = {"watchdog": 0.5}
     with raises(DataError, setting="data.workers", match="at sample"):

@@ -84,6 +84,7 @@ def damage(path: Path) -> None:
     os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
+@pytest.mark.ci
 def test_shards_are_verified_on_first_read_and_once_for_all_jobs(folder, context, hashed):
     train(context, folder, 2, shuffle=False)
     assert sorted(hashed) == ["shard-00000.h5", "shard-00004.h5"]
@@ -91,6 +92,7 @@ def test_shards_are_verified_on_first_read_and_once_for_all_jobs(folder, context
     assert sorted(hashed) == [f"shard-0000{index}.h5" for index in (0, 1, 4, 5)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("checksums", ["blocks", "shards"])
 def test_a_damaged_shard_is_rejected_before_its_samples_are_used(folder, context, checksums):
     if checksums == "shards":
@@ -101,6 +103,7 @@ def test_a_damaged_shard_is_rejected_before_its_samples_are_used(folder, context
         train(context, folder, 301, shuffle=False)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("balance", ["none", "classes"])
 def test_a_shard_that_changed_after_its_verification_is_verified_again(
     folder, context, hashed, balance
@@ -121,6 +124,7 @@ def test_a_truncated_shard_is_rejected_at_the_start(folder, context):
         Trainer(configure(folder, 1), context, observers=[])
 
 
+@pytest.mark.ci
 def test_a_corrupt_progress_file_only_repeats_the_verification(folder, context, hashed):
     train(context, folder, 1, shuffle=False)
     (progress,) = (folder / "run" / "flight").glob("verified-*")
@@ -135,6 +139,7 @@ def test_signed_data_do_not_rely_on_a_progress_file(folder):
     assert choose_verification(config).folder and choose_verification(signed).folder is None
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("first", [{}, {"read_bytes": 0}], ids=["grown", "as in 0.3.0"])
 def test_a_resumed_run_keeps_its_windows(folder, context, monkeypatch, first):
     monkeypatch.setattr(data_section, "WINDOW_BYTES", BUDGET)  # now the default budget

@@ -70,6 +70,8 @@ def read_meta(run):
     return ckpt.read_checkpoint(ckpt.list_checkpoints(Path(run, "checkpoints"))[0]).meta
 
 
+@pytest.mark.core("lanes")
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["lanes", "uniform", "auto"])
 def test_a_resumed_run_keeps_its_order(context, order):
     shard(np.arange(45) // 15)
@@ -88,6 +90,7 @@ def test_drop_last_shortens_the_epoch_and_cannot_change_on_a_resume(context):
         start(stored(), context, resume=True)
 
 
+@pytest.mark.ci
 def test_fit_permutes_arrays_uniformly_unless_it_resumes_another_order():
     x, y = np.arange(80.0).reshape(40, 2), np.arange(40) // 20
     mpidl.fit(x, y, epochs=1, output="new", verbose=False)
@@ -97,6 +100,8 @@ def test_fit_permutes_arrays_uniformly_unless_it_resumes_another_order():
     assert read_meta("old").epoch == 2 and "order" not in read_meta("old").config["data"]
 
 
+@pytest.mark.core("rare-options1")
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "options"), [("rare", {}), ("rare", {"model": "mlp"}), ("dicts", {"label": "kind"})]
 )
@@ -115,6 +120,8 @@ def test_balancing_needs_the_key_of_the_class(context):
         start(custom("dicts", balance="classes"), context)
 
 
+@pytest.mark.ci("windows")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("labels", "data", "warns"),
     [

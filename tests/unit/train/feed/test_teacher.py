@@ -63,6 +63,9 @@ def test_a_teacher_of_other_data_keeps_its_units(tmp_path: Path, rng: np.random.
     reader.close()
 
 
+@pytest.mark.core("multilabel")
+@pytest.mark.ci("classification")
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["classification", "multilabel", "segmentation"])
 def test_a_model_that_is_its_teacher_learns_nothing_from_it(
     task: str, tmp_path: Path, rng: np.random.Generator

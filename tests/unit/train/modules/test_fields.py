@@ -13,6 +13,8 @@ from mpidl.inference.predict import Predictor
 from tests.support.raising import raises
 from tests.unit.train.modules.runs import store, train
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 NETS = Path(__file__).with_name("nets.py")
 RNG = np.random.default_rng(0)
@@ -39,6 +41,7 @@ def fit(folder, context, data, name, **sections):
     return train(folder, context, data=data, model=model, task=RAW, **sections)
 
 
+@pytest.mark.ci
 def test_fields_arrive_in_their_own_dtypes(tmp_path, context, data):
     predictor = Predictor(fit(tmp_path / "run", context, data, "Mixed"), context)
     predictor.outputs(FIELDS)
@@ -124,6 +127,7 @@ def test_a_gpu_and_a_student_get_the_same_fields(tmp_path, context, data, torch_
     np.testing.assert_allclose(gpu.buffers["parameters"], cpu.buffers["parameters"], atol=1e-4)
 
 
+@pytest.mark.core
 def test_std_alone_subtracts_the_mean_of_each_channel(tmp_path, context):
     x = (RNG.normal(size=(32, 3)) + np.array([0, 10, 20])).astype(np.float32)
     data = {"train": store(tmp_path / "data", context, {"x": x, "label": FIELDS["label"]})}

@@ -13,6 +13,8 @@ from tests.unit.train.modules.runs import store, train
 torch = pytest.importorskip("torch")
 from tests.unit.train.modules import losses, plain  # noqa: E402  (needs PyTorch)
 
+pytestmark = pytest.mark.slow
+
 EXACT = ("weighted", "ignoring", "selected", "weighted_values", "summed", "sum_per_sample", "pair")
 
 
@@ -23,6 +25,7 @@ def warnings(monkeypatch):
     return texts
 
 
+@pytest.mark.ci("ignoring", "Balanced")
 @pytest.mark.parametrize("name", [*EXACT, "Balanced", "balanced"])
 def test_a_run_equals_pytorch_on_whole_batches(tmp_path, context, warnings, name):
     path = plain.assert_equals_pytorch(tmp_path, context, name)
@@ -56,6 +59,7 @@ def test_a_rollout_weighs_its_frames_and_trains_the_loss(tmp_path, context):
         np.testing.assert_allclose(split[name], values, atol=1e-5)
 
 
+@pytest.mark.ci("masked")
 @pytest.mark.parametrize("name", ["masked", "contrastive", "two_terms", "noisy"])
 def test_other_losses_than_means_get_a_warning(tmp_path, context, warnings, name):
     sections = plain.settings(tmp_path, context, name)

@@ -97,6 +97,7 @@ def test_a_run(config: Config, tmp_path: Path) -> None:
     assert found[-1].details["steps"] == 4 and found[-1].object == str(saved)
 
 
+@pytest.mark.ci
 def test_ends_of_runs(config: Config, tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="a bug"):
         train(config, Failing())

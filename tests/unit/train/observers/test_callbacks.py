@@ -91,6 +91,8 @@ def test_hooks_are_called_in_order() -> None:
     assert others == [(0, 0, 1, Path("run")), 4, 8, (False, result.quality.metrics["accuracy"])]
 
 
+@pytest.mark.ci("validation-epoch-8", "none-step-6")
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", ["step-6", "step-8", "epoch-8"])
 @pytest.mark.parametrize("held_out", ["validation", "none"])
 def test_a_failing_hook_loses_no_step_and_others_resume_exactly(held_out: str, fails: str) -> None:
@@ -106,6 +108,8 @@ def test_a_failing_hook_loses_no_step_and_others_resume_exactly(held_out: str, f
     assert_same_weights("run", "unbroken")
 
 
+@pytest.mark.ci("allreduce")
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd", "hogwild"])
 def test_a_stop_is_final_until_the_run_is_extended(strategy: str) -> None:
     stop = Hooks(on_step_end=lambda run: run.step == 6 and run.stop())
@@ -116,6 +120,7 @@ def test_a_stop_is_final_until_the_run_is_extended(strategy: str) -> None:
     assert train(stop, sync=strategy, epochs=4).steps == 4 * STEPS
 
 
+@pytest.mark.ci
 def test_a_named_callback_adds_the_metric_that_selects_the_best(capsys: Any) -> None:
     Path("project").mkdir()
     Path("project/log.py").write_text(LOG)
@@ -157,6 +162,7 @@ def test_stored_settings_cannot_name_callbacks() -> None:
     assert build_config(distrust(tree), "stored").train.callbacks == ()
 
 
+@pytest.mark.ci
 def test_fit_takes_objects_and_names() -> None:
     Path("log.py").write_text(LOG)
     hooks = Hooks(on_step_end=lambda run: run.step == 3 and run.log("third", np.float32(2)))
@@ -175,6 +181,7 @@ def test_a_metric_can_be_maximized() -> None:
     assert read_checkpoint(Path("run/checkpoints/best.h5")).meta.step == 2 * STEPS
 
 
+@pytest.mark.slow
 def test_hooks_see_each_step_on_a_gpu(gpu_ops: Any) -> None:
     histories = {"numpy": History(), "cupy": History()}
     for name, history in histories.items():
@@ -184,6 +191,7 @@ def test_hooks_see_each_step_on_a_gpu(gpu_ops: Any) -> None:
         assert event[:3] == expected[:3] and event[3] == pytest.approx(expected[3], rel=1e-4)
 
 
+@pytest.mark.slow
 def test_zero_3_has_no_whole_module() -> None:
     pytest.importorskip("torch")
     Path("net.py").write_text(NET)
@@ -198,6 +206,13 @@ def test_a_missing_best_metric_is_reported_after_a_checkpoint() -> None:
     assert newest().meta.step == STEPS and not Path("run/checkpoints/best.h5").exists()
 
 
+@pytest.mark.core(
+    "callback0-on_epoch_ended",
+    "callback1-step_end",
+    "callback2-on_train_start",
+    "callback3-one argument",
+)
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("callback", "term"),
     [
@@ -218,6 +233,8 @@ def test_an_invalid_callback_is_rejected_before_the_first_step(callback: Any, te
     assert not list_checkpoints(Path("run/checkpoints"))
 
 
+@pytest.mark.core("entries0-mlflow", "entries2-missing.py", "entries3-once")
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("entries", "term"),
     [
@@ -245,6 +262,8 @@ def test_states_keep_their_types() -> None:
     assert torch.equal(restored[0], torch.arange(3))
 
 
+@pytest.mark.ci("Counting")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Job", "Counting", "Net", "Job-ema", "Counting-gpu"])
 def test_the_module_is_a_current_copy(kind: str, request: pytest.FixtureRequest) -> None:
     torch = pytest.importorskip("torch")

@@ -117,6 +117,7 @@ def test_curves_that_cannot_be_drawn_do_not_fail_the_run(tmp_path: Path) -> None
     assert len(said) == 1 and " curves" in said[0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("accuracy", [0.5, None])
 @pytest.mark.usefixtures("curves")
 def test_curves_are_drawn(tmp_path: Path, accuracy: float | None) -> None:

@@ -92,6 +92,7 @@ def test_a_missing_client_is_reported_before_training(monkeypatch: pytest.Monkey
         train(train={"callbacks": ["wandb"]})
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_mlflow_continues_its_run(monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
     mlflow = pytest.importorskip("mlflow")
@@ -121,6 +122,7 @@ def test_mlflow_continues_its_run(monkeypatch: pytest.MonkeyPatch, capfd: Any) -
     assert len(written("step", "loss")) == 12
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_a_blocked_tracker_does_not_keep_the_job(capfd: Any) -> None:
     pytest.importorskip("mlflow")
@@ -148,6 +150,7 @@ def read_offline_run(path: Path) -> list[Any]:
     return records
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_wandb_continues_its_run_offline() -> None:
     pytest.importorskip("wandb")

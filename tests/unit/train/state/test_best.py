@@ -78,6 +78,8 @@ def test_the_accuracy_chooses_where_classes_are_even(rare: Path, context: Any) -
     assert best_epoch(rare, context, data={"test": str(rare / "even")}) == 1
 
 
+@pytest.mark.core("macro_f1-3")
+@pytest.mark.ci
 @pytest.mark.parametrize(("metric", "epoch"), [("accuracy", 1), ("loss", 3), ("macro_f1", 3)])
 def test_a_setting_names_the_metric(rare: Path, context: Any, metric: str, epoch: int) -> None:
     assert best_epoch(rare, context, task={"best": metric}) == epoch
@@ -89,6 +91,8 @@ def test_an_unknown_metric_is_refused_with_those_there_are(rare: Path, context: 
     assert "macro_f1" in caught.value.remedy
 
 
+@pytest.mark.core("4-4")
+@pytest.mark.ci
 @pytest.mark.parametrize(("warmup", "epoch"), [(0.5, 1), (1, 3), (3, 4), (4, 4), (9, 4)])
 def test_no_model_of_the_warm_up_is_the_best(
     rare: Path, context: Any, warmup: float, epoch: int

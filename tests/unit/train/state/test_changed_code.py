@@ -91,6 +91,11 @@ def saved_group() -> dict[str, Any]:
     return dict(state["optimizers"][0]["param_groups"][0])
 
 
+@pytest.mark.ci("current-cycle-0.02")
+@pytest.mark.slow(
+    "current-cosine-0.1", "current-lambda-0.1", "current-sequence-0.1", "0.4-cycle-0.02"
+)
+@pytest.mark.exhaustive
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("lr", [0.1, 0.02])
 @pytest.mark.parametrize("schedule", ["none", "cosine", "cycle", "lambda", "sequence"])
@@ -109,6 +114,7 @@ def test_schedule_continues_as_in_pytorch_with_the_new_settings(
     assert rates[2 * STEPS :] == pytest.approx(expected[2 * STEPS :])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["cosine", "plateau"])
 def test_other_hyperparameters_are_applied(schedule: str) -> None:
     run(1, schedule=schedule)
@@ -116,6 +122,7 @@ def test_other_hyperparameters_are_applied(schedule: str) -> None:
     assert saved_group()["weight_decay"] == 0.25
 
 
+@pytest.mark.slow
 def test_plateau_keeps_its_reductions(release: str, capsys: Any) -> None:
     assert run(2, schedule="plateau")[-1] == 0.1
     assert run(3, schedule="plateau")[-1] == 0.05 and "warning" not in capsys.readouterr().err
@@ -123,6 +130,7 @@ def test_plateau_keeps_its_reductions(release: str, capsys: Any) -> None:
     assert run(4, schedule="plateau", lr=0.02)[-1] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schedule", "change", "name"),
     [
@@ -140,6 +148,7 @@ def test_change_that_cannot_be_applied_is_refused(schedule: str, change: Any, na
     assert newest().meta.step == STEPS
 
 
+@pytest.mark.ci
 def test_corrected_code_resumes_and_both_versions_are_kept() -> None:
     fault = "        assert step.current().epoch < 1\n        self.noise *="
     Path("job.py").write_text(faulty := JOB.replace("        self.noise *=", fault))

@@ -172,12 +172,17 @@ def test_tables_cover_every_setting() -> None:
     assert not [n for n in names_of(Config) if n not in tried and not n.startswith(listed)]
 
 
+@pytest.mark.core("optim.lr=0.01")
+@pytest.mark.ci("train.epochs=5")
+@pytest.mark.slow
 @pytest.mark.parametrize("row", APPLIED)
 def test_change_is_applied(row: str, tmp_path: Path) -> None:
     changed, same = resume(row, tmp_path)
     assert changed != same
 
 
+@pytest.mark.core("model.weights=teacher/checkpoints/best.h5")
+@pytest.mark.slow
 @pytest.mark.parametrize("row", REFUSED)
 def test_change_is_refused(row: str, tmp_path: Path) -> None:
     train(f"{row.partition(' ')[2]} train.output={tmp_path}", stop=8)
@@ -187,6 +192,7 @@ def test_change_is_refused(row: str, tmp_path: Path) -> None:
     assert read_checkpoint(list_checkpoints(tmp_path / "checkpoints")[0]).meta.step == 8
 
 
+@pytest.mark.ci
 def test_model_weights_may_be_removed_moved_or_copied(tmp_path: Path) -> None:
     weights, output = shutil.copy("teacher/checkpoints/best.h5", tmp_path), tmp_path / "run"
     train(f"model.weights={weights} train.output={output}", stop=4)

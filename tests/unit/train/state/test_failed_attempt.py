@@ -11,6 +11,8 @@ from mpidl.cli.main import main
 from mpidl.train.evaluator import Evaluator
 from tests.support.training.callbacks import assert_same_weights, project  # noqa: F401
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 data = {train = "data", validation = "data"}
 model = {name = "mlp", hidden = [4]}
@@ -46,6 +48,7 @@ def check(settings, *, is_new):
     assert_same_weights("run", "clean")
 
 
+@pytest.mark.ci("optim.lr=0.003")
 @pytest.mark.parametrize(
     "change",
     [
@@ -61,6 +64,7 @@ def test_a_changed_setting_starts_a_new_run(change, crash):
     check(change, is_new=True)
 
 
+@pytest.mark.ci("")
 @pytest.mark.parametrize("settings", ["", "defaults=0.10 data.robust=auto task.linear_path=auto"])
 def test_the_same_settings_continue(settings, crash):
     crash(settings)
@@ -87,6 +91,7 @@ def test_an_explicit_resume_continues_with_a_changed_setting(crash):
     assert not Path("run/interrupted-1").exists()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lr", [0.01, 0.003])
 @pytest.mark.parametrize("kind", ["arrays", "stored", "lazy"])
 def test_fit_continues_only_the_same_call(kind, lr, monkeypatch):

@@ -24,6 +24,8 @@ def both(ops: Any, context: Any, *args: Any, **options: Any) -> list[TrainingSte
     return [make(kind, ops, context, *args, **options) for kind in (TrainingStep, queued_step)]
 
 
+@pytest.mark.ci("mlp-1")
+@pytest.mark.slow
 @pytest.mark.parametrize("micro_batches", [1, 4])
 @pytest.mark.parametrize("name", MODELS)
 def test_the_same_training(gpu_ops: Any, context: Any, name: str, micro_batches: int) -> None:
@@ -34,6 +36,7 @@ def test_the_same_training(gpu_ops: Any, context: Any, name: str, micro_batches:
     assert steps[0].optimizer.count == steps[1].optimizer.count == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("micro_batches", [1, 4])
 def test_labels_that_are_left_out(gpu_ops: Any, context: Any, micro_batches: int) -> None:
     options: dict[str, Any] = {"micro_batches": micro_batches, "clip_norm": 0.5, "graphs": "auto"}
@@ -44,6 +47,9 @@ def test_labels_that_are_left_out(gpu_ops: Any, context: Any, micro_batches: int
     np.testing.assert_allclose(values, expected, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.core("mlp")
+@pytest.mark.ci("fno", "gpt")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_a_step_is_one_graph_from_the_second_on(gpu_ops: Any, context: Any, name: str) -> None:
     from tests.gpu.mock_cupy.counters import counted
@@ -62,12 +68,15 @@ QUEUED = [
 ]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("rule", QUEUED)
 def test_every_optimizer(gpu_ops: Any, context: Any, rule: str) -> None:
     (_, expected), (_, values) = map(train, both(gpu_ops, context, "mlp", rule, clip_norm=0.5))
     np.testing.assert_allclose(values, expected, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.ci("adamw")
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", QUEUED)
 def test_parameter_groups(gpu_ops: Any, context: Any, rule: str) -> None:
     host = make(TrainingStep, NumpyOps(), context, rule=rule)
@@ -79,6 +88,7 @@ def test_parameter_groups(gpu_ops: Any, context: Any, rule: str) -> None:
     np.testing.assert_allclose(train(device)[1], train(host)[1], rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.ci
 def test_optimizers_that_read_sums_step_with_the_host(gpu_ops: Any, context: Any) -> None:
     step = make(TrainingStep, gpu_ops, context, rule="lbfgs")
     assert not can_queue(gpu_ops, step.strategy, step.optimizer, StepOptions())
@@ -87,6 +97,7 @@ def test_optimizers_that_read_sums_step_with_the_host(gpu_ops: Any, context: Any
     np.testing.assert_allclose(values, expected, rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("graphs", ["off", "auto"])
 def test_nothing_waits_within_a_step(gpu_ops: Any, context: Any, graphs: str) -> None:
     """The host asks for the scalars of a step only when the next one is queued."""
@@ -157,6 +168,7 @@ def test_flags_reach_the_others(gpu_ops: Any, context: Any) -> None:
     assert (sums.stop, sums.written, sums.due, sums.failed, sums.count) == (1, 1, 1, 0, 4)
 
 
+@pytest.mark.ci
 def test_an_overflow_leaves_the_step_out_and_halves_the_scale(gpu_ops: Any, context: Any) -> None:
     """The same scale, updates and parameters as where the host decides."""
     found = []
@@ -176,6 +188,7 @@ def test_an_overflow_leaves_the_step_out_and_halves_the_scale(gpu_ops: Any, cont
     np.testing.assert_allclose(found[1][1], found[0][1], rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.ci
 def test_it_goes_on_from_a_saved_state(gpu_ops: Any, context: Any) -> None:
     """Bias corrections count the updates of the whole run."""
     straight = make(queued_step, gpu_ops, context)
@@ -201,6 +214,7 @@ def test_who_takes_steps_like_this(gpu_ops: Any, context: Any) -> None:
     assert not can_queue(NumpyOps(), strategy, optimizer, StepOptions())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", [TrainingStep, queued_step])
 def test_a_step_that_cannot_be_captured_names_the_layer_once(
     gpu_ops, context, kind, monkeypatch, capsys

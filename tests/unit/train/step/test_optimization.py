@@ -78,6 +78,7 @@ def test_invalid_return_forms(make, term):
         read_optimizers(make(make_optimizer()))
 
 
+@pytest.mark.ci
 def test_export_writes_the_average_or_the_raw_weights(context, tmp_path):
     job = Job(context, tmp_path, optim={"ema": 0.9})
     last = job.train(steps=3)
@@ -91,6 +92,7 @@ def test_export_writes_the_average_or_the_raw_weights(context, tmp_path):
     assert not job.weights(last)["head.bias"].equal(job.weights(last, ema=True)["head.bias"])
 
 
+@pytest.mark.slow
 def test_built_in_task_replaces_the_step_and_its_optimizers(context, tmp_path):
     job = Job(context, tmp_path, "Custom", task={"name": "regression"}, optim={"name": "adam"})
     assert "optimizer.second" in ckpt.read_checkpoint(job.train(steps=1)).buffers
@@ -99,6 +101,7 @@ def test_built_in_task_replaces_the_step_and_its_optimizers(context, tmp_path):
 GROUPED = {"name": "adam", "eps": 1e-3, "ema": 0.8, "groups": [{"params": "head", "lr": 0.01}]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "sections"),
     [
@@ -121,6 +124,7 @@ def test_gpu_equals_cpu(context, tmp_path, gpu_ops, torch_backend, module, secti
         np.testing.assert_allclose(saved[1][name], array, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_loss_scaling_skips_overflows_and_removes_the_scale(context, tmp_path, monkeypatch):
     monkeypatch.setitem(LossScaler.__init__.__kwdefaults__, "scale", 2.0**21)
     job = Job(context, tmp_path, "Custom", train={"precision": "float16"})
@@ -131,6 +135,7 @@ def test_loss_scaling_skips_overflows_and_removes_the_scale(context, tmp_path, m
     assert (weights["head.bias"] - models.Net().head.bias).abs() < 1
 
 
+@pytest.mark.slow
 def test_fit_uses_configure_optimizers(tmp_path):
     arguments = {"epochs": 1, "verbose": False, "test": None, "output": tmp_path / "run"}
     run = mpidl.fit(X.numpy(), Y.numpy(), model=models.Configured, **arguments)

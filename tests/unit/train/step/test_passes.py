@@ -76,6 +76,8 @@ def train(
     return losses, np.array(ops.to_host(model.parameters.values)), passes
 
 
+@pytest.mark.ci("mlp-float32")
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float32, np.float16])
 @pytest.mark.parametrize("which", range(len(MODELS)), ids=[name for name, _, _ in MODELS])
 def test_graphs_train_as_single_launches_do(gpu_ops: Any, which: int, dtype: Any) -> None:
@@ -118,6 +120,7 @@ def test_staged_inputs_stay_for_two_calls(gpu_ops: Any) -> None:
             )
 
 
+@pytest.mark.ci
 def test_a_graph_is_only_for_samples_where_it_has_found_them(gpu_ops: Any) -> None:
     """Micro-batches are often parts of one array."""
     rng, gradients = np.random.default_rng(0), []

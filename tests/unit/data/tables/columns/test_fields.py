@@ -15,6 +15,8 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
 from tests.support.raising import raises
 
+pytestmark = pytest.mark.ci
+
 
 def shard(tmp_path: Path, context: Any, y: np.ndarray, **about: Any) -> tuple[Any, list[str]]:
     """The field "y" of a data set with these labels, and the notes."""

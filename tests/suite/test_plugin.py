@@ -1,0 +1,190 @@
+"""Plain pytest selects by tier, starts ranks, and reports whatever failed or did not run."""
+
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from tests.paths import ROOT
+from tests.support.account import make_user_environment
+
+pytest_plugins = ["pytester"]
+
+SETTINGS = """
+[pytest]
+addopts = --disable-plugin-autoload -p timeout -p pytest_mpi -p tests.suite.plugin
+testpaths = tests
+filterwarnings = ignore::pytest.PytestUnknownMarkWarning
+"""
+TIERED = """
+from pytest import mark, param
+
+def test_plain(): pass
+
+@mark.core("a")
+@mark.ci("b*")
+@mark.slow
+@mark.parametrize("name", ["a", "b1", "c", param("d", marks=mark.exhaustive)])
+def test_cases(name): pass
+
+@mark.mpi
+@mark.ranks(2, 3, 4)
+@mark.environments("host", "rocm")
+@mark.ci(on="ranks4")
+def test_sum(): pass
+"""
+CORE = {"plain", "cases[a]", "sum"}
+CI = {"cases[b1]", "sum[ranks4]", "job"}
+SLOW = {"cases[c]", "sum[ranks2]"}
+EXHAUSTIVE = {"cases[d]", "sum[rocm]"}
+ON_RANKS = """
+import os, pytest
+
+pytestmark = pytest.mark.mpi
+
+@pytest.fixture
+def world():
+    from mpi4py import MPI
+    return MPI.COMM_WORLD
+
+def test_first(world): assert world.allreduce(1) == 2
+
+def test_second(world): {second}
+
+def test_third(world): assert world.allreduce(1) == 2
+"""
+
+
+@pytest.fixture
+def project(pytester):
+    pytester.makeini(SETTINGS)
+    return pytester
+
+
+@pytest.fixture
+def collect(project):
+    project.makepyfile(**{"tests/unit/test_a": TIERED, "tests/jobs/test_b": "def test_job(): pass"})
+
+    def run(arguments):
+        output = str(project.runpytest("--collect-only", "-q", *shlex.split(arguments)).stdout)
+        return set(re.findall(r"^tests/\S+::test_(\S+)$", output, re.M)), output
+
+    return run
+
+
+@pytest.fixture
+def run(project):
+    def run_pytest(source, *arguments):
+        project.makepyfile(**{"tests/ranks/test_a": source})
+        command = [sys.executable, "-m", "pytest", "-rA", *arguments]
+        env = make_user_environment() | {"PYTHONPATH": str(ROOT)}
+        done = subprocess.run(command, env=env, capture_output=True, text=True)
+        lines = re.findall(r"^(PASSED|FAILED|ERROR) \S+::test_(\S+)", done.stdout, re.M)
+        outcomes = {name: outcome for outcome, name in lines}
+        assert done.returncode == bool(set(outcomes.values()) - {"PASSED"}), done
+        return outcomes, done.stdout
+
+    return run_pytest
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", CORE),
+        ("--lf", CORE),
+        ("-m ci", CI),
+        ("-m 'slow or exhaustive'", SLOW | EXHAUSTIVE),
+        ("-m 'not mpi'", CORE - {"sum"}),
+        ("-k test_job", {"job"}),
+        ("tests", CORE | CI | SLOW),
+        ("--all", CORE | CI | SLOW | EXHAUSTIVE),
+        ("tests/unit/test_a.py::test_sum[rocm]", {"sum[rocm]"}),
+    ],
+)
+def test_selection(collect, arguments, expected):
+    assert collect(arguments)[0] == expected
+
+
+@pytest.mark.parametrize("arguments", ["", "tests/unit", "-k cases", "-m mpi"])
+def test_the_advised_commands_run_what_was_left_out(collect, arguments):
+    names, output = collect(arguments)
+    for count, advice in re.findall(r"left out: (\d+) .*: pytest (.*)", output):
+        further = collect(advice)[0]
+        assert len(further - names) == int(count)
+        names |= further
+    assert names == collect(f"--all {arguments}")[0]
+
+
+def test_slices_and_samples_reach_every_test(collect):
+    everything = CORE | CI | SLOW | EXHAUSTIVE
+    sliced = [name for number in range(10) for name in collect(f"--all --slice={number}")[0]]
+    assert sorted(sliced) == sorted(everything)
+    samples = [collect(f"--all --sample={number}")[0] for number in range(4)]
+    assert set.union(*samples) == everything
+    assert {len(sample) for sample in samples} == {4}
+
+
+def test_a_marker_that_names_no_case_is_reported(collect, project):
+    project.makepyfile(**{"tests/unit/test_a": TIERED.replace('core("a")', 'core("gone")')})
+    assert "no case has the id 'gone'" in collect("")[1]
+
+
+@pytest.mark.slow("hang")
+@pytest.mark.parametrize(
+    ("second", "message"),
+    [
+        pytest.param("assert world.rank == 0", "on rank 1 of 2", id="one rank"),
+        pytest.param("assert world.rank == 0; world.Barrier()", "on rank 1 of 2", id="hang"),
+        pytest.param("world.Barrier(); os._exit(0)", "during this test", id="exit"),
+    ],
+)
+def test_a_failure_on_any_rank_fails_that_test_alone(run, second, message):
+    outcomes, output = run(ON_RANKS.format(second=second))
+    assert outcomes == {"first": "PASSED", "second": "FAILED", "third": "PASSED"}
+    assert message in output
+
+
+def test_exitfirst_and_last_failed_cover_slow_tests_on_ranks(run):
+    source = ON_RANKS.replace("def test_second", "@pytest.mark.slow\ndef test_second")
+    outcomes, _ = run(source.format(second="assert False"), "tests", "-x")
+    assert outcomes == {"first": "PASSED", "second": "FAILED"}
+    assert run(source.format(second="pass"), "--lf")[0] == {"second": "PASSED"}
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("def test_a(): atexit.register(os._exit, 3)", "after this test"),
+        ("def test_a(): pass\nif 'worker-folder' in str(sys.argv): del test_a", "before it ran"),
+    ],
+    ids=["at exit", "lost test"],
+)
+def test_a_worker_that_fails_outside_its_tests_fails_the_run(run, source, message):
+    outcomes, output = run(f"import atexit, os, sys\n{source}")
+    assert outcomes == {"a": "FAILED"}
+    assert message in output
+
+
+def test_strict_skips_accepts_only_listed_reasons(run):
+    source = "from pytest import skip\ndef test_a(): skip('no IPv6')\ndef test_b(): skip('lazy')"
+    assert run(source, "--strict-skips")[0] == {"b": "FAILED"}
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_no_test_starts_after_the_time_limit(run, workers):
+    outcomes, output = run("def test_a(): pass", "--minutes=0", f"--workers={workers}")
+    assert not outcomes
+    assert "1 test(s), because the time ran out" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("marker", ["core", "mpi"], ids=["one process", "on ranks"])
+def test_the_time_limit_stops_a_running_worker(run, marker):
+    source = f"import pytest, time\n@pytest.mark.{marker}\n"
+    source += "@pytest.mark.parametrize('n', range(100))\ndef test_a(n): time.sleep(1)"
+    outcomes, output = run(source, "--minutes=0.15")
+    assert set(outcomes.values()) <= {"PASSED"}
+    assert f" {100 - len(outcomes)} test(s), because the time ran out" in output
