@@ -64,7 +64,7 @@ bench first-step 600 python scripts/bench/first_step.py
 bench whole-command 300 python scripts/bench/overhead/command.py
 bench host-step 300 python scripts/bench/overhead/host_step.py
 bench loaded-model 300 python scripts/bench/overhead/loaded_model.py
-bench ring 300 env OMPI_MCA_mpi_yield_when_idle=0 mpirun -n 2 python scripts/bench/overhead/ring.py
+extra ring 300 env OMPI_MCA_mpi_yield_when_idle=0 mpirun -n 2 python scripts/bench/overhead/ring.py
 bench collectives 600 mpirun -n 2 python scripts/bench/collectives/all_reduce.py
 bench loop-apis 300 bash -c 'for api in horovod paddle; do
     mpirun -n 2 python scripts/bench/collectives/loop_apis.py "$api" || exit
@@ -76,7 +76,6 @@ if scripts/netns/cluster.sh possible; then
     bench nodes-link 600 scripts/bench/collectives/between_nodes.sh link
     bench nodes-steps 600 scripts/bench/collectives/between_nodes.sh steps
     bench links 900 scripts/bench/strategies/links.sh
-    extra pace-hosts 600 scripts/bench/strategies/hosts.sh
     bench convergence 7200 scripts/bench/strategies/convergence.sh
 fi
 bench recipes 1800 mpirun -n 8 python scripts/bench/strategies/recipes.py
@@ -90,26 +89,10 @@ fi
 bench sealing 900 python scripts/bench/security/sealing.py
 bench secure-channel 300 mpirun -n 2 python scripts/bench/security/secure_channel.py
 
-extra language-model 1800 python scripts/bench/serving/language_model.py speed
-extra language-pipeline 600 python scripts/bench/serving/language_model.py pipeline
-extra loader 600 python scripts/bench/data/loader.py
-extra large-dataset 600 python scripts/bench/scale/large_dataset.py
 extra families 3600 python scripts/bench/kernels/families.py --memory
 extra families-threads 3600 python scripts/bench/kernels/families.py --threads 2
 extra shapes 600 python scripts/bench/kernels/shapes.py
-extra products 300 python scripts/bench/kernels/products.py
-extra zero 900 bash -c 'for ranks in 2 8 16; do
-    mpirun -n "$ranks" python scripts/bench/step/zero.py || exit
-done'
-extra asynchronous 100 mpirun -n 2 python scripts/bench/collectives/asynchronous.py
-extra torch-backend 300 mpirun -n 2 python scripts/bench/collectives/torch_backend.py
-extra pace-node 600 mpirun -n 4 python scripts/bench/strategies/pace.py
-extra pace-mpich 600 env MPICH=.venv/mpi/mpich@5.0.2 scripts/bench/strategies/hosts.sh
-extra uneven 600 mpirun -n 2 python scripts/bench/step/uneven.py examples/fashion-mnist/mlp.toml \
-    --slower 3
 extra checkpoint-costs 600 mpirun -n 2 python scripts/bench/data/checkpoint.py steps memory
-extra recorder 300 mpirun -n 2 python scripts/bench/step/recorder.py
-extra recovery 300 python scripts/bench/step/recovery.py examples/fashion-mnist/mlp.toml
 if [[ $wanted == *" staging "* || $wanted == *" network-bound "* ]] &&
     scripts/netns/cluster.sh possible; then
     scripts/netns/cluster.sh up 4 200
@@ -120,24 +103,12 @@ if [[ $wanted == *" staging "* || $wanted == *" network-bound "* ]] &&
     scripts/netns/cluster.sh down
 fi
 extra nodes-latency 600 scripts/bench/collectives/between_nodes.sh latency
-extra rank-agreement 600 python scripts/bench/step/rank_agreement.py
-extra divided-memory 300 python scripts/bench/step/divided_memory.py
 extra split 900 mpirun -n 4 python scripts/bench/step/split.py
-extra trace 600 mpirun -n 2 python scripts/bench/step/trace.py
-extra robust 3600 mpirun -n 4 python scripts/bench/step/robust.py
 extra examples 7200 python scripts/bench/step/examples.py
 extra libraries 7200 mpirun -n 2 python scripts/bench/libraries.py
-extra planned 300 mpirun -n 2 python scripts/bench/collectives/planned.py
-extra counts 1800 python scripts/bench/scale/counts.py
-extra growth 3600 python scripts/bench/data/growth.py
-extra augment 300 python scripts/bench/data/augment.py
-extra class-folders 7200 python scripts/bench/data/class_folders.py runs/class-folders
-extra gpu-launch 300 env PYTHONPATH=. .venv/cuda/bin/python scripts/bench/gpu/launch.py
 extra converted 3600 python scripts/bench/serving/converted.py
 extra quantize 1800 python scripts/bench/serving/quantize.py runs/fashion-cnn # after `make train`
 extra predict 600 mpirun -n 2 python scripts/bench/serving/predict.py
-extra generate 600 python scripts/bench/serving/generate.py
-extra signing 900 python scripts/bench/security/signing.py
 python scripts/bench/page.py "$printed"
 python scripts/bench/plots.py
 if [ "${#missing[@]}" != 0 ]; then

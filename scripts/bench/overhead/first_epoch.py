@@ -1,4 +1,4 @@
-"""Compare reads that verify checksums with h5py in a DataLoader, which verifies nothing.
+"""Compare `ShardDataset`, which verifies checksums, with plain h5py in a new DataLoader worker.
 
     python scripts/bench/overhead/first_epoch.py
 
@@ -11,22 +11,20 @@ import os
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import chdir, closing
+from contextlib import chdir
 from functools import cache, partial
 
 import numpy as np
 from torch.utils.data import DataLoader, Dataset
 from turns import compare, run_command
 
-from mpidl.data import LaneSampler, Loader, Reader
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.observe.table import markdown_table
 from mpidl.torch import ShardDataset
 
-WORKLOADS = {  # shape, batch size, steps of a window
-    "volumes, 17 MB": ((8, 256, 256, 256), 1, 1),
-    "images, 197 kB": ((640, 256, 256, 3), 8, 13),
-    "tokens, 4 kB": ((20480, 4098), 64, 64),
+WORKLOADS = {  # shape, batch size
+    "images, 197 kB": ((640, 256, 256, 3), 8),
+    "tokens, 4 kB": ((20480, 4098), 64),
 }
 
 
@@ -49,22 +47,12 @@ def time_epoch(batches: Iterable[object]) -> float:
 
 
 def measure(title: str) -> Iterator[dict[str, object]]:
-    shape, batch, window = WORKLOADS[title]
+    shape, batch = WORKLOADS[title]
     rng = np.random.default_rng(0)
     with h5py.File("raw.h5", "w") as file:
         file["x"] = rng.integers(255, size=shape, dtype=np.uint8)
     run_command("mpidl shard raw.h5 --out data")
 
-    def first_epoch() -> float:
-        sampler = LaneSampler(shape[0], batch, window=window, order="blocks")
-        with Reader("data") as reader, closing(Loader(reader, sampler)) as loader:
-            return time_epoch(loader.epoch(0))
-
-    plain = DataLoader(PlainDataset(), batch if batch > 1 else None, shuffle=True)
-    cells = compare({"h5py": partial(time_epoch, plain), "mpidl": first_epoch}, "ms", 7)
-    yield {"samples": title, "reader": "`Loader`", **cells}
-    if batch == 1:
-        return
     order = rng.permutation(shape[0]).reshape(-1, batch)[:64].tolist()
     theirs, ours = (
         partial(time_epoch, DataLoader(dataset, batch_sampler=order, num_workers=1))

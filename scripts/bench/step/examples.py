@@ -1,4 +1,4 @@
-"""The worked examples (docs/start/first-run.md) beside the same models and budgets in PyTorch.
+"""The worked examples (examples/README.md) beside the same models and budgets in PyTorch.
 
     python scripts/bench/step/examples.py king-james diabetes burgers --seeds 3
 
