@@ -21,85 +21,97 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
+# Messages of earlier releases name these pages, which only link to their successors.
+exclude_docs: |
+  /how-to/
+  /start/
+  /*.md
+  !/index.md
+  !/architecture.md
+
 nav:
   - Contents: index.md
-  - Getting started:
-      - Install: start/installation.md
-      - Tutorial: start/tutorial.md
-      - First run and examples: start/first-run.md
-  - I have a training script:
-      - Start here: start/script.md
-      - Launch an unchanged script: how-to/scripts.md
-      - Check a script: how-to/check-scripts.md
-      - Exact resume with State: how-to/loops/resume.md
-      - Lightning and transformers: how-to/loops/trainers.md
-      - Distribute a single-process loop: how-to/loops/pytorch.md
-      - Horovod scripts: how-to/loops/horovod.md
-      - PaddlePaddle: how-to/loops/paddle.md
-      - torch.distributed over MPI: how-to/loops/torch-distributed.md
-  - I have a model:
-      - Start here: start/model.md
-      - PyTorch modules: how-to/pytorch.md
-      - Custom steps and datasets: how-to/custom-training.md
-      - Check a job: how-to/check.md
-      - Large models: how-to/large-models.md
-      - Large embedding tables: how-to/embeddings.md
-      - mpidl.fit: how-to/python.md
-  - I have data or a pretrained model:
-      - Start here: start/own-data.md
-      - HDF5 layouts: how-to/hdf5.md
-      - Weather and ocean fields: how-to/weather.md
-      - Large datasets: how-to/large-datasets.md
-      - Predict and generate: how-to/prediction.md
-      - Export: how-to/export.md
-      - Fine-tuning: how-to/fine-tuning.md
-      - Serve: how-to/serving.md
-  - I have an mpi4py program:
-      - Start here: start/mpi4py.md
-      - Keep the samples of a simulation: how-to/simulations.md
-      - Collectives: how-to/loops/collectives.md
-      - Loops with mpidl's layers: how-to/loops/fleet.md
-      - Surrogate models: how-to/loops/surrogates.md
-      - In situ training: how-to/loops/in-situ.md
-  - Running jobs:
-      - Clusters: how-to/clusters.md
-      - HPC centers: how-to/hpc-centers.md
-      - Containers: how-to/containers.md
-      - Multi-GPU training: how-to/multi-gpu.md
-      - Checkpoints and fault tolerance: how-to/resuming.md
-  - Security:
-      - Overview: how-to/protection.md
-      - Encrypted files: how-to/security/encrypted-files.md
-      - Encrypted MPI traffic: how-to/security/encrypted-mpi.md
-      - Signatures: how-to/security/signatures.md
-      - Audit log: how-to/security/audit-log.md
-      - Differential privacy: how-to/security/differential-privacy.md
-      - Keys and certificates: how-to/security/keys.md
-      - Access policy: how-to/security/policy.md
-  - Troubleshooting:
-      - The run does not learn: how-to/not-learning.md
-      - The run is slow: how-to/slow.md
-  - Reference:
-      - Commands: reference/commands.md
-      - Settings: reference/settings.md
-      - Formats: reference/formats.md
-      - ShardWriter: reference/writer.md
-      - Recipes for other formats: reference/recipes.md
-      - Tasks, metrics, models, losses: reference/models.md
-      - Custom steps: reference/custom-steps.md
-      - Custom datasets: reference/datasets.md
-      - Optimizers: reference/optimization.md
-      - Strategies: reference/strategies.md
-      - Plan of a run, conflicts: reference/combinations.md
-      - Special cases of scripts: reference/scripts.md
-      - Jobs on several nodes: reference/nodes.md
-      - Callbacks and trackers: reference/callbacks.md
-      - LightningModules: reference/lightning.md
-      - Inference: reference/inference.md
-      - Records and templates: reference/records.md
-      - The server: reference/server.md
-      - What mpidl changes in a process: reference/process.md
-      - Compatibility: reference/compatibility.md
+  - Guide:
+      - "1. Install": guide/install.md
+      - "2. Tutorial: from login to results": guide/tutorial.md
+      - "3. How a run works": guide/how-it-works.md
+      - "4. Your mpi4py program": guide/mpi4py.md
+      - "5. Your PyTorch script": guide/script.md
+      - "6. Your model": guide/model.md
+      - "7. Your data": guide/data.md
+      - "8. Jobs that survive": guide/jobs.md
+      - "9. GPUs and large models": guide/gpus.md
+      - "10. Using a model": guide/inference.md
+      - "11. When something goes wrong": guide/troubleshooting.md
+      - "12. Security": guide/security.md
+  - "Reference: general":
+      - "Commands": reference/commands.md
+      - "Settings": reference/settings.md
+      - "Timeouts": reference/timeouts.md
+      - "When results are equal bit for bit": reference/reproducibility.md
+      - "Packages and versions": reference/installation.md
+      - "Compatibility": reference/compatibility.md
+      - "What mpidl changes in a process": reference/process.md
+  - "Reference: mpi4py programs":
+      - "Collectives and communicators": reference/collectives.md
+      - "ShardWriter": reference/writer.md
+      - "Loops with mpidl's layers": reference/fleet.md
+      - "Saved models and their derivatives": reference/surrogates.md
+  - "Reference: scripts":
+      - "Scripts under launch and submit": reference/scripts.md
+      - "State": reference/state.md
+      - "mpidl check": reference/check.md
+      - "Single-process loops: use_all_ranks": reference/use-all-ranks.md
+      - "Lightning and the transformers Trainer": reference/trainers.md
+      - "Port a Horovod script": reference/horovod.md
+      - "Run a PaddlePaddle script": reference/paddle.md
+      - "Run torch.distributed over MPI": reference/torch-distributed.md
+  - "Reference: models and training":
+      - "PyTorch modules": reference/pytorch.md
+      - "Custom steps": reference/custom-steps.md
+      - "LightningModules": reference/lightning.md
+      - "mpidl.fit": reference/fit.md
+      - "Tasks, metrics and models": reference/models.md
+      - "Optimizers, parameter groups and EMA": reference/optimization.md
+      - "Callbacks and experiment trackers": reference/callbacks.md
+      - "The plan of a run, and conflicting settings": reference/combinations.md
+      - "Baselines and the verdict": reference/baselines.md
+  - "Reference: data":
+      - "Formats": reference/formats.md
+      - "HDF5 layouts": reference/hdf5.md
+      - "Grids, coordinates and volumes": reference/grids.md
+      - "Large datasets": reference/large-datasets.md
+      - "Custom datasets": reference/datasets.md
+      - "Records and templates": reference/records.md
+      - "Recipes for other formats": reference/recipes.md
+  - "Reference: jobs":
+      - "Batch systems: SLURM, PBS, LSF, Flux": reference/clusters.md
+      - "Checkpoints, restarts and fault tolerance": reference/checkpoints.md
+      - "Jobs on several nodes": reference/nodes.md
+      - "HPC centers: Cray MPICH, launchers and Lustre": reference/hpc-centers.md
+      - "Run in a container: Apptainer, Singularity, Pyxis": reference/containers.md
+  - "Reference: scaling":
+      - "Strategies": reference/strategies.md
+      - "Multi-GPU training": reference/gpus.md
+      - "Large models: FSDP and model parallelism": reference/large-models.md
+      - "Large embedding tables": reference/embeddings.md
+      - "Tuning and planning": reference/tuning.md
+  - "Reference: inference":
+      - "Predict, evaluate, generate and quantize": reference/prediction.md
+      - "The generation engine": reference/generation.md
+      - "Export: PyTorch, safetensors and ONNX": reference/export.md
+      - "Fine-tuning and transfer learning": reference/fine-tuning.md
+      - "Serving: OpenAI's API, REST and gRPC": reference/serving.md
+      - "Server protocols and errors": reference/server.md
+  - "Reference: security":
+      - "Threat model and a complete setup": reference/security/overview.md
+      - "Keys and certificates": reference/security/keys.md
+      - "Encrypt datasets and checkpoints": reference/security/encrypted-files.md
+      - "Encrypt MPI traffic": reference/security/encrypted-mpi.md
+      - "Sign datasets and models": reference/security/signatures.md
+      - "Access policy": reference/security/policy.md
+      - "Audit log": reference/security/audit-log.md
+      - "Differential privacy (DP-SGD)": reference/security/differential-privacy.md
   - Python API reference:
       - Overview: reference/api.md
       - Training and prediction: reference/api/training.md
@@ -110,30 +122,19 @@ nav:
       - Data, augmentation and tasks: reference/api/data.md
       - Backends and extension points: reference/api/extending.md
       - Deprecated names: reference/api/deprecated.md
-  - Design:
-      - The flat buffer: why/flat-buffer.md
-      - Collective schedules: why/schedules.md
-      - Kernels: why/kernels.md
-      - Guarantees: why/promises.md
-  - Decision records:
-      - Overview: decisions/README.md
-      - The PyTorch bridge: decisions/pytorch.md
-      - Training: decisions/training.md
-      - Data loading: decisions/data.md
-      - Checkpoints and failures: decisions/checkpoints.md
-      - Parallelism: decisions/parallelism.md
-      - Kernels: decisions/kernels.md
-      - Inference and serving: decisions/inference.md
   - Measurements:
-      - Performance: evidence/performance.md
-      - Training steps: evidence/steps.md
-      - Data loading: evidence/data.md
-      - Communication: evidence/communication.md
-      - Strategies: evidence/strategies.md
-      - Model parallelism and memory: evidence/parallelism.md
-      - Checkpoints: evidence/checkpoints.md
-      - Inference and serving: evidence/inference.md
-      - Cost of encryption: evidence/encryption.md
-      - Accuracy of mpidl plan: evidence/cost-model.md
-      - Reliability: evidence/reliability.md
+      - "Measurements": evidence/summary.md
+      - "Tables of measurements": evidence/tables.md
+  - Design:
+      - "Design": design/README.md
+      - "Guarantees and how they are implemented": design/guarantees.md
+      - "The flat buffer": design/flat-buffer.md
+      - "Collective schedules": design/schedules.md
+      - "The PyTorch bridge": design/pytorch.md
+      - "Training": design/training.md
+      - "Data loading": design/data.md
+      - "Checkpoints and failures": design/checkpoints.md
+      - "Parallelism": design/parallelism.md
+      - "Kernels": design/kernels.md
+      - "Inference and serving": design/inference.md
   - Architecture: architecture.md

@@ -243,7 +243,7 @@ CODE = Variable(
     "",
     "files with the code of models, or `code` folders of runs, separated by colons, that may run "
     "if a checkpoint names them, see "
-    "[pytorch.md](../how-to/pytorch.md#inference-and-trusted-code)",
+    "[pytorch.md](pytorch.md#inference-and-trusted-code)",
     is_job_wide=True,
 )
 

@@ -280,7 +280,7 @@ _SMALLER_MODEL = (
 )
 _SMALLER_PASSES = (
     "lower the batch size (--batch-size), or use shorter inputs; if the weights take most of the "
-    "memory, shard them with --parallel (docs/how-to/large-models.md)"
+    "memory, shard them with --parallel (docs/reference/large-models.md)"
 )
 MEMORY = {  # substring of the activity -> remedy for running out of memory
     **dict.fromkeys(("predicting", "prediction", "generating", "for inference"), _SMALLER_PASSES),

@@ -101,7 +101,7 @@ def reduce_path_lookups() -> None:
 
 
 def locate_pages(text: str) -> str:
-    """Replace the manual's pages in a message, such as docs/how-to/serving.md, by their real paths.
+    """Replace the manual's pages in a message, such as docs/guide/jobs.md, by their real paths.
 
     A path that can be opened from the working directory stays, as in the root of a clone.
     """

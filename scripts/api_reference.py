@@ -79,7 +79,9 @@ def pages() -> dict[Path, str]:
         header = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
         blocks = [f"# {title}", header]
         for package in packages_of(page):
-            blocks += [f"## `{package}`", *markdown(load(package).__doc__)]
+            # The list of owners is for developers, and names private modules.
+            summary = load(package).__doc__.partition("\nConcepts and the modules")[0]
+            blocks += [f"## `{package}`", *markdown(summary)]
             for name in public_names()[package]:
                 value, full = load(package, name), f"{package}.{name}"
                 blocks.append(f"### `{full}`")
@@ -93,7 +95,7 @@ def pages() -> dict[Path, str]:
                     links[id(value)] = f"[`{full}`]({page}.md#{full.replace('.', '').lower()})"
             for name in table("paddle").get(package, ()):
                 blocks.append(f"### `{package}.{name}`")
-                blocks.append(f"Replaces [Paddle's](../../how-to/loops/paddle.md) `{name}`.")
+                blocks.append(f"Replaces [Paddle's](../paddle.md) `{name}`.")
         result[FOLDER / f"{page}.md"] = "\n\n".join(blocks) + "\n"
     return result
 

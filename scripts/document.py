@@ -9,7 +9,7 @@
 | docs/reference/models.md | mpidl.task.metrics; the records of metrics.jsonl |
 | docs/reference/compatibility.md | mpidl.migrations; mpidl.compat.differences |
 | docs/reference/api/deprecated.md | mpidl.compat |
-| docs/evidence/cost-model.md | scripts/published.py |
+| docs/evidence/tables.md | scripts/published.py |
 | docs/reference/api.md, api/ | signatures and docstrings, by scripts/api_reference.py |
 | docs/architecture.md | the docstrings of the packages; their order in pyproject.toml |
 | kernels/README.md | mpidl.backend.table |
@@ -74,7 +74,7 @@ PAGES = (
     REFERENCE / "models.md",
     REFERENCE / "combinations.md",
     REFERENCE / "compatibility.md",
-    ROOT / "docs" / "evidence" / "cost-model.md",
+    ROOT / "docs" / "evidence" / "tables.md",
     REFERENCE / "api.md",
     REFERENCE / "api" / "deprecated.md",
     ROOT / "docs" / "architecture.md",

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # install_in_image.sh FOLDER [EXTRAS]: install mpidl for a container image, without changing it.
-# Run this script inside the image (docs/how-to/containers.md). FOLDER becomes a virtual environment
+# Run this inside the image (docs/reference/containers.md). FOLDER becomes a virtual environment
 # that also has the image's packages, and `FOLDER/run COMMAND` runs a command in it.
 set -euo pipefail
 folder=$(realpath -m "${1:?usage: install_in_image.sh FOLDER [EXTRAS, such as netcdf,plot]}")

@@ -4,7 +4,7 @@
 
 Two constants are fitted: `Machine.node_spread` and `calibration.RANGE_ABOVE`. Each development run
 is predicted with constants that were fitted without any run of its source. The blind runs are never
-fitted. scripts/document.py writes the summary into docs/evidence/cost-model.md.
+fitted. scripts/document.py writes the summary into docs/evidence/tables.md.
 """
 
 from __future__ import annotations

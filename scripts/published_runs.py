@@ -1,6 +1,6 @@
 """Published GPU scaling results, with the inputs that `mpidl plan` needs to predict them.
 
-docs/evidence/cost-model.md credits the sources. Gradient sizes follow from parameter counts.
+docs/evidence/tables.md credits the sources. Gradient sizes follow from parameter counts.
 """
 
 from __future__ import annotations

@@ -192,7 +192,7 @@ check_site_mpi() {
     local library='from mpi4py import MPI; print(MPI.Get_library_version().splitlines()[0])'
     library=$(MPI4PY_RC_INITIALIZE=0 "$VENV/bin/python" -c "$library" 2>/dev/null | tr -d '\0') ||
         die "mpi4py cannot load the site's MPI ($SITE_MPI)" "build it for that MPI" \
-            "(docs/how-to/hpc-centers.md) and try again, or set MPIDL_MPI=pypi"
+            "(docs/reference/hpc-centers.md) and try again, or set MPIDL_MPI=pypi"
     say "using the site's MPI ($SITE_MPI); mpi4py loads: $library"
 }
 
@@ -255,7 +255,7 @@ parallel_h5py() {  # build it, and install it when the process $others has ended
                 "$(grep -oE '^h5py==[0-9.]+' "$LOCK")"
         fi
         say "no parallel HDF5 found: keeping serial h5py (one shard per rank still works; see" \
-            "docs/start/installation.md)"
+            "docs/guide/install.md)"
         set_stamp h5py serial; return
     fi
     version=$(sed -n 's/^h5py==\([0-9.]*\).*/\1/p' "$LOCK")

@@ -17,16 +17,37 @@ from mpidl.cluster.profile import read_profile
 from mpidl.config import build_config
 from tests.jobs.manual import pages as manual
 from tests.paths import ROOT
+from tests.static.source_tree import tracked
 
 pytestmark = pytest.mark.static
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*.md")])
-PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]
-# tests/jobs/manual runs the shell and Python blocks of the README, docs/start and docs/how-to
+PAGES.append(ROOT / "examples/README.md")
+# tests/jobs/manual runs the blocks of the README, the guide and most of the reference
 OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
-LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]+)(#[^)]*)?\)")
+LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]*)(?:#([^)]*))?\)")
+# The pages that messages, help texts and generated files of releases up to 0.9.0 name, by folder
+RELEASED_PAGES = {
+    "": "cluster configuration fault-tolerance parallel reliability security serving "
+    "serving-security serving-slurm staging strategies",
+    "start": "installation",
+    "how-to": "clusters containers custom-training embeddings export fine-tuning hdf5 hpc-centers "
+    "large-models loops/collectives loops/paddle loops/trainers not-learning protection python "
+    "pytorch resuming security/policy serving",
+    "reference": "api/deprecated callbacks commands compatibility datasets lightning models "
+    "optimization process recipes settings strategies",
+}
+
+
+def assert_exists(path: Path, anchor: str) -> None:
+    """Assert that a file exists, and has the heading of `anchor` unless that is empty."""
+    assert path.exists(), path
+    if anchor:
+        headings = re.findall(r"^#+ (.*)", path.read_text().lower(), re.MULTILINE)
+        anchors = {"-".join(re.sub(r"[^\w -]", "", heading).split()) for heading in headings}
+        assert anchor in anchors, path
 
 
 def blocks(language: str, pages: list[Path]) -> list[Any]:
@@ -91,9 +112,46 @@ def test_commands_are_understood(page: Path, texts: list[str]) -> None:
 @pytest.mark.needs("cluster")
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_lead_somewhere(page: Path) -> None:
-    for target, _ in LINK.findall(page.read_text()):
+    for target, anchor in LINK.findall(BLOCK.sub("", page.read_text())):
         if "://" not in target and not target.startswith("mailto:"):
-            assert (page.parent / target).exists(), target
+            assert_exists(page.parent / (target or page.name), anchor)
+
+
+def test_pages_that_the_code_names_exist() -> None:
+    for path in tracked(".py", ".sh", ".sbatch", ".toml"):
+        if not path.is_relative_to(ROOT / "tests"):
+            for name, anchor in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text()):
+                assert_exists(ROOT / name, anchor)
+                assert not (ROOT / name).read_text().startswith("# Moved\n"), (path, name)
+
+
+def test_pages_that_earlier_releases_name_lead_somewhere() -> None:
+    for folder, names in RELEASED_PAGES.items():
+        for name in names.split():
+            text = (ROOT / "docs" / folder / f"{name}.md").read_text()
+            assert LINK.search(text) or not text.startswith("# Moved\n"), name
+
+
+def test_the_manual_names_each_benchmark() -> None:
+    text = "\n".join(page.read_text() for page in ROOT.glob("docs/**/*.md"))
+    named = " ".join(re.findall(r'`make bench NAMES="?([\w -]+)', text)).split()
+    runner = (ROOT / "scripts/bench/run.sh").read_text()
+    assert set(named) == set(re.findall(r"^ *(?:bench|extra) ([\w-]+) \d", runner, re.MULTILINE))
+
+
+def test_each_benchmark_file_is_used() -> None:
+    """By the Makefile, or by a file that is itself used, such as run.sh."""
+    folder = ROOT / "scripts/bench"
+    unused = {path for path in tracked(".py", ".sh", ".c") if path.is_relative_to(folder)}
+    users = [ROOT / "Makefile"]
+    for user in users:
+        text = user.read_text()
+        imports = " ".join(re.findall(r"(?m)^ *(?:from|import) (?!mpidl).*|import_module.*", text))
+        names = {*re.findall(r"\w+\.(?:py|sh|c)\b", text), "__init__.py"}
+        names |= {f"{word}.py" for word in re.findall(r"\w+", imports)}
+        users.extend(path for path in unused if path.name in names)
+        unused.difference_update(users)
+    assert unused == set()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

@@ -3,7 +3,7 @@
     mpirun -n 4 python examples/heat/in_situ.py --out runs/heat
 
 Each rank solves heat equations, u_t = k u_xx + q sin(pi x), for its own parameters (k, q). All
-ranks train one model that maps (k, q) to the final temperature. See docs/how-to/loops/in-situ.md.
+ranks train one model that maps (k, q) to the final temperature. See docs/reference/fleet.md.
 """
 
 from __future__ import annotations

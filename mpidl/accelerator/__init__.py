@@ -7,4 +7,9 @@
 
 The first three import PyTorch when they are used, not when they are imported. Everything also works
 with the device "cpu", so that tests run the same code without a GPU.
+
+Concepts and the modules that own them:
+
+* The rule that selects a CuPy GPU; the backend that a process has got: `process.py`.
+* PyTorch's GPU: kind, selection, streams; device tensors as arrays: `mpidl/accelerator`.
 """

@@ -134,7 +134,7 @@ class Run:
         the metrics of each baseline. Empty if the run has not finished, or has no baselines.
 
         "result" has the verdict to publish: on the test set if there is one, against all kinds of
-        baselines, and with intervals (docs/how-to/not-learning.md#baselines).
+        baselines, and with intervals (docs/reference/baselines.md).
         """
         return self._comparison.record() if self._comparison else {}
 
@@ -178,7 +178,7 @@ class Run:
         """Return the whole model as a new PyTorch module, in evaluation mode.
 
         It takes one tensor of raw values for each input field, and returns values in the data's
-        units, or class probabilities (docs/how-to/export.md). A module with its own
+        units, or class probabilities (docs/reference/export.md). A module with its own
         `training_step` is already whole, and is returned as it is.
 
         Raises:

@@ -1,4 +1,9 @@
-"""Compute backends: one interface (`Ops`) implemented in NumPy and C, CuPy, and PyTorch."""
+"""Compute backends: one interface (`Ops`) implemented in NumPy and C, CuPy, and PyTorch.
+
+Concepts and the modules that own them:
+
+* Converting a caller's arrays for the kernels of any backend: `ops.py`, `mpidl/nn/arguments.py`.
+"""
 
 from mpidl.backend.array import Array
 from mpidl.backend.contract.basic import accumulator

@@ -3,6 +3,11 @@
 A file gets its final name only when every dataset is on disk and its SHA-256 is in the metadata.
 HDF5 alone cannot detect an incomplete file: a killed writer can leave one that opens and reads as
 zeros.
+
+Concepts and the modules that own them:
+
+* Checkpoints of custom loops: loading, comparing ranks, retention: `loops.py`.
+* Reading a checkpoint's weights in blocks: `file/weights.py`.
 """
 
 from typing import TYPE_CHECKING

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, S
 
 from msgspec.structs import FieldInfo
 
-from mpidl.cli.command import Flag, OptionGroup, Positional, describe_argument
+from mpidl.cli.command import Flag, OptionGroup, Positional, as_help, describe_argument
 from mpidl.comm import launcher
 from mpidl.environment import BACKENDS
 from mpidl.errors import ConfigError, MpidlError
@@ -62,7 +62,7 @@ Faults = Annotated[
     Flag(
         metavar="FAULTS",
         text="inject faults to test the job, as in "
-        '"kill:2@step=50 hang:1@evaluate slow:3x5 full:checkpoint" (docs/how-to/resuming.md)',
+        '"kill:2@step=50 hang:1@evaluate slow:3x5 full:checkpoint" (docs/reference/checkpoints.md)',
     ),
 ]
 Recipients = Annotated[
@@ -87,7 +87,7 @@ ModelRanks = Annotated[
     Flag(
         metavar="AXIS=RANKS,...",
         text="for a model that does not fit on one rank: tensor=2 or pipeline=4; for another "
-        "PyTorch module in a batch job, shard=4 (docs/how-to/large-models.md)",
+        "PyTorch module in a batch job, shard=4 (docs/reference/large-models.md)",
     ),
 ]
 SignerName = Annotated[
@@ -356,7 +356,7 @@ def _format_options(formats: Sequence[str]) -> dict[str, tuple[Any, str]]:
         section = IMPORTERS.options(name)
         docs = documented(section)
         for key, kind in section.keys().items():
-            help_text = f"{name}: {docs[key][:1].lower()}{docs[key][1:].rstrip('.')}"
+            help_text = f"{name}: {as_help(docs[key])}"
             if key in options:  # formats that share an option mean the same by it
                 help_text = f"{name}, {options[key][1]}"
             options[key] = kind, help_text

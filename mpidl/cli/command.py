@@ -207,7 +207,7 @@ class Command(OptionGroup, frozen=True, kw_only=True, dict=True):
             return
         actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
         for name, kind in cls.ACTIONS.items():
-            text = _as_help((inspect.getdoc(kind) or "").partition("\n")[0])
+            text = as_help((inspect.getdoc(kind) or "").partition("\n")[0])
             action = actions.add_parser(name, help=text, description=text)
             kind.add_arguments(action, json=argparse.SUPPRESS)
 
@@ -252,7 +252,7 @@ def _write_help(text: str, flag: Flag, default: Any) -> str:
     """Build an option's help from its docstring entry, valid values and default."""
     text = text or flag.text
     known = ", ".join(flag.known)
-    shown = f"{_as_help(text)}: {known}" if known else _as_help(text)
+    shown = f"{as_help(text)}: {known}" if known else as_help(text)
     if default is True:
         shown = f"do not {shown}"
     elif isinstance(default, (int, float)) and default not in (False, math.inf):
@@ -262,7 +262,7 @@ def _write_help(text: str, flag: Flag, default: Any) -> str:
     return shown.replace("%", "%%")
 
 
-def _as_help(text: str) -> str:
+def as_help(text: str) -> str:
     """Convert a docstring sentence to argparse style: "A file." becomes "a file"."""
     first = text.partition(" ")[0]
     lowered = text[:1].lower() + text[1:] if first == "A" or first[1:].islower() else text

@@ -1,6 +1,6 @@
 """Create a dataset from HDF5 or NetCDF-4 files in place, by writing a manifest instead of a copy.
 
-It selects, cuts and splits samples with the options of 'mpidl shard' (docs/how-to/hdf5.md). Under
+It selects, cuts and splits samples as 'mpidl shard' does (docs/reference/hdf5.md). Under
 mpirun, the ranks compute the classes, means and standard deviations in parallel.
 """
 

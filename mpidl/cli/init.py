@@ -164,7 +164,7 @@ def _write_custom(args: InitCommand) -> JsonObject:
         data, args.model, name, ranks, _count_samples(config), has_optimizers=has_optimizers
     )
     what = f"the custom step of {args.model}"
-    return _write_blocks(args, blocks, ranks, model.parameters.count, what, "custom-training")
+    return _write_blocks(args, blocks, ranks, model.parameters.count, what, "docs/guide/model.md")
 
 
 def _write_pretrained(args: InitCommand) -> JsonObject:
@@ -184,7 +184,8 @@ def _write_pretrained(args: InitCommand) -> JsonObject:
     (logger.notice if plan.memory.fits else logger.warning)(note)
     what = f"{'LoRA' if args.lora else 'full'} fine-tuning of {args.model} as {plan.task}"
     ranks = plan.memory.ranks
-    result = _write_blocks(args, plan.blocks, ranks, plan.parameters, what, "fine-tuning")
+    page = "docs/reference/fine-tuning.md"
+    result = _write_blocks(args, plan.blocks, ranks, plan.parameters, what, page)
     return {**result, "notes": [note]}
 
 
@@ -195,7 +196,7 @@ def _write_blocks(
     from mpidl.config.suggest import NEWEST_DEFAULTS, write_toml
 
     command = f"mpirun -n {ranks} mpidl train {shlex.quote(str(args.out))}"
-    header = f"Train: {command}", f"See docs/how-to/{page}.md."
+    header = f"Train: {command}", f"See {page}."
     text = write_toml([NEWEST_DEFAULTS, *blocks], header)
     write_file(args.out, text.encode())
     if not args.json:

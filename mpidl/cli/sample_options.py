@@ -52,6 +52,7 @@ class SampleFlags(OptionGroup, frozen=True):
             time=1990:2015-06, or z:level=500 for one field. May be repeated.
         isel: Select by position, as xarray's isel does: channel=0,3 or y=0:720. May be repeated.
         skip_gaps: With --frames: skip the windows that span missing steps of a regular series.
+            Days of the week that never occur, such as weekends, do not count as missing.
         skip_empty: Skip the samples, or the time steps and their windows, in which a feature or a
             label has no value at all.
         label_files: Take the labels from these files, which pair up with the others in order. A

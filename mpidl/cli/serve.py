@@ -30,14 +30,14 @@ class ServeCommand(Command, frozen=True):
 
     Attributes:
         models: A run, checkpoint, net.py:Net, Hugging Face folder or hub name, or a models.toml
-            (docs/how-to/serving.md).
+            (docs/reference/serving.md).
         host: Address to listen on.
         http_port: REST port; 0 picks a free port.
         grpc_port: gRPC port; 0 picks a free port.
         identity: Server identity that enables TLS; clients must then authenticate
-            (docs/how-to/serving.md).
+            (docs/reference/serving.md).
         endpoint: File to write for 'mpidl query' (default: endpoint.json beside the model).
-        channel: Also accept requests as files in this folder (docs/how-to/serving.md).
+        channel: Also accept requests as files in this folder (docs/reference/serving.md).
     """
 
     ACCESS = Duty(("models",), ranks=True)

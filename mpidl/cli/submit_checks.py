@@ -188,7 +188,7 @@ def _check_server(options: JobOptions) -> JobWorkload:
         if is_loopback(command.host) and command.channel is None:
             logger.info(
                 "only clients on the server's first node can reach it; for other nodes, add "
-                "--identity and --host 0.0.0.0 (docs/how-to/serving.md), or --channel"
+                "--identity and --host 0.0.0.0 (docs/reference/serving.md), or --channel"
             )
     is_module = True if kinds - {"checkpoint"} else None
     return JobWorkload(command.backend, is_module=is_module, has_front_end=True)

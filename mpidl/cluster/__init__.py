@@ -1,1 +1,8 @@
-"""Batch scheduler support: submitting jobs, tracking them, and probing clusters."""
+"""Batch scheduler support: submitting jobs, tracking them, and probing clusters.
+
+Concepts and the modules that own them:
+
+* A job's setup and image; checking its ranks; warning them: `shell.py`;
+  `mpidl/launch/supervisor/request.py`; `mpidl/launch/process/warning.py`.
+* Choosing a launcher; forwarding the environment: `launcher.sh`.
+"""

@@ -77,7 +77,7 @@ check_image() {
         return
     fi
     echo "mpidl: error: cluster.container: ${problem:-"the image cannot be entered: $image"}" >&2
-    echo "  what to do: correct cluster.container (docs/how-to/containers.md)" >&2
+    echo "  what to do: correct cluster.container (docs/reference/containers.md)" >&2
     exit 1
 }
 

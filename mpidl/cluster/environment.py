@@ -30,7 +30,7 @@ from mpidl.errors import ConfigError, PlatformError
 from mpidl.log import logger
 
 SETTING = "cluster.container"
-PAGE = "docs/how-to/containers.md"
+PAGE = "docs/reference/containers.md"
 EXAMPLE = 'write a command such as "apptainer exec --nv pytorch.sif", or options of srun'
 _IMAGE_FILE = re.compile(r"(?:--[\w-]+=)?([^:=,#~]+\.(?:sif|simg|sqsh|sqfs|toml))")
 _MISSING_IMAGE = re.compile(r"(?i)could not open image|image.*(no such file|not found|not known)")

@@ -132,7 +132,7 @@ def _check_plugin(plugin: str, offered: Sequence[str], library: str, *, is_certa
         f"{', '.join(offered)}"
     )
     remedy = (
-        "build mpi4py for the site's MPI (docs/how-to/hpc-centers.md), or name another plugin "
+        "build mpi4py for the site's MPI (docs/reference/hpc-centers.md), or name another plugin "
         "in cluster.setup: export SLURM_MPI_TYPE=NAME"
     )
     if is_certain:
@@ -175,7 +175,7 @@ def _check_version(shell: JobShell, *, is_certain: bool) -> None:
             f"the job's {program} belongs to {version}, but mpi4py uses "
             f"{library.partition(',')[0]}: each rank would be a job of its own, with world size 1",
             setting="cluster.setup",
-            remedy="load one MPI only, and build mpi4py for it (docs/how-to/hpc-centers.md); "
+            remedy="load one MPI only, and build mpi4py for it (docs/reference/hpc-centers.md); "
             f"'mpidl doctor' shows both. Or {NAME_IT}",
         )
     if version is not None and version.crashes:

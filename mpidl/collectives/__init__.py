@@ -2,6 +2,10 @@
 
 The same schedule can be executed over MPI, simulated in one process, or used to predict the run
 time for any number of ranks.
+
+Concepts and the modules that own them:
+
+* Large messages in pieces: `transfer.py`.
 """
 
 from mpidl.collectives.api import (

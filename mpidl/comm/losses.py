@@ -54,7 +54,7 @@ def error() -> RankLostError:
     return RankLostError(
         "other ranks of this job were lost",
         remedy="check their last messages and the state of their nodes; to continue "
-        "without them, see docs/how-to/resuming.md",
+        "without them, see docs/reference/checkpoints.md",
     )
 
 

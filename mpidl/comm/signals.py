@@ -22,6 +22,8 @@ SIGNALS = (signal.SIGUSR1, signal.SIGTERM)
 class StopRequest:
     """Records whether a stop signal has arrived. Handlers are installed only in the main thread.
 
+    A handler may interrupt any code, so it only sets flags and calls `os.write`.
+
     Args:
         tell: Callback invoked immediately on SIGTERM, which a launcher may follow with SIGKILL.
 

@@ -294,7 +294,7 @@ class DataConfig(Section, frozen=True):
                     "store it",
                     setting=place.name(key),  # the text of --set has the secret
                     remedy="remove it from the URL, and write it to a file that fsspec reads: "
-                    "~/.config/fsspec/conf.json (see docs/how-to/clusters.md)",
+                    "~/.config/fsspec/conf.json (see docs/reference/clusters.md)",
                 )
         if not folders or len(set(folders)) < len(folders):
             raise place.error(

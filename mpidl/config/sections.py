@@ -45,7 +45,7 @@ class ModelConfig(OpenChoice, frozen=True):
 
     Attributes:
         name: A built-in model (docs/reference/models.md) or a custom PyTorch module, "net.py:Net"
-            (docs/how-to/pytorch.md).
+            (docs/reference/pytorch.md).
         size: A preset of the model's options, "tiny" or "real". Explicit options override the
             preset.
         weights: Pretrained weights for fine-tuning or transfer learning: a safetensors file, a
@@ -99,7 +99,7 @@ class LossConfig(OpenChoice, frozen=True):
     """The loss function. Its options go in the same section.
 
     Attributes:
-        name: A built-in loss or a custom function, "loss.py:pinball" (docs/how-to/pytorch.md).
+        name: A built-in loss or a custom function, "loss.py:pinball" (docs/reference/pytorch.md).
             "auto" selects the task's default loss.
     """
 
@@ -291,7 +291,7 @@ class TrainConfig(Section, frozen=True):
             multiple, and false runs one pass per rank. By default true if micro_batches is set; a
             resumed run keeps its value unless micro_batches changes.
         baselines: Compare the finished model with simple baselines on held-out data, and warn
-            if it does not beat them (docs/how-to/not-learning.md).
+            if it does not beat them (docs/reference/baselines.md).
         inspect_metrics: Whether the code of a custom `Metric` without `scores_baselines` is
             inspected, to guess if it can score the baselines. If false, they omit such a metric.
         report_samples: Show predictions and targets of validation samples in report.html. Runs with
@@ -393,7 +393,7 @@ class CheckpointConfig(Section, frozen=True):
         failure_hours: Mean time between job failures, in hours. If set, the run reports the
             checkpoint interval that loses the least time.
         accept_changes: Resume although the code of the model or the loss has changed, for example
-            after a bug fix. The run keeps both versions (docs/how-to/resuming.md).
+            after a bug fix. The run keeps both versions (docs/reference/checkpoints.md).
     """
 
     every_steps: NotNegative = 0

@@ -24,7 +24,7 @@ class SyncConfig(Choice, frozen=True):
             parallel training, and FSDP with stage = 3. See docs/reference/strategies.md.
         watchdog: Timeout in seconds after which waiting ranks report the missing ranks and abort
             the job. 0 disables it. "auto" uses MPIDL_WATCHDOG if set, or else learns a timeout for
-            each phase of the run (docs/how-to/resuming.md).
+            each phase of the run (docs/reference/timeouts.md).
         recipe: Use the recommended recipe for compression, local_sgd or gossip: a warmup, and
             corrections for the method and the optimizer (docs/reference/strategies.md). True
             by default with defaults = "0.8".

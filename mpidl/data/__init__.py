@@ -1,4 +1,20 @@
-"""Imports, writes, reads, samples and loads sharded datasets."""
+"""Imports, writes, reads, samples and loads sharded datasets.
+
+Concepts and the modules that own them:
+
+* Seeds of a user's samples, for runs and loops: `read_sample` in `custom/dataset.py`.
+* Samples from stored rows: windows, unpacking: `schema/views.py`.
+* Reading HDF5 arrays without HDF5; block checksums: `storage/arrays/stored_array.py`;
+  `storage/arrays/hash_tree.py`.
+* The grid of a field; reading it; comparing two grids: `schema/grid.py`;
+  `sources/grids/reading.py`; `schema/grid_comparison.py`.
+* The axes of a field; their arrangement for a run: `schema/axes.py`;
+  `mpidl/modeling/fields/arrangement.py`.
+* Boxes of large samples, and samples of different sizes: `volumes.py`.
+* A dataset that grows: journals, commits, parts of samples: `prepare/growing`.
+* Streaming records from files; templates: `records/files.py`; `records/template.py`.
+* Questions about an input file: `sources/questions.py`.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -1,6 +1,6 @@
 """Collectives with the API of Horovod, PaddlePaddle and torch.distributed.
 
-See docs/how-to/loops/collectives.md.
+See docs/reference/collectives.md.
 
     import numpy as np
     import mpidl.distributed as dist
@@ -12,6 +12,10 @@ See docs/how-to/loops/collectives.md.
 Arrays are NumPy or CuPy, C-contiguous, of any shape. Every rank of a group must call the same
 operations in the same order. An uncaught exception on one rank ends the job; a collective that
 times out (MPIDL_WATCHDOG) also ends it, and reports the missing ranks.
+
+Concepts and the modules that own them:
+
+* Arguments of collectives as flat buffers: `arrays.py`.
 """
 
 from mpidl.distributed.channel import Handle

@@ -301,7 +301,7 @@ def check_hdf5(probe: dict[str, Any]) -> list[Finding]:
             "note",
             "per-rank shards and reading a shared file work, but the mpio drivers do not, and "
             f"only rank 0 writes shared files. For parallel HDF5, take h5py from conda-forge "
-            f"(docs/start/installation.md), or {REBUILD}",
+            f"(docs/reference/installation.md), or {REBUILD}",
         )
     ]
 

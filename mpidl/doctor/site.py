@@ -14,7 +14,7 @@ from mpidl.comm.vendor import MpiVersion
 from mpidl.doctor.finding import Finding
 from mpidl.environment import current_image
 
-PAGE = "docs/how-to/hpc-centers.md"
+PAGE = "docs/reference/hpc-centers.md"
 SLINGSHOT = Path("/sys/class/cxi")
 NVIDIA, AMD = Path("/proc/driver/nvidia"), Path("/sys/class/kfd")
 LINK_GTL = (
@@ -34,7 +34,7 @@ def check_site(library: MpiVersion, loaded: Sequence[str]) -> list[Finding]:
     if library.name == "Cray MPICH":
         findings += _check_cray(library, loaded)
     if image := current_image():
-        advice = "a fast network may need the host's MPI in the image (docs/how-to/containers.md)"
+        advice = "fast networks may need the host's MPI in the image (docs/reference/containers.md)"
         findings.append(Finding("container", image, "note", advice))
     return findings
 

@@ -51,7 +51,7 @@ _SEED = re.compile(r"seed=(\d{1,18})")
 OPTION = "--simulate"
 REMEDY = (
     'write KIND:RANK@PLACE, for example "kill:2@step=50", "hang:1@evaluate", "slow:3x5", '
-    '"full:checkpoint", "kill:any@reduce=10..90 seed=7" (docs/how-to/resuming.md)'
+    '"full:checkpoint", "kill:any@reduce=10..90 seed=7" (docs/reference/checkpoints.md)'
 )
 
 

@@ -197,6 +197,8 @@ class RunLockError(CheckpointError):
 class LockFile:
     """A lock that this process holds; use `acquire_lock` to get one.
 
+    A heartbeat thread updates the file under a mutex. The training thread only reads its result.
+
     Args:
         directory: A resolved path. It is created if it is missing.
         launch: Identifier of the MPI job; see `LockHolder`. An existing lock with the same

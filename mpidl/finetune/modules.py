@@ -67,7 +67,7 @@ def opened_base(base: str) -> Iterator[ModelFolder]:
         yield folder
     except SecurityError as error:
         remedy = (
-            "if you trust the model, load it in a custom module (docs/how-to/fine-tuning.md), "
+            "if you trust the model, load it in a custom module (docs/reference/fine-tuning.md), "
             "or convert its pickled weights with from_pretrained and save_pretrained"
         )
         raise error.replace(remedy=remedy) from None

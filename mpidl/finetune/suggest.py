@@ -130,7 +130,7 @@ def suggest_fine_tuning(request: FineTuningRequest, name: str) -> FineTuningPlan
         renamed["template"] = list(plan.template)
     module = IMAGE_CLASSIFIER if "image" in fields else CLASSIFIER if labels else CAUSAL_LM
     settings = [
-        Setting("name", module, "see docs/how-to/fine-tuning.md"),
+        Setting("name", module, "see docs/reference/fine-tuning.md"),
         Setting("base", base, "the pretrained model: a folder, or a name and commit on the Hub"),
         *([Setting("labels", labels, "the class names, in index order")] if labels else []),
         *([Setting("fields", renamed, "the dataset field of each input")] if renamed else []),

@@ -8,6 +8,13 @@
 
 This package runs inside the script's process. It must not import NumPy, PyTorch, h5py or MPI, whose
 thread counts and libraries depend on what the script does before it imports them.
+
+Concepts and the modules that own them:
+
+* Running and observing a user's script; its step count: `mpidl/launch`; `steps.py`.
+* Verifying restarts; fast checksums of tensors: `verify`; `mpidl/accelerator/checksums.py`.
+* The identity of a script's run: `identity.py`; `files/runs.py`.
+* The files that a script writes and loads: `files`.
 """
 
 from mpidl.launch.observer import log_metrics, note_checkpoint, note_resume, note_stop, observe

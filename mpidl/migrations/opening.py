@@ -58,7 +58,7 @@ FORMATS = {
             10: "0.10.0",
         },
     ),
-    "sealed file": Format("files for recipients, see docs/how-to/protection.md", {1: "0.2.0"}),
+    "sealed file": Format("files for recipients, see docs/guide/security.md", {1: "0.2.0"}),
     "tuning table": Format("`tune.json` of `mpidl tune`", {1: "0.1.0"}),
     "loop state": Format(
         "the index within a checkpoint of `State`", {1: "0.3.0", 2: "0.4.0", 3: "0.5.0", 4: "0.6.0"}

@@ -1,1 +1,9 @@
-"""Model construction, input conversion and evaluation, shared by training and inference."""
+"""Model construction, input conversion and evaluation, shared by training and inference.
+
+Concepts and the modules that own them:
+
+* Baselines and intervals; data leakage; the result of a run: `baselines`; `history/leaks.py`;
+  `mpidl/report/comparison.py`.
+* Describing and rebuilding a hand-built model; input gradients of a whole model: `handbuilt`;
+  `mpidl/inference/derivatives.py`.
+"""

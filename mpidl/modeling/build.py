@@ -279,7 +279,7 @@ def _building(config: ModelConfig) -> Iterator[None]:
             f"cannot build {config.name!r}: out of memory{f' ({error})' if str(error) else ''}",
             setting="model.name",
             remedy="start fewer ranks per node, request more memory, choose a smaller model, or "
-            "shard it (docs/how-to/large-models.md)",
+            "shard it (docs/reference/large-models.md)",
         ) from error
     except (ValueError, OverflowError) as error:
         what = f"cannot build {config.name!r}: {error}"

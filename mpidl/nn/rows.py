@@ -54,7 +54,7 @@ def describe_dense_cost(names: list[str], cause: str) -> str:
     """Return the note that the cost of a step depends on the size of these tables."""
     return (
         f"despite sparse=True, each step processes all rows of {list_names(names)}, because of "
-        f"{cause} (docs/how-to/embeddings.md)"
+        f"{cause} (docs/reference/embeddings.md)"
     )
 
 

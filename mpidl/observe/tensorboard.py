@@ -32,6 +32,8 @@ class TensorBoardThread(threading.Thread):
 
     It uses no `SummaryWriter`, whose own thread dies at a failed write and then blocks its callers.
 
+    Records reach the thread through a queue.
+
     Args:
         latest: The last records of metrics.jsonl, whose events a killed job may not have written.
 

@@ -1,4 +1,9 @@
 """Hugging Face models: their folders, processors and modules, for training and inference.
 
 `hub`, `folder` and `sentence` do not import PyTorch. The other modules need transformers.
+
+Concepts and the modules that own them:
+
+* Limits on nesting and text length: `limits.py`.
+* A record as tokens or pixels; chat templates: `processor.py`.
 """

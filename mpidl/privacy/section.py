@@ -130,7 +130,7 @@ Probability = Annotated[float, Meta(gt=0, lt=1)]
 
 
 class PrivacyConfig(Section, frozen=True):
-    """Differentially private training (DP-SGD); see docs/how-to/protection.md.
+    """Differentially private training (DP-SGD); see docs/guide/security.md.
 
     Attributes:
         clip: Clip each per-sample gradient to this norm. 0 disables differential privacy.

@@ -390,7 +390,7 @@ def list_likely_causes(
     if any(len(field.std) < math.prod(field.model_shape[-1:]) for field in features):
         causes.append("inputs of different scales (data.normalize, data.mean, data.std)")
     causes.append(f"the learning rate, {rate}")
-    return f"check, in this order: {'; '.join(causes)} (docs/how-to/not-learning.md)"
+    return f"check, in this order: {'; '.join(causes)} (docs/guide/troubleshooting.md)"
 
 
 def _list_some(items: Sequence[str]) -> str:

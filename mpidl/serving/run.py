@@ -106,7 +106,7 @@ class Options(msgspec.Struct, frozen=True):
                 "use, load and unload its models",
                 option="--host",
                 remedy="use 127.0.0.1 and an SSH tunnel (ssh -L), or give the server an identity "
-                "(--identity, docs/how-to/serving.md)",
+                "(--identity, docs/reference/serving.md)",
             )
         return settings
 

@@ -95,6 +95,10 @@ class Server:
 
     Methods that take a model name raise ServingError if the model is unknown.
 
+    Only the thread of the event loop touches the queues, scheduler, repository, statistics, rate
+    limits and MPI connections. Helper threads (`asyncio.to_thread`) only read tokenizers, table
+    encoders and output arrays; the audit log has its own lock.
+
     Args:
         access: The access rules; None allows every client.
 

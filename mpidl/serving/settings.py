@@ -205,7 +205,7 @@ class ServerSettings(Section, frozen=True):
 
 
 class SecuritySettings(Section, frozen=True):
-    """Client authentication and rate limits (see docs/how-to/protection.md).
+    """Client authentication and rate limits (see docs/guide/security.md).
 
     Attributes:
         identity: The server's identity, as a name in the key folder or as a path. Without it, the

@@ -39,7 +39,7 @@ class ChannelConfig(Choice, frozen=True):
 
     Attributes:
         name: "tls-like": authenticate ranks with certificates, and encrypt and authenticate their
-            messages (see docs/how-to/protection.md); "off": no encryption.
+            messages (see docs/guide/security.md); "off": no encryption.
         options: The options of the chosen channel.
     """
 

@@ -1,4 +1,11 @@
-"""Data-parallel synchronization strategies and their registry."""
+"""Data-parallel synchronization strategies and their registry.
+
+Concepts and the modules that own them:
+
+* The order of gradient buckets, in runs and loops: `synchronous/buckets.py`.
+* Background communication of asynchronous strategies: `asynchronous/progress.py`.
+* A GPU's parameters in host memory, for asynchronous strategies: `asynchronous/mirror.py`.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -1,4 +1,9 @@
-"""Training tasks, such as classification and regression, with their targets and metrics."""
+"""Training tasks, such as classification and regression, with their targets and metrics.
+
+Concepts and the modules that own them:
+
+* Fitted transforms: `transforms.py`; `mpidl/modeling/transforms`.
+"""
 
 from mpidl.compat import provide_former_names
 from mpidl.task.base import Scored, Task, TaskData, regrid

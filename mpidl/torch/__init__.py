@@ -12,6 +12,11 @@ and `ShardDataset` read a sharded dataset.
 `save_model` saves a model for `mpidl export`, `predict` and `serve`.
 `init_process_group` supports libraries that set up PyTorch's DDP themselves. The collectives and
 `DistributedOptimizer` follow Horovod's API, and `DistributedDataParallel` follows PyTorch's.
+
+Concepts and the modules that own them:
+
+* The position of a user's DataLoader: `batches/resumable.py`; within `State.iterate`, only
+  `resume/position.py` sets it.
 """
 
 from mpidl.extras import load_extra

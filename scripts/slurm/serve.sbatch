@@ -1,10 +1,10 @@
 #!/bin/bash
-# Serves models under SLURM (docs/how-to/serving.md). Submit from the project's folder:
+# Serves models under SLURM (docs/reference/serving.md). Submit from the project's folder:
 #   sbatch scripts/slurm/serve.sbatch runs/cnn
 #   sbatch --nodes=2 --ntasks-per-node=4 scripts/slurm/serve.sbatch models.toml
 # Query it from any node that reaches the server's:
 #   mpidl query runs/cnn --input x.npy --wait 600
-# `mpidl submit serve` writes such scripts for your cluster (docs/how-to/clusters.md).
+# `mpidl submit serve` writes such scripts for your cluster (docs/reference/clusters.md).
 #SBATCH --job-name=mpidl-serve
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=2
@@ -14,7 +14,7 @@
 #SBATCH --signal=B:USR1@120
 #SBATCH --requeue
 
-# On a cluster with modules, load Python and MPI here (docs/how-to/hpc-centers.md).
+# On a cluster with modules, load Python and MPI here (docs/reference/hpc-centers.md).
 source "${MPIDL_VENV:-.venv}/bin/activate"
 
 [ $# -gt 0 ] || { echo "usage: sbatch serve.sbatch RUN, or models.toml" >&2; exit 2; }

@@ -49,7 +49,7 @@ def find_scheduler(name: str = "") -> Scheduler:
             raise PlatformError(f"{system} ({command}) is not supported", remedy=BY_HAND)
     if current_image():
         what = f"the batch system's commands are not available in the image {current_image()}"
-        raise PlatformError(what, remedy=f"{INSTALL_OUTSIDE} (docs/how-to/containers.md)")
+        raise PlatformError(what, remedy=f"{INSTALL_OUTSIDE} (docs/reference/containers.md)")
     commands = ", ".join(SCHEDULERS[known].COMMAND for known in SCHEDULERS)
     raise PlatformError(
         f"there is no batch system here: none of {commands} is on the PATH",

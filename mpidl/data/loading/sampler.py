@@ -3,7 +3,7 @@
 The positions 0..N-1 of an epoch are split into B contiguous *lanes*, where B is the global batch
 size. Batch b takes the b-th sample of every lane, and rank r of P owns the lanes
 [r B / P, (r + 1) B / P). With more ranks, each rank owns fewer lanes but every global batch stays
-the same. `Order` selects which samples fill a lane. See docs/decisions/data.md.
+the same. `Order` selects which samples fill a lane. See docs/design/data.md.
 
 If B does not divide N, lane lengths differ by at most one, and the last batch draws only from the
 longer lanes.

@@ -68,6 +68,8 @@ class CopyTask:
     `write`, at explicit offsets. A lock ensures that each complete file is queued for the checksum
     thread only once.
 
+    Readers see the piece map without a lock: each one-byte flag is set after its data.
+
     Args:
         node: The name of this node, for messages.
         verify: Raises an error if a complete file is damaged.

@@ -305,7 +305,7 @@ class Reader:
         shared = self.manifest.layout == "shared" and len(self.manifest.shards) == 1
         shared &= self.copy is None  # each node has its own
         if driver == "auto":
-            return "posix"  # also for a shared file; see docs/decisions/data.md
+            return "posix"  # also for a shared file; see docs/design/data.md
         if driver.startswith("mpio"):
             if not is_parallel():
                 raise DataError(

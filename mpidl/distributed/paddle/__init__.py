@@ -1,4 +1,4 @@
-"""Data parallelism for PaddlePaddle's dynamic graphs; see docs/how-to/loops/paddle.md.
+"""Data parallelism for PaddlePaddle's dynamic graphs; see docs/reference/paddle.md.
 
 The submodules import Paddle, and are loaded only in programs that have imported it.
 """

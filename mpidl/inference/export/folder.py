@@ -100,7 +100,7 @@ class HuggingFaceFolder(Exporter):
                 "module to a .safetensors file, or list an adapter's layers in modules_to_save"
             )
         if parts := list_outer_parts(predictor):
-            logger.warning(f"the folder lacks {', '.join(parts)} (docs/how-to/export.md)")
+            logger.warning(f"the folder lacks {', '.join(parts)} (docs/reference/export.md)")
         return written
 
     def _write_model(self, folder: Path, model: Any, predictor: Any, *, merge: bool) -> str:

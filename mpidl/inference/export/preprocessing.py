@@ -41,7 +41,7 @@ def list_outer_parts(predictor: Predictor) -> list[str]:
 
 
 def describe_preprocessing(predictor: Predictor) -> dict[str, str]:
-    """Return the metadata entries of a safetensors file; docs/how-to/export.md describes them."""
+    """Return the metadata entries of a safetensors file; see docs/reference/export.md."""
     if predictor.is_custom:
         return {}
     spec = predictor.spec

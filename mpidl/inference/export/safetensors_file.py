@@ -76,7 +76,7 @@ def _note_outer_parts(predictor: Predictor, *, has_module: bool) -> None:
     parts = list_outer_parts(predictor)
     if not parts:
         return
-    numbers = 'The metadata "preprocessing" has the numbers (docs/how-to/export.md)'
+    numbers = 'The metadata "preprocessing" has the numbers (docs/reference/export.md)'
     if predictor.config.privacy.is_on:
         numbers = "The metadata omits the statistics of private data"
     whole = "an .onnx file"

@@ -278,7 +278,7 @@ class BoundOptimizers:
                 raise optimizer_error(
                     f"SparseAdam requires sparse gradients, but the gradient of {name} is dense",
                     "give it only embeddings with sparse=True, with the settings of "
-                    "docs/how-to/embeddings.md; or use Adam, Adagrad or SGD",
+                    "docs/reference/embeddings.md; or use Adam, Adagrad or SGD",
                 )
             if name in tables and not accepts_sparse(optimizer, tensor):
                 logger.info(describe_dense_cost([name], f"the module's {type(optimizer).__name__}"))

@@ -1,7 +1,7 @@
 """Rules that detect problems in a run and recommend a change of settings.
 
 The rules cover crashes, data leakage, the learning curves and performance.
-`docs/how-to/not-learning.md` describes the same symptoms and causes.
+`docs/guide/troubleshooting.md` describes the same symptoms and causes.
 """
 
 from __future__ import annotations

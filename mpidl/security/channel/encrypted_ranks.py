@@ -77,7 +77,7 @@ _opened_for_site: dict[object, tuple[EncryptedRanks.Options, Context]] = {}
 
 
 class EncryptedRanks:
-    """Encrypts and authenticates messages between ranks (docs/how-to/protection.md)."""
+    """Encrypts and authenticates messages between ranks (docs/guide/security.md)."""
 
     class Options(Section, frozen=True):
         """Options of the channel.

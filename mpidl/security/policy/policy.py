@@ -131,7 +131,7 @@ ROLES: dict[str, tuple[str, ...]] = {
     "client": ("infer **",),
 }
 MAX_BYTES = 256 << 10
-DOCUMENTS = "see docs/how-to/security/policy.md"
+DOCUMENTS = "see docs/reference/security/policy.md"
 
 Word = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9](?:[a-z0-9._-]{0,62}[a-z0-9])?\Z")]
 Text = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]

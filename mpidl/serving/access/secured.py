@@ -49,6 +49,9 @@ PAUSE = 1.0  # seconds between checks of the files
 class ServerTls:
     """The TLS configuration of a server. `refresh` applies renewed files to new connections.
 
+    gRPC's handshake threads read the key, chain and roots from one immutable tuple, which is
+    replaced as a whole.
+
     Args:
         folder: The folder of the server's identity.
         passphrase: Passphrase of the server's keys, or None if they are not encrypted.

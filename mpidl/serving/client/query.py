@@ -1,4 +1,7 @@
-"""Sends the samples in a file to a server in batches, and collects the outputs in order."""
+"""Sends the samples in a file to a server in batches, and collects the outputs in order.
+
+Each sender thread has its own connection, and writes a disjoint range of the output rows.
+"""
 
 from __future__ import annotations
 

@@ -47,7 +47,11 @@ SUFFIX = ".npz"
 
 
 class FileEndpoint:
-    """Serves the request files in a folder, which is created if it is missing."""
+    """Serves the request files in a folder, which is created if it is missing.
+
+    Helper threads access the files. The event loop passes them a snapshot of the models, and skips
+    the requests that were in progress during a listing.
+    """
 
     def __init__(self, server: Server, folder: Path) -> None:
         self._server = server

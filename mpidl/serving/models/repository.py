@@ -124,6 +124,8 @@ class Version:
 class Repository:
     """The served models, by name and version.
 
+    An asyncio lock orders the loads. `Version.users` keeps a version loaded across an `await`.
+
     Args:
         settings: A function that reads models.toml; it is called again for every load.
         audit: Receives records of loaded and rejected models, and request counts.

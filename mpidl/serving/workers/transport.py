@@ -291,7 +291,11 @@ class MpiTransport:
 
 
 class ThreadTransport:
-    """A `Transport` to a worker thread, for a server with a single rank."""
+    """A `Transport` to a worker thread, for a server with a single rank.
+
+    Messages reach the thread through a `SimpleQueue`, and return through `call_soon_threadsafe`. A
+    buffer is never changed after it is sent, and the thread alone owns the models.
+    """
 
     def __init__(self, context: Context) -> None:
         self.ranks = [0]

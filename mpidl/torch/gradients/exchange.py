@@ -74,7 +74,7 @@ class GradientExchange(ABC):
             raise ConfigError(
                 f"{settings.strategy} partitions the model, which PyTorch's optimizers cannot do",
                 where="mpidl.torch",
-                remedy="train the module with mpidl train (docs/how-to/pytorch.md), or use "
+                remedy="train the module with mpidl train (docs/reference/pytorch.md), or use "
                 "allreduce, local_sgd or gossip",
                 agreed=True,
             )

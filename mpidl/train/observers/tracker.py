@@ -31,6 +31,8 @@ from mpidl.train.observers.events import Observer, RunResult, RunStart
 class TrackerObserver(Observer):
     """Logs a run to MLflow or Weights & Biases. A failure of the tracker is only a warning.
 
+    One thread relays the warnings of the tracker's process, and alone reads its output pipe.
+
     Args:
         entry: The tracker's entry in `train.callbacks`.
 

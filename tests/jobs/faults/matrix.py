@@ -34,11 +34,11 @@ from tests.paths import ROOT
 from tests.support.hosts import Hosts
 from tests.support.jobs.small_run import write_run
 
-PAGE = ROOT / "docs" / "evidence" / "reliability.md"
+PAGE = ROOT / "docs" / "evidence" / "tables.md"
 WATCHDOG = 15  # seconds; a rank that starts while the machine is busy is no hang
 STEPS, ACCURACY = 63, 0.95  # of the undisturbed run, which has 100 %
 _CLEAN: dict[tuple[int, tuple[str, ...]], bytes] = {}
-TABLE = re.compile(r"(<!-- begin faults -->\n).*?(<!-- end faults -->)", re.DOTALL)
+TABLE = re.compile(r"(<!-- begin table faults -->\n).*?(<!-- end faults -->)", re.DOTALL)
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Find the blocks of the manual, and bind each block to the test that checks it.
 
 Every block except a TOML one (tests/test_docs.py validates those) needs a test decorated with
-`checks`, or a comment `<!-- not tested: REASON -->` directly above it. See test_coverage.py.
+`checks` or `shows`, or a comment `<!-- not tested: REASON -->` above it. See test_coverage.py.
 """
 
 from __future__ import annotations
@@ -17,10 +17,20 @@ from markdown_it import MarkdownIt
 
 from tests.paths import ROOT
 
+# Reference pages whose blocks need no files or ranks; tests/test_docs.py checks them
+FRAGMENT_PAGES = {
+    *("api", "callbacks", "combinations", "commands", "formats", "models", "optimization"),
+    *("recipes", "settings", "strategies"),
+}
 PAGES = [
     "README.md",
-    *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/start/**/*.md")),
-    *sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/how-to/**/*.md")),
+    "examples/README.md",
+    *sorted(
+        str(path.relative_to(ROOT))
+        for pattern in ("guide/*.md", "reference/*.md", "reference/security/*.md")
+        for path in (ROOT / "docs").glob(pattern)
+        if path.stem not in FRAGMENT_PAGES
+    ),
 ]
 MARKER = re.compile(r"<!-- not tested:\s+(\S.*?)\s*-->\s*", re.DOTALL)
 NUMBER = r"-?\d[\d,]*(?:\.\d+)?(?:e[-+]?\d+)?"
@@ -58,8 +68,9 @@ def read_blocks(page: str) -> list[Block]:
 
 
 def find_block(page: str, excerpt: str) -> Block:
-    """Return the only block of a page that contains `excerpt`."""
+    """Return the only block of a page that equals `excerpt`, or else that contains it."""
     matches = [block for block in read_blocks(page) if excerpt in block.text]
+    matches = [block for block in matches if block.text == excerpt] or matches
     assert len(matches) == 1, f"{page}: {len(matches)} blocks contain {excerpt!r}, expected 1"
     return matches[0]
 
@@ -84,6 +95,24 @@ def checks(page: str, **excerpts: str) -> Callable[[Any], Any]:
         # Blocks are looked up when the test runs, so an edited page cannot break collection
         placeholders = pytest.param(*excerpts.values(), id=next(iter(excerpts)))
         return pytest.mark.parametrize(list(excerpts), [placeholders])(run)
+
+    return decorate
+
+
+def shows(page: str, *excerpts: str) -> Callable[[Any], Any]:
+    """Declare blocks of output, which the commands of a test's `terminal` must print."""
+
+    def decorate(test: Any) -> Any:
+        @functools.wraps(test)
+        def run(**arguments: Any) -> None:
+            test(**arguments)
+            terminal = arguments["terminal"]
+            for excerpt in excerpts:
+                terminal.assert_shown(find_block(page, excerpt), terminal.transcript)
+
+        declared = [(page, excerpt) for excerpt in excerpts]
+        run.__dict__["blocks"] = [*getattr(test, "blocks", ()), *declared]
+        return run
 
     return decorate
 

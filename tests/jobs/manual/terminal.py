@@ -77,6 +77,7 @@ class Terminal:
         folder: The working directory, empty at first.
         bin: A directory at the front of PATH, for mock commands.
         used: The blocks that were run, saved or compared so far.
+        transcript: The output of `run` and `run_pooled` so far.
     """
 
     def __init__(self, base: Path) -> None:
@@ -87,6 +88,7 @@ class Terminal:
         self.env = {key: text for key, text in environment().items() if not key.startswith(HIDDEN)}
         self.env |= {"HOME": str(self.home), "PATH": f"{self.bin}:{self.env['PATH']}"}
         self.used: set[Block] = set()
+        self.transcript = ""
         self._processes: list[Process] = []
         self._namespace: list[str] = []
 
@@ -110,6 +112,7 @@ class Terminal:
         process = self.start(source)
         output = process.finish(status, seconds)
         print(f"$ {self.text(source)}\n{output}")  # pytest shows it if the test fails
+        self.transcript += output
         if status == 0:
             variables = Path(f"{process.log}.env").read_text().split("\0")[:-1]
             self.env = dict(variable.split("=", 1) for variable in variables)
@@ -131,6 +134,7 @@ class Terminal:
             return self.run(line)
         job = self._run_on_pool(int(match[1] or 1), match[2])
         print(f"$ {line}\n{job.err}{job.out}")
+        self.transcript += job.err + job.out
         return job.err + job.out
 
     def _run_on_pool(self, ranks: int, arguments: str) -> Job:

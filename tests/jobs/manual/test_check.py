@@ -1,4 +1,4 @@
-"""docs/how-to/check.md, and the check in docs/start/model.md."""
+"""docs/reference/check.md, and the check in docs/guide/model.md."""
 
 from importlib.util import find_spec
 
@@ -10,7 +10,7 @@ from tests.support.manual.pytorch import FILES, NAMES
 from tests.support.manual.pytorch import PAGE as EXAMPLE
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-PAGE = "docs/how-to/check.md"
+PAGE = "docs/reference/check.md"
 
 
 @pytest.fixture
@@ -21,14 +21,16 @@ def example(terminal):
     terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("example")
-@checks(EXAMPLE, command="check run.toml\n", table="4 step(s)")
+@checks(EXAMPLE, command="mpirun -n 2 mpidl check run.toml\n", table="4 step(s)")
 def test_exact_job(terminal, command, table):
     terminal.assert_shown(table, terminal.run_pooled(command))
     assert not list(terminal.folder.glob("mpidl-check-*"))
     assert not (terminal.folder / "runs").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("example")
 @checks(PAGE, command="--set train.micro_batches=2", failure="FAILED")
 def test_job_that_depends_on_the_ranks(terminal, monkeypatch, command, failure):
@@ -38,7 +40,7 @@ def test_job_that_depends_on_the_ranks(terminal, monkeypatch, command, failure):
     terminal.assert_shown(failure, job.out)
 
 
-@checks("docs/how-to/check-scripts.md", shown="resumed at step")
+@checks("docs/reference/scripts.md", shown="resumed at step")
 def test_line_of_a_restart_that_lost_its_optimizer(terminal, shown):
     from mpidl.launch.verify.history import RestartVerdict
 

@@ -1,4 +1,4 @@
-"""docs/how-to/clusters.md, with a mock SLURM."""
+"""docs/reference/clusters.md, with a mock SLURM."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import tomllib
 import venv
 from pathlib import Path
 
+import pytest
+
 from mpidl.cluster.sizing import read_sweep
 from tests.jobs.helpers import epochs_done
 from tests.jobs.manual import inputs
@@ -15,11 +17,12 @@ from tests.jobs.manual.clone import make_clone, shrink
 from tests.jobs.manual.pages import checks
 from tests.jobs.manual.slurm import IDENTICAL_NODES
 
-PAGE = "docs/how-to/clusters.md"
+PAGE = "docs/reference/clusters.md"
 SCRIPT = "import sys; print('arguments:', sys.argv[1:])"
 
 
-@checks(PAGE, commands="doctor --cluster", script="#SBATCH", listed="COMPLETED")
+@checks("docs/guide/jobs.md", commands="doctor --cluster", listed="COMPLETED")
+@checks(PAGE, script="#SBATCH")
 def test_examine_submit_and_list(terminal, slurm, commands, script, listed):
     inputs.prepare_run(terminal)
     terminal.customize_python(IDENTICAL_NODES)
@@ -35,7 +38,9 @@ def test_examine_submit_and_list(terminal, slurm, commands, script, listed):
     terminal.assert_shown(listed, terminal.run("mpidl jobs"))
 
 
-@checks(PAGE, commands="--dry-run", grid="lr = [", tasks="[[task]]")
+@pytest.mark.slow
+@checks(PAGE, commands="--dry-run", tasks="[[task]]")
+@checks("docs/guide/jobs.md", grid="lr = [")
 def test_submit_options(terminal, slurm, commands, grid, tasks):
     inputs.prepare_run(terminal)
     terminal.save("sweep.toml", grid)
@@ -75,6 +80,7 @@ def submit_batch_scripts(terminal, slurm, commands):
     return slurm.jobs
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="train.sbatch")
 def test_batch_script(terminal, slurm, commands):
     _, _, gpus, array = submit_batch_scripts(terminal, slurm, commands)
@@ -83,6 +89,7 @@ def test_batch_script(terminal, slurm, commands):
     assert terminal.read_json("runs/mine/task-3/config.json")["train"]["seed"] == 3
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="train.sbatch")
 def test_batch_script_defaults_and_nodes(terminal, slurm, commands):
     sample, custom, _, _ = submit_batch_scripts(terminal, slurm, commands)
@@ -92,6 +99,7 @@ def test_batch_script_defaults_and_nodes(terminal, slurm, commands):
     assert "4 rank" in slurm.release(custom)
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="stage-env")
 def test_staged_environment(terminal, commands):
     """The environment that is packed is a small one that refers to this one's packages."""

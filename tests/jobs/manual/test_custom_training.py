@@ -1,4 +1,4 @@
-"""docs/how-to/custom-training.md, and the other commands on its job."""
+"""docs/guide/model.md, and the other commands on its job."""
 
 import json
 import shutil
@@ -9,7 +9,7 @@ import pytest
 
 from tests.jobs.helpers import mpidl
 from tests.jobs.manual.clone import shrink
-from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.pages import checks, find_block, shows
 from tests.paths import ROOT
 from tests.support.manual.custom_training import FILES, PAGE
 
@@ -31,8 +31,11 @@ def example(terminal, monkeypatch):
     monkeypatch.chdir(terminal.folder)
 
 
+@pytest.mark.slow
+@shows(PAGE, "validation mae")
 @pytest.mark.usefixtures("example")
-@checks(PAGE, data="class Tracks", job="class Job", commands="mpidl check", python="mpidl.load")
+@checks(PAGE, data="class Tracks", job="class Job", commands="2 mpidl evaluate")
+@checks("docs/reference/custom-steps.md", python="mpidl.load")
 def test_first_job(terminal, data, job, commands, python):
     terminal.save("data.py", data)
     terminal.save("job.py", job)
@@ -43,8 +46,9 @@ def test_first_job(terminal, data, job, commands, python):
     assert 'aria-label="mae"' in report and "data.py:Tracks" in report
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("example")
-@checks(PAGE, failure="FAILED")
+@checks("docs/reference/custom-steps.md", failure="FAILED")
 def test_mean_over_hits_fails_the_check(terminal, failure):
     path = terminal.folder / "job.py"
     path.write_text(path.read_text().replace("((error**2).sum(), hits)", "(error**2).mean()"))
@@ -53,7 +57,8 @@ def test_mean_over_hits_fails_the_check(terminal, failure):
     terminal.assert_shown(failure, job.out)
 
 
-@checks(PAGE, commands="examples/pinn")
+@pytest.mark.slow
+@checks("docs/reference/custom-steps.md", commands="examples/pinn")
 def test_examples(terminal, commands):
     for name in ("potential", "diffusion", "pinn"):
         shutil.copytree(ROOT / "examples" / name, terminal.folder / "examples" / name)

@@ -1,15 +1,18 @@
-"""docs/how-to/embeddings.md."""
+"""docs/reference/embeddings.md."""
 
 import shutil
+
+import pytest
 
 from tests.jobs.helpers import require
 from tests.jobs.manual.clone import shrink
 from tests.jobs.manual.pages import checks
 from tests.paths import ROOT
 
-PAGE = "docs/how-to/embeddings.md"
+PAGE = "docs/reference/embeddings.md"
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="examples/ratings")
 def test_ratings_with_each_strategy(terminal, commands):
     require("torch")

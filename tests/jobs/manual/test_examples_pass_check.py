@@ -55,7 +55,9 @@ def minimal(terminal):
 
 def ratings(terminal):
     shrink(terminal, "ratings/make_data.py", ratings=6000)
-    return run_until_training(terminal, find_block("docs/how-to/embeddings.md", "examples/ratings"))
+    return run_until_training(
+        terminal, find_block("docs/reference/embeddings.md", "examples/ratings")
+    )
 
 
 def surrogate(terminal):
@@ -64,7 +66,7 @@ def surrogate(terminal):
 
 
 def plume(terminal):
-    block = find_block("docs/how-to/simulations.md", "forecast.nc")
+    block = find_block("docs/guide/mpi4py.md", "mpidl index data/plume")
     commands = block.text.partition("mpirun -n 2 mpidl train")[0]
     terminal.run(commands.replace("plume.py", shlex.quote(str(ROOT / "examples/toolkit/plume.py"))))
     return ["examples/toolkit/plume.toml"]
@@ -101,12 +103,12 @@ def readme(terminal):
 
 def net(terminal):
     routes.copy_files(terminal)
-    return run_until_training(terminal, find_block("README.md", "train net.toml"))
+    return run_until_training(terminal, find_block("docs/reference/export.md", "train net.toml"))
 
 
 def table(terminal):
-    terminal.save("make_data.py", find_block("docs/start/own-data.md", "np.savetxt"))
-    return run_until_training(terminal, find_block("docs/start/own-data.md", "look plants.csv"))
+    terminal.save("make_data.py", find_block("docs/guide/data.md", "columns = 2"))
+    return run_until_training(terminal, find_block("docs/guide/data.md", "look plants.csv"))
 
 
 def photos(terminal):
@@ -118,7 +120,9 @@ def photos(terminal):
 
 def text(terminal):
     terminal.save("book.txt", inputs.corpus(4000))
-    return run_until_training(terminal, find_block("docs/how-to/prediction.md", "init data/book"))
+    return run_until_training(
+        terminal, find_block("docs/reference/prediction.md", "init data/book")
+    )
 
 
 JOBS = {
@@ -142,8 +146,14 @@ def test_every_file_of_examples_is_listed():
     assert {path.parent.name if path.stem == "run" else path.stem for path in files} <= JOBS.keys()
 
 
+def mark_job(name):
+    if name in ("net", "table"):
+        return pytest.param(name, marks=pytest.mark.slow)
+    return pytest.param(name, marks=pytest.mark.exhaustive)
+
+
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("name", [mark_job(name) for name in JOBS])
 def test_job_passes_on_1_2_and_3_ranks(terminal, monkeypatch, name):
     make_clone(terminal)
     monkeypatch.chdir(terminal.folder)

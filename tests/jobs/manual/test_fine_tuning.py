@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.peer,
     pytest.mark.skipif(not find_spec("peft"), reason="run make setup-peers"),
 ]
-PAGE = "docs/how-to/fine-tuning.md"
+PAGE = "docs/reference/fine-tuning.md"
 MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": "LlamaForCausalLM",
     "sentence-transformers/all-MiniLM-L6-v2": "BertModel",
@@ -31,6 +31,7 @@ def _example_files(terminal):
         save_tiny(terminal.folder / name, architecture)
 
 
+@pytest.mark.slow
 @checks(PAGE, record='"messages"', train="shard chat.jsonl", export="--merge")
 def test_chat(terminal, record, train, export):
     assert terminal.text(record) in (terminal.folder / "chat.jsonl").read_text()
@@ -40,6 +41,7 @@ def test_chat(terminal, record, train, export):
     terminal.prepare("init data/chat --model merged --out again.toml")
 
 
+@pytest.mark.slow
 @checks(PAGE, texts="shard reviews.csv", images="shard photos")
 def test_classifiers(terminal, texts, images):
     terminal.run_pooled(texts)
@@ -49,7 +51,8 @@ def test_classifiers(terminal, texts, images):
     assert "validation accuracy" in terminal.run_pooled(images)
 
 
-@checks("docs/start/own-data.md", commands="shard chat.jsonl")
+@pytest.mark.slow
+@checks("docs/guide/inference.md", commands="shard chat.jsonl")
 def test_start_page(terminal, commands):
     terminal.run_pooled(commands)
     assert len(pd.read_parquet(terminal.folder / "vectors.parquet")) == 30

@@ -1,4 +1,4 @@
-"""The README's "Start" and docs/start/first-run.md.
+"""The README's "Start" and examples/README.md.
 
 The examples run as printed, on less data and for fewer epochs.
 """
@@ -21,7 +21,7 @@ def clone(terminal):
     make_clone(terminal)
 
 
-@checks("README.md", train="make train", shown="done after")
+@checks("README.md", train="make train", shown="curves: runs/fashion-cnn/training.png; report:")
 @checks(PAGE, same="make train", compare="fashion-slow")
 def test_make_train_and_compare(terminal, train, shown, same, compare):
     terminal.draw_curves()
@@ -37,6 +37,7 @@ def test_make_train_and_compare(terminal, train, shown, same, compare):
     assert "fashion-cnn" in report and "fashion-slow" in report
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("excerpt", SMALLEST)
 def test_example_runs(terminal, excerpt):
     """The tests below train for longer, and check what each example learns."""
@@ -46,6 +47,7 @@ def test_example_runs(terminal, excerpt):
     assert epochs_done(terminal.run_pooled(find_block(PAGE, excerpt))) == 1
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="augmented.toml")
 def test_augmented_images(terminal, commands):
     shrink(terminal, "fashion-mnist/augmented.toml", epochs=2)
@@ -53,6 +55,7 @@ def test_augmented_images(terminal, commands):
     assert "resnet" in output and final(output, "loss") < 3
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="king-james")
 def test_language_model(terminal, commands):
     shrink(terminal, "king-james/run.toml", epoch_samples=960)
@@ -60,11 +63,13 @@ def test_language_model(terminal, commands):
     assert final(terminal.run_pooled(commands), "bits per byte") < 4  # an untrained model needs 8
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="diabetes")
 def test_table_regression(terminal, commands):
     assert final(terminal.run_pooled(commands), "r2") == pytest.approx(0.36, abs=0.05)
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="shapes")
 def test_segmentation(terminal, commands):
     shrink(terminal, "shapes/make_data.py", count=400)
@@ -72,11 +77,13 @@ def test_segmentation(terminal, commands):
     assert final(terminal.run_pooled(commands), "mean iou") > 30
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="sunspots")
 def test_time_series(terminal, commands):
     assert final(terminal.run_pooled(commands), "r2") == pytest.approx(0.869, abs=0.05)
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="burgers")
 def test_neural_operator(terminal, commands):
     shrink(terminal, "burgers/make_data.py", samples=192, test_samples=32)
@@ -84,6 +91,7 @@ def test_neural_operator(terminal, commands):
     assert final(terminal.run_pooled(commands), "relative l2") < 0.25
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="vorticity")
 def test_rollout(terminal, commands):
     shrink(terminal, "vorticity/make_data.py", samples=48, test_samples=8, frames=5, size=16)

@@ -1,22 +1,23 @@
-"""docs/how-to/hdf5.md."""
+"""The HDF5 files of docs/guide/data.md."""
 
-import numpy as np
+import pytest
 
 from mpidl.data.storage.hdf5 import h5py
 from tests.jobs.manual.pages import checks
 
 
+@pytest.mark.slow
 @checks(
-    "docs/how-to/hdf5.md",
-    commands="mpidl init",
-    look="mpidl look",
+    "docs/guide/data.md",
+    data="import h5py",
+    commands="mpidl init data/runs",
+    look="mpidl look runs.h5",
     listed="5 samples",
-    index="mpidl index",
+    index="mpidl index runs.h5",
     fields="u_past",
 )
-def test_a_forecast_of_simulations(terminal, commands, look, listed, index, fields):
-    with h5py.File(terminal.folder / "runs.h5", "w") as file:
-        file["u"] = np.random.default_rng(0).random((5, 9, 8, 8), "f4")
+def test_a_forecast_of_simulations(terminal, data, commands, look, listed, index, fields):
+    terminal.python(data)
     output = terminal.run(look)
     assert "mpidl index runs.h5" in output
     terminal.assert_shown(listed, output)

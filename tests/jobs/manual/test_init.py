@@ -55,7 +55,13 @@ CASES: dict[str, tuple[Callable[..., Any], tuple[str, ...], str, str]] = {
 }
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "quarters",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in CASES if name != "quarters"),
+    ],
+)
 def test_a_suggested_run_beats_chance_after_one_epoch(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,9 +19,10 @@ assert h5py.File("ranks.h5")["ranks"][:].tolist() == [1, 2]
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba is not installed")
-@checks("docs/start/installation.md", commands="micromamba create")
+@checks("docs/reference/installation.md", commands="micromamba create")
 def test_parallel_h5py(terminal, commands):
     copy_package(terminal.folder)
     del terminal.env["PYTHONPATH"]

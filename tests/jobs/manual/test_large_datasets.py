@@ -1,4 +1,4 @@
-"""docs/how-to/large-datasets.md."""
+"""docs/reference/large-datasets.md."""
 
 import numpy as np
 import pytest
@@ -7,9 +7,10 @@ from mpidl.data.storage.hdf5 import h5py
 from tests.jobs.manual.pages import checks
 from tests.support.jobs.small_run import write
 
-PAGE = "docs/how-to/large-datasets.md"
+PAGE = "docs/reference/large-datasets.md"
 
 
+@pytest.mark.slow
 @checks(PAGE, index="--frames", script="import ShardDataset")
 def test_a_forecast_in_place(terminal, index, script):
     pytest.importorskip("torch")
@@ -27,6 +28,7 @@ def test_a_forecast_in_place(terminal, index, script):
     assert terminal.prepare("evaluate runs/run --data era5-1.nc")["samples"] == 4093
 
 
+@pytest.mark.slow
 @checks(PAGE, recipe="resized_crop")
 def test_the_imagenet_recipe(terminal, recipe):
     images = np.random.default_rng(0).integers(0, 256, (4, 256, 256, 3), np.uint8)

@@ -1,4 +1,4 @@
-"""docs/how-to/large-models.md."""
+"""docs/reference/large-models.md."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ import pytest
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 
-PAGE = "docs/how-to/large-models.md"
+PAGE = "docs/reference/large-models.md"
 
 
+@pytest.mark.slow
 @checks(PAGE, plan="mpidl plan", commands="mpidl serve")
 def test_plan_predict_and_serve(terminal, plan, commands):
     folder = terminal.folder
@@ -46,6 +47,7 @@ class Net(torch.nn.Linear):
 """
 
 
+@pytest.mark.slow
 @checks(PAGE, command="shard=2")
 def test_sharded_prediction(terminal, command):
     pytest.importorskip("torch")

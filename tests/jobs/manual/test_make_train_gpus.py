@@ -36,6 +36,7 @@ CASES = {  # the variables of make, the ranks of the last run, and what the outp
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_make_train_uses_the_gpus_that_work(terminal, case):
     variables, ranks, expected = CASES[case]

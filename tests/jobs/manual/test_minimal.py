@@ -20,6 +20,7 @@ def losses(output):
     return [float(loss) for loss in re.findall(r"^step \d+: loss (\S+)", output, re.M)]
 
 
+@pytest.mark.slow
 @checks(PAGE, commands=PROGRAM)
 def test_the_program_and_the_configuration_train_the_same_model(terminal, commands):
     make_clone(terminal)
@@ -34,6 +35,7 @@ def test_the_program_and_the_configuration_train_the_same_model(terminal, comman
     assert accuracy(output) == final(output, "accuracy")
 
 
+@pytest.mark.exhaustive
 def test_it_reaches_85_percent_on_1_2_and_3_ranks(terminal):
     prepare(terminal, real=True)
     outputs = [terminal.run(f"mpirun -n {ranks} python {PROGRAM}") for ranks in (1, 2, 3)]
@@ -42,6 +44,7 @@ def test_it_reaches_85_percent_on_1_2_and_3_ranks(terminal):
         assert losses(output) == pytest.approx(losses(outputs[0]), abs=0.05)
 
 
+@pytest.mark.slow
 def test_a_serial_h5py_and_the_mock_gpu_give_the_same_result(terminal):
     prepare(terminal, real=False)
     (terminal.folder / "mpidl").unlink()  # script.py would import this link

@@ -1,4 +1,4 @@
-"""docs/start/own-data.md, from an empty directory."""
+"""docs/guide/data.md, from an empty directory."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ import zipfile
 
 import numpy as np
 import pandas as pd
+import pytest
 
 from tests.jobs.helpers import epochs_done, has_line
 from tests.jobs.manual import inputs
-from tests.jobs.manual.pages import checks
+from tests.jobs.manual.pages import checks, shows
 from tests.paths import ROOT
 from tests.support.manual.own_data import SHARD_PHOTOS
 
-PAGE = "docs/start/own-data.md"
+PAGE = "docs/guide/data.md"
 
 
-@checks(PAGE, data="np.savetxt", commands="look plants.csv", shown="with best.h5", more="--like")
+@pytest.mark.slow
+@shows(PAGE, "12 predictions", "in data/later", "[model]")
+@checks(PAGE, data="columns = 2", commands="look plants.csv", shown="with best.h5", more="--like")
 def test_table_to_predictions(terminal, data, commands, shown, more):
     folder = terminal.folder
     terminal.save("make_data.py", data)
@@ -25,6 +28,7 @@ def test_table_to_predictions(terminal, data, commands, shown, more):
     terminal.assert_shown(shown, output)
     assert output.count("\ntest accuracy") == 1 < output.count("validation accuracy")
     assert has_line(output, "30 samples", "best.h5")
+    terminal.run("cat run.toml")
     assert tomllib.loads((folder / "run.toml").read_text())["model"]["name"] == "mlp"
     assert list(pd.read_csv(folder / "predictions.csv")["class"]) == list(inputs.SPECIES) * 4
 

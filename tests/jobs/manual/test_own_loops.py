@@ -6,6 +6,8 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from mpidl import checkpoint as ckpt
 from mpidl.errors import LOST, STOPPED
 from tests.jobs.faults.scripts import LATE_RANK
@@ -15,6 +17,7 @@ from tests.paths import ROOT
 EXAMPLE = ROOT / "examples" / "heat" / "in_situ.py"
 
 
+@pytest.mark.slow
 def test_a_simulation_trains_in_place_and_goes_on_in_the_next_job(tmp_path: Path) -> None:
     out = tmp_path / "heat"
     command = sys.executable, str(EXAMPLE), "--out", str(out)
@@ -30,6 +33,7 @@ def test_a_simulation_trains_in_place_and_goes_on_in_the_next_job(tmp_path: Path
     assert float(ended.out.rpartition(":")[2]) < 0.2
 
 
+@pytest.mark.slow
 def test_some_ranks_train_while_others_simulate(tmp_path: Path) -> None:
     ended = finish(start(3, sys.executable, "-m", "tests.jobs.manual.parts", str(tmp_path)))
     assert ended.status == 0, ended.err
@@ -41,6 +45,7 @@ def test_some_ranks_train_while_others_simulate(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_rank_that_never_initializes_mpi_ends_the_job() -> None:
     code = """
 import os, signal
@@ -53,6 +58,7 @@ mpidl.distributed.init(watchdog_seconds=0.2)
     assert ended.status == LOST, ended.err
 
 
+@pytest.mark.slow
 def test_a_rank_that_is_late_for_init_is_reported_and_awaited(tmp_path: Path) -> None:
     code = f"""{LATE_RANK}
 from mpi4py import MPI
@@ -68,6 +74,7 @@ mpidl.distributed.init(watchdog_seconds=0.5)
     assert ended.status == 0 and ended.out.count("initialized") == 3, ended.err
 
 
+@pytest.mark.slow
 def test_a_lost_rank_ends_the_waiting_of_a_loop() -> None:
     """Where MPI reports lost ranks it does not end the job."""
     code = """

@@ -1,4 +1,4 @@
-"""docs/how-to/prediction.md."""
+"""docs/reference/prediction.md."""
 
 from __future__ import annotations
 
@@ -8,17 +8,18 @@ import shutil
 import h5py
 import numpy as np
 import pandas as pd
+import pytest
 from PIL import Image
 
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 from tests.support.tiny_models import draw_texts, save_tiny
 
-PAGE = "docs/how-to/prediction.md"
-REFERENCE = "docs/reference/inference.md"
+PAGE = "docs/reference/prediction.md"
 PROMPT = "In the beginning"
 
 
+@pytest.mark.slow
 @checks(PAGE, book="book.txt", overview="mpidl quantize", shown="before: accuracy")
 def test_overview_and_text_generation(terminal, book, overview, shown):
     folder, new = terminal.folder, inputs.plants(9, seed=1)
@@ -37,6 +38,7 @@ def test_overview_and_text_generation(terminal, book, overview, shown):
     assert terminal.prepare("evaluate small.h5")["accuracy"] > 0.9
 
 
+@pytest.mark.slow
 @checks(PAGE, outputs="top_k:5", metrics="--label truth", watch="--watch")
 def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     folder, scans = terminal.folder, inputs.vectors(12, classes=6, seed=1)
@@ -68,6 +70,7 @@ def test_outputs_metrics_and_watched_folder(terminal, outputs, metrics, watch):
     assert json.loads((folder / "results/predictions.jsonl").read_text())["samples"] == 12
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="all-MiniLM")
 def test_hugging_face_models(terminal, commands):
     """Folders of tiny models stand in for the hub names."""
@@ -90,6 +93,7 @@ def test_hugging_face_models(terminal, commands):
     assert all((folder / "photos" / key).is_file() for key in classes["key"])
 
 
+@pytest.mark.slow
 @checks(PAGE, command="mpidl submit")
 def test_submitted_prediction_skips_a_bad_sample(terminal, slurm, command):
     inputs.prepare_run(terminal)
@@ -132,7 +136,7 @@ def test_masks_as_images(terminal, program):
         np.testing.assert_array_equal(Image.open(folder / "cell1_mask.png"), file["label"][1])
 
 
-@checks(REFERENCE, program="Engine(model)")
+@checks("docs/reference/generation.md", program="Engine(model)")
 def test_generation_engine(terminal, program):
     assert terminal.python(program, "assert len(ended[0].tokens) == 9").endswith(") length\n")
 
@@ -149,7 +153,12 @@ np.testing.assert_allclose(session.run(["raw"], {"image": x})[0], expected, atol
 """
 
 
-@checks(REFERENCE, export="onnx.save", runtime="InferenceSession", converter="class Doubled")
+@checks(
+    "docs/reference/export.md",
+    export="onnx.save",
+    runtime="InferenceSession",
+    converter="class Doubled",
+)
 def test_onnx(terminal, export, runtime, converter):
     terminal.python(export, converter, CONVERTED)
     output = terminal.python(runtime, "import sys; assert 'mpidl' not in sys.modules")

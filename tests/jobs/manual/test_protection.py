@@ -1,4 +1,4 @@
-"""docs/how-to/protection.md and docs/how-to/security."""
+"""The pages in docs/reference/security."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
 
 pytest.importorskip("cryptography")
-PAGE = "docs/how-to/protection.md"
-TRAFFIC = "docs/how-to/security/encrypted-mpi.md"
-FILES = "docs/how-to/security/encrypted-files.md"
-SIGNATURES = "docs/how-to/security/signatures.md"
-AUDIT = "docs/how-to/security/audit-log.md"
-PRIVACY = "docs/how-to/security/differential-privacy.md"
-KEYS = "docs/how-to/security/keys.md"
-POLICY = "docs/how-to/security/policy.md"
+TRAFFIC = "docs/reference/security/encrypted-mpi.md"
+FILES = "docs/reference/security/encrypted-files.md"
+SIGNATURES = "docs/reference/security/signatures.md"
+AUDIT = "docs/reference/security/audit-log.md"
+PRIVACY = "docs/reference/security/differential-privacy.md"
+KEYS = "docs/reference/security/keys.md"
+POLICY = "docs/reference/security/policy.md"
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +38,14 @@ def is_encrypted(path):
     return path.read_bytes()[1:6] == b"MPIDL"
 
 
-@checks(PAGE, site="cat > security.toml", job="train.sh", server="serve.sh", audit="--unfinished")
+@pytest.mark.slow
+@checks(
+    "docs/reference/security/overview.md",
+    site="cat > security.toml",
+    job="train.sh",
+    server="serve.sh",
+    audit="--unfinished",
+)
 def test_walkthrough(terminal, slurm, site, job, server, audit):
     arrays = inputs.vectors(300)
     np.savez(terminal.folder / "mine.npz", **arrays)
@@ -54,6 +60,7 @@ def test_walkthrough(terminal, slurm, site, job, server, audit):
     assert all(text in output for text in ("intact: ", "train.started", "equal: "))
 
 
+@pytest.mark.slow
 @checks(TRAFFIC, commands="--job j17")
 def test_encrypted_ranks(terminal, commands):
     make_site(terminal, "person ada --submit")
@@ -62,6 +69,7 @@ def test_encrypted_ranks(terminal, commands):
     assert "encrypted" in output and epochs_done(output) == 2
 
 
+@pytest.mark.slow
 @checks(FILES, commands="mpidl rewrap", program="storage.Operation")
 def test_sealed_files(terminal, commands, program):
     folder = terminal.folder
@@ -81,6 +89,7 @@ def test_sealed_files(terminal, commands, program):
         terminal.run(f"MPIDL_KEYS={terminal.base / name} mpidl unseal scans-sealed --check", status)
 
 
+@pytest.mark.exhaustive
 @checks(SIGNATURES, sign="mpidl verify data/train", bundle="runs/a-again", shown="differs: ranks")
 @checks(AUDIT, audit="mpidl audit show", trace="checkpoint.loaded")
 @checks(SIGNATURES, certificate="verify certificate")
@@ -113,12 +122,14 @@ def test_signatures_and_audit(terminal, sign, bundle, shown, audit, trace, certi
     assert "Verification succeeded" in terminal.run(certificate)
 
 
+@pytest.mark.slow
 @checks(PRIVACY, shown="differential privacy: epsilon")
 def test_differential_privacy(terminal, shown):
     inputs.prepare_run(terminal, more="privacy = { clip = 1.0, epsilon = 3.0 }")
     terminal.assert_shown(shown, terminal.run_pooled("mpidl train run.toml"))
 
 
+@pytest.mark.slow
 @checks(KEYS, setup="ada.request", root="renew-root")
 @checks(POLICY, policy="roles.annotator", queries="policy check", token="--audience serve ")
 def test_site_administration(terminal, setup, policy, queries, token, root):

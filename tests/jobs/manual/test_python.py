@@ -1,4 +1,4 @@
-"""docs/how-to/python.md and docs/how-to/loops. Consecutive blocks run as one script."""
+"""docs/reference/fit.md and the pages on loops. Consecutive blocks run as one script."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import re
 
 import numpy as np
 import pandas as pd
+import pytest
 
 from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import epochs_done, require
 from tests.jobs.manual.clone import make_clone
-from tests.jobs.manual.pages import checks
+from tests.jobs.manual.pages import checks, shows
 
-PAGE = "docs/how-to/python.md"
-FLEET = "docs/how-to/loops/fleet.md"
-IN_SITU = "docs/how-to/loops/in-situ.md"
-PADDLE = "docs/how-to/loops/paddle.md"
-COLLECTIVES = "docs/how-to/loops/collectives.md"
+PAGE = "docs/reference/fit.md"
+FLEET = "docs/reference/fleet.md"
+PADDLE = "docs/reference/paddle.md"
+COLLECTIVES = "docs/reference/collectives.md"
 SAME_ON_ALL_RANKS = """
 from mpi4py import MPI
 replicas = MPI.COMM_WORLD.allgather(model.parameters.values.tobytes())
@@ -24,14 +24,18 @@ assert len(replicas) == 2 and len(set(replicas)) == 1
 """
 
 
-@checks(PAGE, fit='model="mlp", epochs=5', launch="trees.py")
+@pytest.mark.slow
+@shows("docs/guide/model.md", "validation accuracy")
+@checks("docs/guide/model.md", fit='model="mlp", epochs=5', launch="trees.py")
 def test_fit_on_two_ranks(terminal, fit, launch):
     terminal.save("trees.py", fit, "assert list(run.predict(x[:3])) == list(y[:3])")
     terminal.run(launch)
     assert [path.name for path in terminal.folder.glob("runs/mlp-*")] == ["mlp-1"]
 
 
-@checks(PAGE, fit='model="mlp", epochs=5', folds="accuracies = []")
+@pytest.mark.slow
+@checks("docs/guide/model.md", fit='model="mlp", epochs=5')
+@checks(PAGE, folds="accuracies = []")
 def test_cross_validation(terminal, fit, folds):
     terminal.python(fit, folds, "assert len(accuracies) == 3 and min(accuracies) > 0.8")
 
@@ -43,7 +47,9 @@ assert run.evaluate(x, y)["accuracy"] > 0.9
 """
 
 
-@checks(PAGE, fit='model="mlp", epochs=5', results="run.plot()", table="pd.DataFrame({")
+@pytest.mark.slow
+@checks("docs/guide/model.md", fit='model="mlp", epochs=5')
+@checks(PAGE, results="run.plot()", table="pd.DataFrame({")
 @checks(PAGE, settings="batch_size=128", resume="mpidl.load(")
 @checks(PAGE, commands="mpidl evaluate runs/mine")
 def test_session(terminal, fit, results, table, settings, resume, commands):
@@ -66,6 +72,7 @@ def test_session(terminal, fit, results, table, settings, resume, commands):
     assert np.mean(predicted == np.load(terminal.folder / "truth.npy")) > 0.7
 
 
+@pytest.mark.slow
 @checks(FLEET, loop='"local_sgd", steps=8', resume="optimizer.resume(", close="clip_norm=1.0")
 def test_fleet_loop(terminal, loop, resume, close):
     terminal.python(loop, SAME_ON_ALL_RANKS, resume, close, ranks=2)
@@ -78,14 +85,16 @@ def test_fleet_loop(terminal, loop, resume, close):
     np.testing.assert_equal(dict(ckpt.read_checkpoint(saved[0]).buffers), dict(straight))
 
 
-@checks(IN_SITU, command="in_situ.py")
+@pytest.mark.slow
+@shows("docs/guide/mpi4py.md", "relative error")
+@checks("docs/guide/mpi4py.md", command="in_situ.py")
 def test_in_situ_example(terminal, command):
     make_clone(terminal)
     error = float(re.search(r"relative error .*: (.*)", terminal.run(command))[1])
     assert error < 0.036
 
 
-@checks(IN_SITU, simulation="def learn(", part="world.Split")
+@checks(FLEET, simulation="def learn(", part="world.Split")
 def test_in_situ_lines(terminal, simulation, part):
     terminal.python(
         *(simulation, "assert sums.count == 20 and guess.shape == (1, 8)"),
@@ -94,6 +103,7 @@ def test_in_situ_lines(terminal, simulation, part):
     )
 
 
+@pytest.mark.exhaustive
 @checks(PADDLE, program="import paddle")
 def test_paddle_on_two_ranks_equals_one_rank(terminal, program):
     require("paddle")

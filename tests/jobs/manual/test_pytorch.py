@@ -1,4 +1,4 @@
-"""docs/start/model.md, commands on runs of its module, and the pages on PyTorch loops."""
+"""docs/guide/model.md, commands on runs of its module, and the pages on PyTorch loops."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ from mpidl import checkpoint as ckpt
 from mpidl.comm.context import init
 from mpidl.data import Reader
 from tests.jobs.helpers import Job, mpidl, resumed_step
-from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.pages import checks, find_block, shows
 from tests.jobs.manual.terminal import Terminal
 from tests.support.manual.pytorch import FILES, NAMES, PAGE
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-LOOPS = "docs/how-to/loops/pytorch.md"
+LOOPS = "docs/reference/use-all-ranks.md"
 
 
+@pytest.mark.slow
+@shows(PAGE, "done after 4 epoch(s): validation rmse", "scaling:")
 @checks(PAGE, **FILES, commands="python data.py")
 def test_module(terminal, data, net, loss, config, commands):
     folder = terminal.folder
@@ -72,11 +74,14 @@ assert model.module.weight.grad.item() == 0.5
 """
 
 
-@checks("docs/how-to/loops/horovod.md", loop="hvd.State(")
-@checks(LOOPS, loader="use_all_ranks", save="save_model", commands="loop.onnx")
-@checks("docs/how-to/loops/resume.md", limit="state.loop(")
-@checks("docs/how-to/loops/torch-distributed.md", group="mpidl.torch.init_process_group()")
-@checks("docs/how-to/pytorch.md", conversion="from_torch(net")
+@pytest.mark.slow
+@shows("docs/guide/script.md", "had 8 of")
+@checks("docs/reference/horovod.md", loop="hvd.State(")
+@checks("docs/guide/script.md", loader="use_all_ranks")
+@checks(LOOPS, save="save_model", commands="loop.onnx")
+@checks("docs/reference/state.md", limit="state.loop(")
+@checks("docs/reference/torch-distributed.md", group="mpidl.torch.init_process_group()")
+@checks("docs/reference/pytorch.md", conversion="from_torch(net")
 def test_custom_loop(terminal, loop, loader, save, commands, group, conversion, limit):
     """The blocks share one script, because importing PyTorch takes seconds on each rank."""
     folder = terminal.folder
@@ -115,6 +120,7 @@ def train(*words: str, ranks: int = 2) -> Job:
     return mpidl(ranks, "train", "run.toml", *words)
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_ends_with_the_same_bits(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -142,6 +148,7 @@ class Other(Net):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "change", "words", "message"),
     [

@@ -1,8 +1,10 @@
-"""docs/how-to/resuming.md."""
+"""docs/reference/checkpoints.md."""
 
 from __future__ import annotations
 
 import json
+
+import pytest
 
 from mpidl import checkpoint as ckpt
 from tests.jobs.helpers import epochs_done, has_line, resumed_step
@@ -10,7 +12,7 @@ from tests.jobs.manual import inputs
 from tests.jobs.manual.clone import make_clone
 from tests.jobs.manual.pages import checks
 
-PAGE = "docs/how-to/resuming.md"
+PAGE = "docs/reference/checkpoints.md"
 KILLED = 128 + 9
 
 
@@ -31,6 +33,7 @@ def test_resume(terminal, commands):
     assert last_step(terminal.folder / "runs/mine") == 40
 
 
+@pytest.mark.slow
 def test_second_job_is_rejected(terminal):
     inputs.prepare_run(terminal, epochs=100_000)
     first = terminal.start("SLURM_JOB_ID=4711 mpidl train run.toml")
@@ -51,6 +54,7 @@ def test_killed_job_is_explained_and_resumes(terminal, command, shown):
     assert last_step(terminal.folder / "runs/mine") == 60
 
 
+@pytest.mark.exhaustive
 @checks(PAGE, plain="ulfm -n 4 mpidl train run.toml\n", faults="kill:0@", shown="lost rank 2")
 def test_fault_tolerance(terminal, plain, faults, shown):
     inputs.prepare_run(terminal, epochs=3, more='fault.mode = "shrink"')
@@ -60,6 +64,7 @@ def test_fault_tolerance(terminal, plain, faults, shown):
     assert last_step(terminal.folder / "runs/shrink") == 60
 
 
+@pytest.mark.slow
 def test_fault_tolerant_batch_job(terminal, slurm):
     make_clone(terminal)
     inputs.prepare_run(terminal)

@@ -1,10 +1,10 @@
-"""The three routes of the README, in a copy of examples/routes."""
+"""The README, and the other commands that run in a copy of examples/routes."""
 
 import pandas as pd
 import pytest
 
 from tests.jobs.helpers import has_line
-from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.pages import checks, find_block, shows
 from tests.support.manual.routes import copy_files
 from tests.support.requirements import needs_torch
 
@@ -14,9 +14,10 @@ def accuracy(terminal, name):
     return (predicted == pd.read_csv(terminal.folder / "plants.csv")["species"]).mean()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @needs_torch
-@checks("README.md", commands="mpidl launch")
+@checks("examples/README.md", commands="mpidl launch")
 def test_script(terminal, slurm, commands):
     copy_files(terminal)
     output = terminal.run(commands)
@@ -29,15 +30,16 @@ def test_script(terminal, slurm, commands):
 def test_script_under_launch(terminal):
     """Only one line of the block, because `mpidl check` runs the script many times."""
     copy_files(terminal)
-    lines = find_block("README.md", "mpidl launch").text.splitlines()
+    lines = find_block("examples/README.md", "mpidl launch").text.splitlines()
     output = terminal.run(next(line for line in lines if line.startswith("mpidl launch")))
     assert "epoch 7:" in output and "warning" not in output
     assert any(terminal.folder.glob("checkpoints/*"))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @needs_torch
-@checks("README.md", shown="FAILED")
+@checks("docs/guide/script.md", shown="FAILED")
 def test_script_with_a_bug(terminal, shown):
     copy_files(terminal)
     output = terminal.run("mpidl check faulty.py", status=1)
@@ -46,7 +48,7 @@ def test_script_with_a_bug(terminal, shown):
 
 
 @needs_torch
-@checks("README.md", commands="train net.toml")
+@checks("docs/reference/export.md", commands="train net.toml")
 def test_model(terminal, commands):
     copy_files(terminal)
     assert "warning" not in terminal.run_pooled(commands)
@@ -60,6 +62,8 @@ assert len(reader) == 4000 and len(set(job.comm.allgather(model.parameters.value
 """
 
 
+@pytest.mark.core
+@shows("README.md", "step 30")
 @checks("README.md", program="ShardWriter")
 def test_core(terminal, program):
     terminal.python(program, HAS_LEARNED, ranks=2)
@@ -74,17 +78,20 @@ assert np.mean(pd.read_csv("plants.csv")["species"] == species) > 0.9 and "mpidl
 """
 
 
+@pytest.mark.slow
 @needs_torch
-@checks("docs/how-to/export.md", whole="to_torch", export="mpidl export", plain="safe_open")
+@checks("docs/reference/export.md", whole="to_torch", export="mpidl export", plain="safe_open")
 def test_exports_equal_predict_without_mpidl(terminal, whole, export, plain):
     copy_files(terminal)
-    terminal.run_pooled(find_block("README.md", "train net.toml"))
+    terminal.run_pooled(find_block("docs/reference/export.md", "train net.toml"))
     terminal.prepare("predict runs/net plants.csv --out net.npz")
     terminal.python(whole)
     assert "normalization" in terminal.run_pooled(export)
     terminal.python(plain, EQUAL_TO_PREDICT)
 
 
+@pytest.mark.core
+@shows("README.md", "predictions written")
 @checks("README.md", commands="mpidl init")
 def test_data(terminal, commands):
     copy_files(terminal)

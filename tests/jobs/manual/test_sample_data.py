@@ -10,6 +10,7 @@ from tests.jobs.manual.clone import make_clone
 from tests.paths import ROOT
 
 
+@pytest.mark.slow
 def test_the_real_images_are_sharded(terminal):
     if subprocess.run([sys.executable, ROOT / "scripts/fashion_mnist.py"], check=False).returncode:
         pytest.skip("Fashion-MNIST is not installed")

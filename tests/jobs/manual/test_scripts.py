@@ -1,14 +1,14 @@
-"""docs/start/script.md and docs/how-to/scripts.md: a script under launch, check and submit."""
+"""docs/guide/script.md and docs/reference/scripts.md: a script under launch, check and submit."""
 
 from importlib.util import find_spec
 
 import pytest
 
 from tests.jobs.helpers import has_line
-from tests.jobs.manual.pages import checks
+from tests.jobs.manual.pages import checks, shows
 
-START = "docs/start/script.md"
-PAGE = "docs/how-to/scripts.md"
+START = "docs/guide/script.md"
+PAGE = "docs/reference/scripts.md"
 # Is killed after its first checkpoint
 CRASHES = """
 import os, sys
@@ -20,9 +20,11 @@ elif os.environ["RANK"] == "0":
 """
 
 
+@pytest.mark.slow
+@shows(START, "epoch 7:", "passed", "submitted:")
 @pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
 @checks(START, script="def train_epoch", launch="mpidl launch", state="State(")
-@checks(START, check="mpidl check", submit="mpidl submit")
+@checks(START, check="mpidl check", submit="mpidl submit train.py --nodes 2\nmpidl jobs\n")
 def test_first_script(terminal, slurm, script, launch, state, check, submit):
     terminal.save("train.py", script)
     assert "epoch 7:" in terminal.run(launch)
@@ -37,6 +39,7 @@ def test_first_script(terminal, slurm, script, launch, state, check, submit):
     assert list((terminal.folder / "checkpoints").glob("*.h5"))
 
 
+@pytest.mark.slow
 @checks(PAGE, commands="mpidl top", metrics="log_metrics")
 def test_launch_and_inspect(terminal, commands, metrics):
     terminal.save("train.py", metrics)
@@ -44,7 +47,8 @@ def test_launch_and_inspect(terminal, commands, metrics):
     assert "accuracy" in (terminal.folder / "runs/mine/report.html").read_text()
 
 
-@checks(PAGE, command="mpidl submit")
+@pytest.mark.slow
+@checks(START, command="--hang-timeout 1800 --")
 def test_submit_with_checkpoints(terminal, slurm, command):
     terminal.save("train.py", CRASHES)
     terminal.run("mkdir out")

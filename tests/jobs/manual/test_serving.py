@@ -1,4 +1,4 @@
-"""docs/how-to/serving.md. The servers listen on their default ports in a network namespace."""
+"""docs/reference/serving.md. The servers listen on their default ports in a network namespace."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.jobs.manual.pages import checks
 from tests.paths import ROOT
 from tests.support.tiny_models import draw_texts, save_tiny
 
-PAGE = "docs/how-to/serving.md"
+PAGE = "docs/reference/serving.md"
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
@@ -30,6 +30,7 @@ def expected_labels(terminal):
     return np.load(terminal.folder / "expected.npz")["label"]
 
 
+@pytest.mark.slow
 @checks(PAGE, serve="mpidl serve runs/cnn ", rest="health/ready", grpc="import tritonclient")
 @checks(PAGE, load="bench serve", query="histogram_quantile", client="with mpidl.InferenceClient")
 def test_clients(terminal, serve, rest, grpc, load, query, client):
@@ -48,6 +49,7 @@ def test_clients(terminal, serve, rest, grpc, load, query, client):
     assert (terminal.folder / "load.png").is_file()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.peer
 @pytest.mark.timeout(300)
 @checks(PAGE, commands="chat.jsonl", client="import OpenAI")
@@ -78,6 +80,7 @@ def test_from_a_chat_file_to_a_reply(terminal, commands, client):
         assert "OPENAI_BASE_URL=http://127.0.0.1:8000/v1" in server.output
 
 
+@pytest.mark.slow
 @checks(PAGE, requests="models/trees")
 def test_table_columns(terminal, requests):
     table = inputs.plants(90)[["height", "species"]].assign(soil=["clay", "sand"] * 45)
@@ -91,6 +94,7 @@ def test_table_columns(terminal, requests):
     assert [tensor["shape"] for tensor in json.loads(output[end:])["outputs"]][:2] == [[2], [2, 3]]
 
 
+@pytest.mark.slow
 @checks(PAGE, requests="generate_stream")
 def test_text_generation(terminal, requests):
     inputs.train_gpt(terminal, "gpt")
@@ -101,6 +105,7 @@ def test_text_generation(terminal, requests):
     assert re.search(r'data: .*"done": ?true', output)
 
 
+@pytest.mark.slow
 @checks(PAGE, setup="--identity server", triton="ssl_target_name_override")
 def test_access_control(terminal, slurm, setup, triton):
     train_cnn(terminal)
@@ -111,6 +116,7 @@ def test_access_control(terminal, slurm, setup, triton):
     assert terminal.python(triton).strip().endswith("image")
 
 
+@pytest.mark.slow
 @checks(PAGE, models="[server]")
 def test_several_models(terminal, models):
     folder = terminal.folder
@@ -126,6 +132,7 @@ def test_several_models(terminal, models):
     np.testing.assert_array_equal(np.load(folder / "out.npz")["label"], expected_labels(terminal))
 
 
+@pytest.mark.slow
 @pytest.mark.peer
 def test_the_simulation_follows_the_exact_reaction(terminal):
     pytest.importorskip("torch")
@@ -157,6 +164,7 @@ def test_batch_job(terminal, slurm, job, tunnel, on_node):
     assert "label,probability_0" in terminal.run(on_node)
 
 
+@pytest.mark.slow
 @checks(PAGE, job="--channel")
 def test_requests_as_files(terminal, slurm, job):
     make_clone(terminal)

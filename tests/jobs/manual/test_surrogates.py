@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.jobs.manual.pages import checks
+from tests.jobs.manual.pages import checks, shows
 
 CHECK = """
 assert abs(pressure - pascal[:2]).max() < 100
@@ -14,16 +14,18 @@ assert network.parameters.gradients.any()
 """
 
 
+@pytest.mark.slow
 @checks(
-    "docs/how-to/loops/surrogates.md",
-    save="save_model(",
+    "docs/reference/surrogates.md",
     load="load_model(",
     unroll="reversed(passes)",
     commands="mpidl predict",
 )
-def test_the_page(terminal, save, load, unroll, commands):
+@shows("docs/guide/mpi4py.md", "52 Pa/K")
+@checks("docs/guide/mpi4py.md", save="Conv1D", slopes="slopes =")
+def test_the_page(terminal, save, slopes, load, unroll, commands):
     pytest.importorskip("onnx")
-    program = "\n".join(map(terminal.text, (save, load, unroll, CHECK)))
+    program = "\n".join(map(terminal.text, (save, slopes, load, unroll, CHECK)))
     (terminal.folder / "page.py").write_text(program)
     terminal.run("python page.py")
     assert float(re.search(r"rmse ([\d.]+)", terminal.run_pooled(commands))[1]) < 30

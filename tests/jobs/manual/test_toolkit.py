@@ -12,13 +12,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.jobs.manual.pages import checks, find_block
+from tests.jobs.manual.pages import checks, find_block, shows
 from tests.paths import ROOT
 from tests.support.cluster.slurm import local_slurm, state, until, wait
 from tests.support.data.simulations import read_dataset
 
-PAGE = "docs/start/mpi4py.md"
-SIMULATIONS = "docs/how-to/simulations.md"
+PAGE = "docs/guide/mpi4py.md"
 EXAMPLES = ROOT / "examples/toolkit"
 # The first job stays in its 50th step until SLURM announces the time limit.
 PAUSE = """step += 1
@@ -53,7 +52,12 @@ def read_losses(output):
     return [float(loss) for loss in re.findall(r"^epoch \d+: loss (\S+)", output, re.M)]
 
 
-@checks(PAGE, commands="python snake.py", write="ShardWriter(", train="sample_dropout")
+@checks(
+    "docs/reference/fleet.md",
+    commands="python snake.py",
+    write="ShardWriter(",
+    train="sample_dropout",
+)
 def test_the_programs(terminal, commands, write, train):
     copy_examples(terminal)
     output = terminal.run(commands)
@@ -66,6 +70,7 @@ def test_the_programs(terminal, commands, write, train):
     terminal.run("mpirun -n 3 python page.py")
 
 
+@pytest.mark.slow
 @pytest.mark.slurm
 @checks(PAGE, submit="sbatch train.sbatch")
 def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_conf):
@@ -83,7 +88,11 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
     assert resumed == read_losses(terminal.run("rm -r runs; mpirun -n 2 python train.py"))
 
 
-@checks(SIMULATIONS, commits="writer.resume()", parts="writer.describe(", forecast="forecast.nc")
+@pytest.mark.slow
+@shows(PAGE, "best baseline", "1,600 samples", "velocity: float64")
+@checks(
+    PAGE, commits="writer.resume()", parts="writer.describe(", forecast="mpidl index data/plume"
+)
 def test_the_guide_for_simulations(terminal, commits, parts, forecast):
     copy_examples(terminal)
     for ranks in (3, 1):
@@ -91,6 +100,7 @@ def test_the_guide_for_simulations(terminal, commits, parts, forecast):
     assert read_dataset(terminal.folder / "data/trials")[1].samples == 2400
     flow = read_dataset(terminal.folder / "data/flow")[0]["velocity"]
     np.testing.assert_array_equal(flow[:5], flow[5:])
+    terminal.run_pooled("mpidl look data/trials\nmpidl look data/flow")
     assert "the model beats the best baseline" in terminal.run(forecast)
 
 
@@ -113,13 +123,15 @@ def simulate_across_the_limit(terminal, submit, slurm_conf):
 
 
 @pytest.mark.slurm
-@checks(SIMULATIONS, submit="sbatch plume.sbatch")
+@checks(PAGE, submit="sbatch plume.sbatch")
 def test_a_batch_script_simulates_and_trains(terminal, submit, slurm_conf):
     assert "done after 4 epoch" in simulate_across_the_limit(terminal, submit, slurm_conf)
 
 
+@pytest.mark.slow
+@shows(PAGE, "submitted:")
 @pytest.mark.slurm
-@checks(SIMULATIONS, submit="mpidl submit plume.py")
+@checks(PAGE, submit="mpidl submit plume.py")
 def test_a_submitted_simulation_continues(terminal, submit, slurm_conf):
     output = simulate_across_the_limit(terminal, submit, slurm_conf)
     assert "without a PyTorch optimizer step" not in output
@@ -133,13 +145,14 @@ def test_the_programs_import_only_public_names():
                 assert {alias.name for alias in node.names} <= set(public[node.module].split())
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_the_programs_pass_a_type_checker(checker, tmp_path):
     shutil.copytree(EXAMPLES, tmp_path, dirs_exist_ok=True)
     shutil.copy(ROOT / "examples/minimal/train.py", tmp_path / "minimal.py")
-    for name, page in {"loop": "fleet", "in_situ": "in-situ"}.items():
-        block = find_block(f"docs/how-to/loops/{page}.md", "import build_layers")
+    for name, excerpt in {"loop": "iterate_steps(10)", "in_situ": "def learn("}.items():
+        block = find_block("docs/reference/fleet.md", excerpt)
         (tmp_path / f"{name}.py").write_text(block.text)
     options = ["--pythonpath", sys.executable] if checker == "pyright" else []
     command = [sys.executable, "-m", checker, *options, *tmp_path.glob("*.py")]

@@ -1,4 +1,4 @@
-"""docs/how-to/loops/torch-distributed.md: scripts and libraries on the "mpidl" backend."""
+"""docs/reference/torch-distributed.md: scripts and libraries on the "mpidl" backend."""
 
 import os
 import tomllib
@@ -11,7 +11,7 @@ from tests.jobs.helpers import has_line
 from tests.jobs.manual.pages import checks
 
 pytestmark = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
-PAGE = "docs/how-to/loops/torch-distributed.md"
+PAGE = "docs/reference/torch-distributed.md"
 PROJECT = Path(__file__).parents[3] / "pyproject.toml"
 # The script's top level also runs in the spawned worker. Rank 1 misses the last barrier.
 WORKERS_AND_TIMEOUT = """
@@ -117,17 +117,20 @@ def installed(terminal):
     (folder / "entry_points.txt").write_text(f"[torch.backends]\nmpidl = {entry}\n")
 
 
+@pytest.mark.slow
 @checks(PAGE, script='dist.init_process_group("mpidl")')
 def test_selecting_the_backend_by_name(terminal, installed, script):
     assert "rank 1 of 2" in terminal.python(script, ranks=2)
 
 
+@pytest.mark.slow
 def test_spawned_workers_and_the_timeout_of_a_group(terminal, installed):
     terminal.save("script.py", WORKERS_AND_TIMEOUT)
     output = terminal.run("mpirun -n 2 python script.py || exit 7", status=7)
     assert "workers-finished" in output and has_line(output, "barrier", "0.5 s"), output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.peer
 @pytest.mark.timeout(900)
 def test_libraries_equal_gloo(terminal):

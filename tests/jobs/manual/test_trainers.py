@@ -1,4 +1,4 @@
-"""docs/how-to/loops/trainers.md: Lightning, transformers, Accelerate and Hydra under launch."""
+"""docs/reference/trainers.md: Lightning, transformers, Accelerate and Hydra under launch."""
 
 import json
 from importlib.util import find_spec
@@ -14,7 +14,7 @@ pytestmark = [
     pytest.mark.peer,
     pytest.mark.skipif(not all(map(find_spec, PEERS)), reason="run make setup-peers"),
 ]
-PAGE = "docs/how-to/loops/trainers.md"
+PAGE = "docs/reference/trainers.md"
 PROGRAM = Path(__file__).with_name("trainers_program.py")
 # Rank 1 receives a signal in the seventh step of an attempt.
 INTERRUPTION = """
@@ -52,6 +52,7 @@ def read_records(terminal):
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
 
+@pytest.mark.exhaustive
 @checks(PAGE, script="class Regression", command="mpidl launch")
 def test_lightning_stops_and_resumes(terminal, script, command):
     terminal.env["CUDA_VISIBLE_DEVICES"] = ""
@@ -61,11 +62,13 @@ def test_lightning_stops_and_resumes(terminal, script, command):
     terminal.run(command)  # it would stop again if it began at step 0
 
 
+@pytest.mark.exhaustive
 def test_hydra_and_accelerate_work_under_launch(terminal):
     terminal.save("train.py", HYDRA_AND_ACCELERATE)
     terminal.run("mpidl launch --nproc-per-node 2 train.py +lr=0.5")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("ranks", "cases"),

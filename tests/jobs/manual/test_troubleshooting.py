@@ -1,19 +1,20 @@
-"""docs/how-to/not-learning.md and docs/how-to/slow.md."""
+"""docs/reference/baselines.md and docs/reference/tuning.md."""
 
 from __future__ import annotations
 
+import pytest
+
 from tests.jobs.manual import inputs
 from tests.jobs.manual.pages import checks
-
-NOT_LEARNING, SLOW = "docs/how-to/not-learning.md", "docs/how-to/slow.md"
 
 
 def is_png(path):
     return path.read_bytes().startswith(b"\x89PNG")
 
 
-@checks(NOT_LEARNING, diagnose="mpidl report", rates="rates.png")
-@checks(SLOW, profile="mpidl doctor")
+@pytest.mark.slow
+@checks("docs/reference/baselines.md", diagnose="mpidl report", rates="rates.png")
+@checks("docs/reference/tuning.md", profile="mpidl doctor")
 def test_diagnosis(terminal, diagnose, rates, profile):
     folder = terminal.folder
     inputs.prepare_run(terminal)
@@ -34,14 +35,21 @@ def test_diagnosis(terminal, diagnose, rates, profile):
     assert "0.002" in comparison and "0.0002" in comparison and is_png(folder / "rates.png")
 
 
-@checks(SLOW, commands="mpidl tune")
+@pytest.mark.slow
+@checks("docs/reference/tuning.md", commands="mpidl tune")
 def test_all_reduce_benchmark_and_tuning(terminal, commands):
     assert "native" in terminal.run(commands)
     assert is_png(terminal.folder / "all-reduce.png")
     assert (terminal.home / ".config/mpidl/tune.json").is_file()
 
 
-@checks(SLOW, heterogeneous="--heterogeneous", scaling="bench network", figures="8=278")
+@pytest.mark.slow
+@checks(
+    "docs/reference/tuning.md",
+    heterogeneous="--heterogeneous",
+    scaling="bench network",
+    figures="8=278",
+)
 def test_planning(terminal, heterogeneous, scaling, figures):
     assert "341.0" in terminal.run_pooled(figures)
     output = terminal.run_pooled(heterogeneous)

@@ -1,4 +1,4 @@
-"""docs/start/tutorial.md, with a real SLURM."""
+"""docs/guide/tutorial.md, with a real SLURM."""
 
 import re
 
@@ -13,7 +13,7 @@ from tests.jobs.manual.slurm import IDENTICAL_NODES
 from tests.paths import ROOT
 from tests.support.cluster.slurm import local_slurm, until, wait_until_dequeued
 
-PAGE = "docs/start/tutorial.md"
+PAGE = "docs/guide/tutorial.md"
 PORT = 16917  # the section of the other SLURM tests may run at the same time
 # The submitted run waits for its signal, so that it cannot end before it
 PAUSE = f"""
@@ -44,6 +44,7 @@ def final_weights(run):
     return read_checkpoint(newest).buffers["parameters"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("login_node")
 @checks(PAGE, look="make_data.py", looked="120 samples", index="mpidl index", indexed="in place;")
 @checks(PAGE, trial="mpidl init", tried="fno:", doctor="doctor --cluster", examined="batch system")

@@ -1,42 +1,27 @@
-"""docs/how-to/weather.md, on waves that travel east."""
+"""The forecast of docs/guide/data.md, on waves that travel east."""
 
-import numpy as np
 import pytest
 
 from tests.jobs.manual.pages import checks
 from tests.support.requirements import needs_torch
 
 
-def write_years(folder, xarray):
-    folder.mkdir()
-    days = np.arange("2020-10-01", "2021-08-01", 6, dtype="M8[h]")
-    grid = {
-        "time": days.astype("M8[ns]"),
-        "level": [50, 500, 850],
-        "lat": ("lat", np.linspace(80, -80, 9), {"units": "degrees_north"}),
-        "lon": np.arange(12) * 30.0,
-    }
-    waves = np.random.default_rng(0).normal(size=(3, 9, 12))
-    values = np.stack([np.roll(waves, step, axis=-1) for step in range(len(days))])
-    values = np.array([[[210]], [[250]], [[280]]]) + values * [[[1]], [[3]], [[5]]]
-    array = xarray.DataArray(values.astype("f4"), grid, list(grid), "t", {"units": "K"})
-    for year in ("2020", "2021"):
-        array.sel(time=year).to_netcdf(folder / f"{year}.nc", engine="h5netcdf")
-    return array
-
-
+@pytest.mark.slow
 @needs_torch
 @checks(
-    "docs/how-to/weather.md",
-    index="mpidl index",
+    "docs/guide/data.md",
+    index="mpidl index 'era/*.nc'",
     net="class Net",
     config="[data]",
-    commands="mpirun",
+    commands="mpidl predict runs/weather",
     shown="shapes:",
 )
-def test_a_forecast_beats_its_baselines(terminal, index, net, config, commands, shown):
+@checks("docs/guide/data.md", data="import xarray")
+def test_a_forecast_beats_its_baselines(terminal, data, index, net, config, commands, shown):
     xarray = pytest.importorskip("xarray")
-    truth = write_years(terminal.folder / "era", xarray).sel(level=[500, 850], lat=slice(60, -60))
+    terminal.python(data)
+    truth = xarray.load_dataarray(terminal.folder / "era/2021.nc", engine="h5netcdf")
+    truth = truth.sel(level=[500, 850], lat=slice(60, -60))
     terminal.save("net.py", net)
     terminal.save("weather.toml", config)
     output = terminal.run(index) + terminal.run(commands)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-PAGE = "docs/start/first-run.md"
+PAGE = "examples/README.md"
 
 
 def final(output, metric):

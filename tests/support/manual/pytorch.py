@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-PAGE = "docs/start/model.md"
-FILES = {"data": "np.savez(", "net": "class Net", "loss": "def pinball", "config": "[model]"}
+PAGE = "docs/guide/model.md"
+FILES = {"data": "np.savez(", "net": "class Net", "loss": "def pinball", "config": "[loss]"}
 NAMES = "data.py", "net.py", "loss.py", "run.toml"

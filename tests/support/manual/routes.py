@@ -1,4 +1,4 @@
-"""Copies the files of the README's three routes."""
+"""Copies the files of examples/routes."""
 
 import shutil
 

@@ -46,7 +46,7 @@ def rights(duty: Duty) -> Iterator[str]:
 
 
 def rows() -> Iterator[str]:
-    """The table of docs/how-to/security/policy.md."""
+    """The table of docs/reference/security/policy.md."""
     yield "| command | rights | record |"
     yield "| --- | --- | --- |"
     commands = {}
@@ -60,7 +60,7 @@ def rows() -> Iterator[str]:
 
 def test_the_page_says_the_same() -> None:
     table = "\n".join(rows())
-    page = (ROOT / "docs/how-to/security/policy.md").read_text()
+    page = (ROOT / "docs/reference/security/policy.md").read_text()
     assert table in page, "python -m tests.unit.cli.test_duties prints it"
 
 

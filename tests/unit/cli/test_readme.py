@@ -47,12 +47,13 @@ def test_each_command_in_a_text_exists(text: str) -> None:
 
 
 def test_each_extra_is_in_the_table() -> None:
-    page = TEXTS["docs/start/installation.md"]
+    page = TEXTS["docs/reference/installation.md"]
     assert all(f"| `{extra}` |" in page for extra in EXTRAS.values())
 
 
 def test_each_page_is_in_the_navigation_and_the_contents() -> None:
-    pages = {page.removeprefix("docs/") for page in TEXTS} - {"README.md"}
+    current = [page for page, text in TEXTS.items() if not text.startswith("# Moved\n")]
+    pages = {page.removeprefix("docs/") for page in current} - {"README.md"}
     assert pages == set(re.findall(r": (\S+\.md)$", (ROOT / "properdocs.yml").read_text(), re.M))
-    listed = {page for page in pages if not re.match("index|decisions/|reference/api/", page)}
+    listed = {page for page in pages if not re.match("index|design/|reference/api/", page)}
     assert listed <= set(re.findall(r"\]\(([^)#]+)", TEXTS["docs/index.md"]))

@@ -43,7 +43,8 @@ def test_lists_are_combined() -> None:
 
 
 def test_the_examples_of_the_document_are_sweeps() -> None:
-    page = (ROOT / "docs" / "how-to" / "clusters.md").read_text()
+    page = (ROOT / "docs/guide/jobs.md").read_text()
+    page += (ROOT / "docs/reference/clusters.md").read_text()
     examples = re.findall(r"^```text\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     assert [len(read_sweep(tomllib.loads(text), "x")) for text in examples] == [6, 2]
 

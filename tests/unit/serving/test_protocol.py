@@ -343,7 +343,7 @@ TENSOR = {"name": "x", "data_type": "FP32", "dims": [3]}
 
 @pytest.mark.ci
 def test_the_example_of_the_docs() -> None:
-    page = ROOT / "docs" / "how-to" / "serving.md"
+    page = ROOT / "docs" / "reference" / "serving.md"
     (text,) = re.findall(r"```text\n(\[server\].*?)```", page.read_text(), re.DOTALL)
     settings = read_settings(tomllib.loads(text), page)
     assert settings.models["both"].weight == 2 and len(settings.models["both"].versions) == 2

@@ -64,6 +64,8 @@ def list_level_sizes(size: int) -> tuple[int, ...]:
 class VerifiedBytes:
     """Reads like `FileBytes`, and verifies each block on its first read. Any thread may read.
 
+    One lock per file protects the verified ranges.
+
     Args:
         size: Bytes of `file` that the tree covers.
         tree: The file that stores the tree.

@@ -1,4 +1,8 @@
-"""Spreads the parts of a read over a rank's cores."""
+"""Spreads the parts of a read over a rank's cores.
+
+There is one helper thread for each further core. Tasks write disjoint parts of the result. A fork
+resets the pools, as it does the locks and open files of the readers.
+"""
 
 from __future__ import annotations
 

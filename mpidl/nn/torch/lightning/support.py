@@ -51,7 +51,7 @@ _REMEDIES = {
 EPOCH_REMEDY = "set on_epoch=False, or log a mean over the batch"
 _OWN_TRAINER = (
     "keep Lightning's Trainer: run your script with mpidl launch, and add the callback "
-    "mpidl.torch.lightning_callback(FOLDER) (docs/how-to/loops/trainers.md)"
+    "mpidl.torch.lightning_callback(FOLDER) (docs/reference/trainers.md)"
 )
 
 

@@ -386,9 +386,9 @@ def test_any_other_signature_is_refused(own_site: Site, content: bytes) -> None:
 
 
 def test_the_example_and_the_roles_of_the_page() -> None:
-    page = (ROOT / "docs/how-to/security/policy.md").read_text()
+    page = (ROOT / "docs/reference/security/policy.md").read_text()
     (example,) = re.findall(r"^```text\n(version = .*?)^```$", page, re.DOTALL | re.MULTILINE)
-    rules = parse_policy(example.encode(), "docs/how-to/security/policy.md")
+    rules = parse_policy(example.encode(), "docs/reference/security/policy.md")
     assert rules.check(ADA, "read", "/project/ct/a").allowed
     assert not rules.check(ADA, "read", "/project/mr/a").allowed
     for role, rights in ROLES.items():

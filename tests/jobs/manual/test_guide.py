@@ -1,0 +1,153 @@
+"""The examples that run through the guide: a batch of 8 samples, a heated rod, and the plants."""
+
+import re
+
+import pytest
+
+from mpidl.errors import LOST
+from tests.jobs.manual.pages import checks, find_block, shows
+from tests.support.manual.first_run import final
+
+INSTALL = "docs/guide/install.md"
+BATCH = "docs/guide/how-it-works.md"
+SOLVER = "docs/guide/mpi4py.md"
+DATA = "docs/guide/data.md"
+JOBS = "docs/guide/jobs.md"
+LARGE = "docs/guide/gpus.md"
+INFERENCE = "docs/guide/inference.md"
+PROBLEMS = "docs/guide/troubleshooting.md"
+SECURITY = "docs/guide/security.md"
+STAGES = ("0 wrote", "0 reads", "0 computes", "0 has the sum")
+KILLED = 128 + 9
+
+
+@pytest.fixture
+def plants(terminal):
+    """Write the dataset and the run.toml of chapter 7, with fewer epochs."""
+    terminal.save("make_data.py", find_block(DATA, "columns = 2"))
+    terminal.run_pooled(find_block(DATA, "look plants.csv").text.partition("mpirun")[0])
+    settings = (terminal.folder / "run.toml").read_text()
+    terminal.save("run.toml", re.sub(r"(?m)^epochs = \d+", "epochs = 3", settings))
+
+
+@pytest.mark.slow
+@checks(INSTALL, command="mpidl doctor", shown="C kernels")
+def test_doctor(terminal, command, shown):
+    terminal.assert_shown(shown, terminal.run(command))
+
+
+@shows(BATCH, *STAGES)
+@checks(BATCH, write="ShardWriter", read="LaneSampler", passes="# w and b", ring="all_reduce")
+def test_one_batch_has_exactly_the_printed_numbers(terminal, write, read, passes, ring):
+    output = terminal.python(write, read, passes, ring, ranks=2)
+    assert "".join(find_block(BATCH, excerpt).text for excerpt in STAGES) in output
+
+
+@pytest.mark.slow
+@shows(BATCH, "done after")
+@checks(BATCH, settings="model.name", commands="cmp one.csv")
+def test_one_rank_equals_two(terminal, settings, commands):
+    terminal.python(find_block(BATCH, "ShardWriter"), ranks=2)
+    terminal.save("line.toml", settings)
+    assert "are identical" in terminal.run_pooled(commands)
+
+
+@pytest.mark.slow
+@shows(SOLVER, "1024 samples", "epoch 20", "surrogate 0.", "diffusivity 0.", "after 20 epochs")
+@checks(SOLVER, solver="def solve", simulate="manifest.samples", setup="job.threads")
+@checks(SOLVER, ring="mean_loss", use="rod =", invert="misfit", fleet="first_epoch")
+def test_from_a_solver_to_a_surrogate(terminal, solver, simulate, setup, ring, use, invert, fleet):
+    terminal.save("solver.py", solver)
+    terminal.python(simulate, ranks=2)
+    terminal.python(setup, ring, ranks=2)
+    for epochs in (0, 20):
+        assert f"after {epochs} epochs" in terminal.python(setup, fleet, ranks=2)
+    recovered = "assert abs(guess[0, 0] - 0.37) < 0.01"
+    resumable = "surrogate = mpidl.load_model('runs/heat')"
+    terminal.python(use, invert, recovered, resumable, invert, recovered)
+
+
+@pytest.mark.slow
+@checks(SOLVER, program="# a bug", shown="has ended")
+def test_a_rank_leaves_early(terminal, program, shown):
+    terminal.save("early.py", program)
+    terminal.assert_shown(shown, terminal.run("mpirun -n 2 python early.py", status=LOST))
+
+
+@pytest.mark.slow
+@shows(DATA, "regression, mlp", "persistence")
+@checks(DATA, table="column_stack", regression="--label rate", series="12.4", forecast="--ahead 3")
+def test_a_regression_and_a_time_series(terminal, table, regression, series, forecast):
+    terminal.python(table, series)
+    assert final(terminal.run_pooled(regression), "r2") > 0.95
+    assert final(terminal.run_pooled(forecast), "rmse") < 0.06
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("plants")
+@shows(JOBS, "from runs/long", "from runs/crash", "submitted:")
+@checks(JOBS, resume="max_steps=50", crash="kill:1", grid="lr = [", sweep="--array")
+def test_jobs(terminal, slurm, resume, crash, grid, sweep):
+    # The kill could interrupt a background write.
+    terminal.run("""printf '[checkpoint]\\nmode = "sync"\\n' >> run.toml""")
+    assert "resuming at step 50" in terminal.run_pooled(resume)
+    terminal.run(crash, status=KILLED)
+    assert "resuming at step 30" in terminal.run(crash)
+    terminal.save("sweep.toml", grid)
+    slurm.hold()
+    terminal.run(sweep)
+    assert slurm.jobs[0]["options"]["array"] == "0-5"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("plants")
+@shows(LARGE, "batches of 64", "a rank holds", "(tensor)")
+@checks(LARGE, passes="micro_batches=16", zero="sync.stage=3", tensor="parallel.tensor=2")
+def test_large_models(terminal, passes, zero, tensor):
+    for command in (passes, zero, tensor):
+        assert "test accuracy 100.00 %" in terminal.run_pooled(command)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("plants")
+@shows(INFERENCE, "species_predicted", "['fir'", "[0 2]", '"outputs"')
+@checks(INFERENCE, predict="--join", load="mpidl.load", export="mpidl export")
+@checks(INFERENCE, runtime="onnxruntime", serve="mpidl serve", query="curl")
+def test_using_a_model(terminal, predict, load, export, runtime, serve, query):
+    terminal.prepare("train run.toml")
+    terminal.run_pooled(predict)
+    terminal.run_pooled(export)
+    assert "[0 2]" in terminal.python(load, runtime)
+    terminal.isolate_network()
+    with terminal.serving(serve, "runs/plants/endpoint.json"):
+        assert '"data":[2]' in terminal.run(query)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("plants")
+@shows(PROBLEMS, "best baseline", "1e-07", "report.html", "has not arrived", "waited in")
+@checks(PROBLEMS, stuck="lr=1e-7", rates="mpidl runs", report="mpidl report")
+@checks(PROBLEMS, hang="--simulate", why="mpidl why")
+def test_troubleshooting(terminal, stuck, rates, report, hang, why):
+    assert "warning" in terminal.run_pooled(stuck)
+    terminal.run_pooled(rates)
+    terminal.run_pooled("mpirun -n 2 mpidl train run.toml")
+    terminal.run_pooled(report)
+    terminal.run(hang, status=LOST)
+    assert "rank 1" in terminal.run_pooled(why)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("plants")
+@shows(SECURITY, "authority", "mpidl: error", "intact", "messages encrypted")
+@checks(SECURITY, keys="keys init", seal="--seal-for", other="KEYS=no-keys", sign="mpidl sign")
+@checks(SECURITY, messages="MPIDL_CHANNEL")
+def test_security(terminal, keys, seal, other, sign, messages):
+    pytest.importorskip("cryptography")
+    terminal.log_in("ada")
+    terminal.run(keys)
+    terminal.run(seal)
+    assert (terminal.folder / "runs/secret/checkpoints/best.h5").read_bytes()[1:6] == b"MPIDL"
+    terminal.run(other, status=1)
+    terminal.run(sign)
+    terminal.run(messages)
