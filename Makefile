@@ -125,7 +125,7 @@ kernel-report: setup ## write the register and shared memory use of CUDA kernels
 soak: setup ## load-test a server for SECONDS=3600, checking for memory and descriptor leaks
 	env $(MPI_ENV) $(PY) scripts/soak_serve.py --seconds $(or $(SECONDS),3600)
 
-test-faults: setup ## inject each fault REPEATS=20 times, and update docs/evidence/reliability.md
+test-faults: setup ## inject each fault REPEATS=20 times, and update docs/evidence/tables.md
 	@scripts/setup.sh cluster
 	env $(MPI_ENV) $(PY) -m tests.jobs.faults.matrix --repeats $(or $(REPEATS),20) --write
 

@@ -146,14 +146,10 @@ def test_every_file_of_examples_is_listed():
     assert {path.parent.name if path.stem == "run" else path.stem for path in files} <= JOBS.keys()
 
 
-def mark_job(name):
-    if name in ("net", "table"):
-        return pytest.param(name, marks=pytest.mark.slow)
-    return pytest.param(name, marks=pytest.mark.exhaustive)
-
-
+@pytest.mark.slow("net", "table")
+@pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", [mark_job(name) for name in JOBS])
+@pytest.mark.parametrize("name", JOBS)
 def test_job_passes_on_1_2_and_3_ranks(terminal, monkeypatch, name):
     make_clone(terminal)
     monkeypatch.chdir(terminal.folder)

@@ -55,13 +55,9 @@ CASES: dict[str, tuple[Callable[..., Any], tuple[str, ...], str, str]] = {
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "quarters",
-        *(pytest.param(name, marks=pytest.mark.slow) for name in CASES if name != "quarters"),
-    ],
-)
+@pytest.mark.ci("quarters")
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
 def test_a_suggested_run_beats_chance_after_one_epoch(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
