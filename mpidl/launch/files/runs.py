@@ -1,7 +1,12 @@
 """Decides which run a script's existing checkpoints belong to, and keeps other jobs from them.
 
-A fixed folder has one record and one lock. If the pattern has a wildcard folder, each run has its
-own, and owns the folders to which it has written checkpoints.
+A record lists a run's command and the checkpoints that it has written. A pattern with a fixed
+folder, such as `out/*.pt`, has one record and one lock. With a wildcard folder, such as
+`out/*/last.pt`, each run has its own record and lock, and owns the folders that it has saved to.
+
+For example, `train.py --lr 0.1` has written `out/a/last.pt`, and `train.py --lr 0.2` has then
+written `out/b/last.pt`. If the first command is launched again, `find_earlier_run` returns
+`out/a/last.pt`, although the other file is newer.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ from mpidl.launch.files.rules import CheckpointRules
 from mpidl.launch.identity import RunRecord, SavedFile, hash_name
 from mpidl.launch.settings import PLACEHOLDER, ScriptLaunch
 
-_NO_FILE = "", "none", "null", "false"
+_NO_FILE = "", "none", "null", "false"  # values of a resume option that name no checkpoint
 
 
 class PatternRuns:
@@ -61,7 +66,9 @@ class PatternRuns:
         """
         beside, inside = self._places
         is_writable = os.access(beside.parent, os.W_OK) or not beside.parent.exists()
-        path = beside if is_writable and not Path.cwd().is_relative_to(inside.parent) else inside
+        path = inside
+        if is_writable and not Path.cwd().is_relative_to(inside.parent):
+            path = beside
         if self.has_run_folders:
             return path.with_suffix(identity.SEVERAL) / hash_name(os.path.realpath(run))
         return path
@@ -129,7 +136,10 @@ def lock_folder(settings: ScriptLaunch, run: Path, rules: CheckpointRules) -> Pa
     patterns = make_absolute(settings.checkpoints)
     key = min(map(os.path.realpath, patterns))
     if PatternRuns(patterns, rules).has_run_folders:
-        key += str(run) if settings.is_run_named else repr((settings.script, settings.arguments))
+        if settings.is_run_named:
+            key += str(run)
+        else:
+            key += repr((settings.script, settings.arguments))
     return run.parent / f".checkpoints-{hash_name(key)}.lock"
 
 
@@ -158,7 +168,10 @@ def _unlock(lock: LockFile) -> None:
 
 
 def _resume_values(restart_args: str, arguments: Sequence[str]) -> list[str]:
-    """Return the values that arguments give to the option through which a restart resumes."""
+    """Return the values that arguments give to the option through which a restart resumes.
+
+    If `restart_args` is "--resume {checkpoint}", the argument "--resume=a.pt" gives ["a.pt"].
+    """
 
     def pair_up(words: Sequence[str]) -> list[tuple[str, str]]:
         return list(pairwise(part for word in words for part in word.split("=", 1)))
@@ -175,19 +188,23 @@ def has_own_choice(settings: ScriptLaunch, earlier: Sequence[str], rules: Checkp
 
 
 def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Files) -> RunRecord:
-    """Return the run that a new run with a wildcard folder continues, or an empty record."""
+    """Return the run that a new run with a wildcard folder continues, or an empty record.
+
+    A run with the same command is preferred, then the run that shares the most arguments, and then
+    the run with the newest checkpoint.
+    """
     command = identity.RunCommand((settings.script, *settings.arguments))
     stamps = {normal_path(name): stamp for name, stamp in files.items()}
 
-    def likeness(record: RunRecord) -> tuple[bool, int, tuple[int, int]]:
+    def similarity(record: RunRecord) -> tuple[bool, int, tuple[int, int]]:
         shared = set(pairwise(record.command.words)) & set(pairwise(command.words))
         newest = max(stamps.get(saved.path, (0, 0)) for saved in record.checkpoints)
         return identity.is_same_command(record.command, command), len(shared), newest
 
-    best = max(records, key=likeness)
+    best = max(records, key=similarity)
     if is_running(best):
         return RunRecord()
-    if settings.is_run_named and not likeness(best)[0]:
+    if settings.is_run_named and not identity.is_same_command(best.command, command):
         differences.NEWEST_FILE.warn("the arguments have changed")
         return RunRecord()
     return best
@@ -195,6 +212,13 @@ def _choose_run(settings: ScriptLaunch, records: Sequence[RunRecord], files: Fil
 
 def find_earlier_run(settings: ScriptLaunch, rules: CheckpointRules) -> RunRecord:
     """Return the existing checkpoints that a new run of a script continues, and their command.
+
+    The first rule that applies decides. An empty record means that mpidl passes no checkpoint.
+
+    1. With --overwrite, or if no file matches, the record is empty.
+    2. With --resume, all matching files count, whichever run has written them.
+    3. If the user's arguments select a checkpoint themselves, the record is empty.
+    4. Otherwise the files of one recorded run count.
 
     Raises:
         ConfigError: The script would start over among checkpoints of an unknown origin.
@@ -204,35 +228,64 @@ def find_earlier_run(settings: ScriptLaunch, rules: CheckpointRules) -> RunRecor
     if settings.overwrite or not files:
         return RunRecord()
     runs = PatternRuns(patterns, rules)
-    names = sorted(files, key=lambda name: (files[name], name))
-    folders = {name: runs.folder_of(name) for name in names}
+    oldest_first = sorted(files, key=lambda name: (files[name], name))
+    folders = {name: runs.folder_of(name) for name in oldest_first}
     records = [_with_unlisted(record, folders) for record in runs.read_records().values()]
-    record = max(records, key=lambda record: len(record.checkpoints))
-    known = {saved.path: saved for each in (*records, record) for saved in each.checkpoints}
-    if not settings.resume:
-        if runs.has_run_folders and known:
-            record = _choose_run(settings, [each for each in records if each.checkpoints], files)
-        given = {os.path.realpath(word.rpartition("=")[2]) for word in settings.arguments}
-        is_chosen = not given.isdisjoint(map(os.path.realpath, names))  # by the user's arguments
-        is_chosen = is_chosen and record.command.words[1:] != settings.arguments
-        if is_chosen or has_own_choice(settings, record.command.words, rules):
-            return RunRecord()
-        if not known and settings.restart_args and rules.guards_files:
-            raise ConfigError(
-                f"{len(names)} file(s) of an unknown run match, and the script would start over "
-                f"and may overwrite them. The newest is {names[-1]}",
-                option="--checkpoints",
-                remedy="give mpidl --resume to continue from it, or --overwrite to start over",
-            )
-        listed = {saved.path for saved in record.checkpoints}
-        owned = {"", *runs.folders_of(record)}
-        names = [name for name in names if normal_path(name) in listed or folders[name] in owned]
-        names = list(dropwhile(lambda name: normal_path(name) not in listed, names))
-    history: list[SavedFile] = []
+    longest = max(records, key=lambda record: len(record.checkpoints))
+    # If several records list a file, the entry of the longest record wins.
+    recorded = {saved.path: saved for record in (*records, longest) for saved in record.checkpoints}
+    if settings.resume:
+        return RunRecord(longest.command, _build_history(oldest_first, recorded))
+
+    if runs.has_run_folders and recorded:
+        earlier = _choose_run(settings, [record for record in records if record.checkpoints], files)
+    else:
+        earlier = longest
+    words = earlier.command.words
+    if _names_checkpoint(settings, words, files) or has_own_choice(settings, words, rules):
+        return RunRecord()
+    if not recorded and settings.restart_args and rules.guards_files:
+        raise ConfigError(
+            f"{len(files)} file(s) of an unknown run match, and the script would start over "
+            f"and may overwrite them. The newest is {oldest_first[-1]}",
+            option="--checkpoints",
+            remedy="give mpidl --resume to continue from it, or --overwrite to start over",
+        )
+    names = _list_files_of_run(earlier, runs, folders)
+    return RunRecord(earlier.command, _build_history(names, recorded))
+
+
+def _names_checkpoint(settings: ScriptLaunch, earlier: Sequence[str], files: Files) -> bool:
+    """Return whether the arguments differ from an earlier command, and name a matching file."""
+    if earlier[1:] == settings.arguments:
+        return False
+    given = {os.path.realpath(word.rpartition("=")[2]) for word in settings.arguments}
+    return not given.isdisjoint(map(os.path.realpath, files))
+
+
+def _list_files_of_run(record: RunRecord, runs: PatternRuns, folders: dict[str, str]) -> list[str]:
+    """Return the files that a record lists, and the files that followed them in its folders.
+
+    A job may be killed after it has saved a file, and before it has recorded that file.
+
+    Args:
+        folders: The result of `folder_of` for each matching file, oldest first.
+    """
+    listed = {saved.path for saved in record.checkpoints}
+    owned = {"", *runs.folders_of(record)}
+    names = [name for name in folders if normal_path(name) in listed or folders[name] in owned]
+    return list(dropwhile(lambda name: normal_path(name) not in listed, names))
+
+
+def _build_history(names: Sequence[str], recorded: dict[str, SavedFile]) -> tuple[SavedFile, ...]:
+    """Number the newest files from 1. An unrecorded file gets the step of the file before it."""
+    history = []
+    step = 0
     for number, name in enumerate(names[-identity.KEPT :], 1):
-        saved = known.get(normal_path(name), history[-1] if history else SavedFile(name))
-        history.append(SavedFile(name, saved.step, number, holds_optimizer(name)))
-    return RunRecord(record.command, tuple(history))
+        if normal_path(name) in recorded:
+            step = recorded[normal_path(name)].step
+        history.append(SavedFile(name, step, number, holds_optimizer(name)))
+    return tuple(history)
 
 
 def _with_unlisted(record: RunRecord, folders: dict[str, str]) -> RunRecord:

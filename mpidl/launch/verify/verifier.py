@@ -1,6 +1,12 @@
 """Takes fingerprints around checkpoints, and compares them at the first step after a restart.
 
-Other steps only read a learning rate on the host. Nothing here communicates, or raises an error.
+A fingerprint holds digests of an optimizer's weights, state and learning rates. For example, a
+script saves after step 100, and then steps its scheduler. The verifier takes one fingerprint at the
+save and another just before step 101, since a correct restart may reproduce either state. If the
+restarted script loads only the model, its first step has the weights of these fingerprints but
+another optimizer state, and the verifier reports that this state was lost.
+
+All other steps only read a learning rate on the host. Nothing here communicates or raises an error.
 Import this module only after PyTorch.
 """
 
@@ -36,9 +42,10 @@ from mpidl.launch.verify.history import (
 )
 from mpidl.log import logger
 
-KEPT = 32  # checkpoints in a history
-WRITES = 4  # of one checkpoint that get a fingerprint
-IDLE_STEPS = 16  # after which an optimizer is no longer part of the training state
+MAX_CHECKPOINTS = 32  # a history keeps only the newest checkpoints
+MAX_SAVES = 4  # a checkpoint may consist of many saves, and only the first few get a fingerprint
+IDLE_STEPS = 16  # an optimizer that is idle for longer no longer belongs to the training state
+# The step hooks of each verifier, which `_close_unused_counters` removes once it is collected
 _counters: list[tuple[ref[RestartVerifier], StepCounter]] = []
 
 
@@ -48,8 +55,8 @@ class ExpectedRestart:
 
     Attributes:
         is_known: The job has loaded the newest checkpoint of the history.
-        is_possible_only: The job may as well be a new run, and then nothing is reported.
-        further_parts: Returns the results for other state, at the first step.
+        is_possible_only: The job may be a new run. If no checkpoint matches, nothing is reported.
+        further_parts: Returns whether each part of the state outside the optimizers is restored.
         on_verdict: Called with the step and the checkpoint of the restart, if they are known.
     """
 
@@ -60,18 +67,85 @@ class ExpectedRestart:
 
 
 def _weakly(method: Callable[[Optimizer], None]) -> Callable[[Optimizer], None]:
+    """Return a hook that calls a method without keeping its object alive."""
     reference = WeakMethod(method)
-    return lambda optimizer: bound(optimizer) if (bound := reference()) else None
+
+    def hook(optimizer: Optimizer) -> None:
+        bound = reference()
+        if bound is not None:
+            bound(optimizer)
+
+    return hook
+
+
+def _close_unused_counters() -> None:
+    """Remove the hooks of collected verifiers. A finalizer might run while PyTorch calls hooks."""
+    for entry in list(_counters):
+        verifier, counter = entry
+        if verifier() is None:
+            counter.close()
+            _counters.remove(entry)
+
+
+class _TrackedOptimizers:
+    """The optimizers that belong to the training state. It keeps none of them alive.
+
+    Attributes:
+        last_steps: The step at which each of these optimizers was last called.
+    """
+
+    def __init__(self, accepts: Callable[[Optimizer], bool]) -> None:
+        self.last_steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self._accepts = accepts
+        self._ignored: WeakSet[Optimizer] = WeakSet()
+        self._wrapped: WeakSet[Optimizer] = WeakSet()  # those that another optimizer calls
+
+    def admit(self, optimizer: Optimizer) -> bool:
+        """Return whether to track a new optimizer. Call this from within its step."""
+        is_wrapper = not parameter_groups(optimizer)  # its inner optimizer is tracked instead
+        if optimizer in self._ignored or is_wrapper or not self._accepts(optimizer):
+            self._ignored.add(optimizer)
+            return False
+        # PyTorch runs each `step` through this function, so two frames mean nested optimizers.
+        if count_callers("torch.optim.optimizer", "wrapper") > 1:
+            self._wrapped.add(optimizer)
+        return True
+
+    def list_active(self, step: int) -> list[Optimizer]:
+        return [
+            optimizer for optimizer, last in self.last_steps.items() if step - last <= IDLE_STEPS
+        ]
+
+    def take_fingerprints(self, step: int, checksums: HostChecksums) -> Fingerprints:
+        state = []
+        for optimizer in self.list_active(step):
+            fingerprint = take_fingerprint(optimizer, checksums)
+            if optimizer in self._wrapped:  # a wrapper passes its rates on only during its step
+                fingerprint = replace(fingerprint, rates="")
+            state.append(fingerprint)
+        return state
+
+
+@dataclass
+class _OpenCheckpoint:
+    """A checkpoint that no step has followed yet.
+
+    Attributes:
+        is_final: Whether the next step adds no fingerprint to it.
+    """
+
+    fingerprint: CheckpointFingerprint
+    is_final: bool = False
 
 
 class RestartVerifier:
-    """Follows the optimizers of this process for as long as it exists.
+    """Observes all optimizer steps of this process, until the verifier is garbage collected.
 
     The verifier is in one of four states:
 
     * Training: `expected` and `_open` are None. A step only reads the learning rate.
     * Saving: `note_save` has set `_open`. Further saves before the next step belong to the same
-      checkpoint. That step adds the state that it finds, if `_completes_open`, and clears `_open`.
+      checkpoint. That step adds a fingerprint of the state that it finds, and clears `_open`.
     * Restarted: `expect` has set `expected`. The next step compares its optimizer with the history,
       reports a verdict, and clears `expected`.
     * Failed: an error has set `_has_failed`. The history is empty, and only steps are counted.
@@ -84,8 +158,9 @@ class RestartVerifier:
         on_change: Called when the history has changed.
 
     Attributes:
+        history: The fingerprints of the run's checkpoints.
         step: Number of optimizer steps, including those before a restart.
-        rank: Ranks other than 0 report only losses.
+        rank: This process's rank. Ranks other than 0 report a verdict only if state was lost.
         expected: The restart that the next step verifies.
         on_step: Called after each step.
         on_checkpoint: Called with each new checkpoint.
@@ -100,27 +175,20 @@ class RestartVerifier:
         self.expected: ExpectedRestart | None = None
         self.on_step: Callable[[], None] = lambda: None
         self.on_checkpoint: Callable[[CheckpointFingerprint], None] = lambda checkpoint: None
-        self._accepts = accepts
         self._on_change = on_change
-        self._last_steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
-        self._ignored: WeakSet[Optimizer] = WeakSet()
-        self._wrapped: WeakSet[Optimizer] = WeakSet()  # which another optimizer calls
+        self._tracked = _TrackedOptimizers(accepts)
         self._start: _RunStart | None = None
         self._schedule: _ScheduleWatch | None = None
-        self._open: CheckpointFingerprint | None = None  # which no step has followed
-        self._completes_open = False
+        self._open: _OpenCheckpoint | None = None
         self._has_failed = False
-        # A finalizer could remove the hooks while PyTorch iterates over them.
-        for entry in [entry for entry in _counters if entry[0]() is None]:
-            entry[1].close()
-            _counters.remove(entry)
+        _close_unused_counters()
         hooks = map(_weakly, (self._count, self._before_call, self._after_call))
         _counters.append((ref(self), StepCounter(*hooks)))
 
     @property
     def optimizers(self) -> list[Optimizer]:
         """Return the optimizers that are in use."""
-        return [each for each, step in self._last_steps.items() if self.step - step <= IDLE_STEPS]
+        return self._tracked.list_active(self.step)
 
     @property
     def is_saving(self) -> bool:
@@ -132,8 +200,10 @@ class RestartVerifier:
         self.history = history
         self.step = step
         self.expected = restart
-        self._open = self._start = self._schedule = None
-        self._last_steps.clear()
+        self._open = None
+        self._start = None
+        self._schedule = None
+        self._tracked.last_steps.clear()
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
@@ -158,25 +228,18 @@ class RestartVerifier:
             return
         with self.guarded():
             if self._open is None or checksums is not None:
-                self._open = CheckpointFingerprint(self.step)
-                self.history.checkpoints = [*self.history.checkpoints[1 - KEPT :], self._open]
-                self.on_checkpoint(self._open)
-            self._completes_open = not is_final
+                self._open = _OpenCheckpoint(CheckpointFingerprint(self.step))
+                checkpoints = [*self.history.checkpoints, self._open.fingerprint]
+                self.history.checkpoints = checkpoints[-MAX_CHECKPOINTS:]
+                self.on_checkpoint(self._open.fingerprint)
+            self._open.is_final = is_final
             if self._start is not None:
                 self._start.record(self.history)
-            if len(self._open.at_save) < WRITES:
-                self._open.at_save.append(self._take(checksums or HostChecksums()))
+            at_save = self._open.fingerprint.at_save
+            if len(at_save) < MAX_SAVES:
+                checksums = checksums or HostChecksums()
+                at_save.append(self._tracked.take_fingerprints(self.step, checksums))
                 self._on_change()
-
-    def _take(self, checksums: HostChecksums) -> Fingerprints:
-        state = []
-        for optimizer in self.optimizers:
-            taken = take_fingerprint(optimizer, checksums)
-            # A wrapper passes its rates on only during its step.
-            if optimizer in self._wrapped:
-                taken = replace(taken, rates="")
-            state.append(taken)
-        return state
 
     def _count(self, optimizer: Optimizer) -> None:
         self.step += 1
@@ -191,44 +254,47 @@ class RestartVerifier:
         if self._has_failed:
             return
         with self.guarded():
-            if optimizer not in self._last_steps and not self._add(optimizer):
-                return
-            if self.expected is not None:
+            if optimizer not in self._tracked.last_steps:
+                if not self._tracked.admit(optimizer):
+                    return
+                self.history.renews_optimizer |= self.is_saving
+            if self.expected is not None:  # first, because the verdict may correct `step`
                 self._verify(optimizer, self.expected)
-            self._last_steps[optimizer] = self.step
-            if self._start is not None:
-                self._start.before_call()
-            elif not (self.step or self.history.initial_weights):
-                self._start = _RunStart(optimizer)
-            self._schedule = self._schedule or _ScheduleWatch(optimizer, self.history)
-            if verdict := self._schedule.observe(optimizer, self.step, self._on_change):
-                self._report(verdict)
-            if self._open is not None and self._completes_open:
-                self._complete(self._open)
+            self._tracked.last_steps[optimizer] = self.step
+            self._watch_start(optimizer)
+            self._watch_schedule(optimizer)
+            if self._open is not None and not self._open.is_final:
+                self._complete(self._open.fingerprint)
             self._open = None
 
-    def _add(self, optimizer: Optimizer) -> bool:
-        is_wrapper = not parameter_groups(optimizer)  # whose inner optimizer is followed
-        if optimizer in self._ignored or is_wrapper or not self._accepts(optimizer):
-            self._ignored.add(optimizer)
-            return False
-        self.history.renews_optimizer |= self.is_saving
-        if count_callers("torch.optim.optimizer", "wrapper") > 1:
-            self._wrapped.add(optimizer)
-        return True
+    def _watch_start(self, optimizer: Optimizer) -> None:
+        if self._start is not None:
+            self._start.before_call()
+        elif self.step == 0 and not self.history.initial_weights:
+            self._start = _RunStart(optimizer)
+
+    def _watch_schedule(self, optimizer: Optimizer) -> None:
+        if self._schedule is None:
+            self._schedule = _ScheduleWatch(optimizer, self.history)
+        if verdict := self._schedule.observe(optimizer, self.step, self._on_change):
+            self._report(verdict)
 
     def _complete(self, checkpoint: CheckpointFingerprint) -> None:
-        checkpoint.at_next_step = self._take(HostChecksums())
+        """Add the state before the next step, and note if the weights changed since the save."""
+        checkpoint.at_next_step = self._tracked.take_fingerprints(self.step, HostChecksums())
         saved = {each.weights for state in checkpoint.at_save for each in state}
         self.history.moves_weights |= checkpoint.at_next_step[0].weights not in saved
         self._on_change()
 
     def _verify(self, optimizer: Optimizer, restart: ExpectedRestart) -> None:
+        """Compare the state before the first step with its checkpoint, and report the verdict."""
         self.expected = None
         history = self.history
         current = _fingerprint_all(optimizer, history)
-        is_known = restart.is_known and history.checkpoints
-        source = history.checkpoints[-1] if is_known else find_checkpoint_of(history, current)
+        if restart.is_known and history.checkpoints:
+            source: CheckpointFingerprint | None = history.checkpoints[-1]
+        else:
+            source = find_checkpoint_of(history, current)
         verdict = judge_restart(history, source, current)
         if restart.is_possible_only and source is None:
             self.history = FingerprintHistory()
@@ -237,13 +303,13 @@ class RestartVerifier:
             verdict = replace(verdict, parts=verdict.parts | restart.further_parts())
         if verdict.step is not None:
             self.step = verdict.step
-        elif verdict.parts.get(WEIGHTS) is False:
+        elif verdict.parts.get(WEIGHTS) is False:  # the script has started over
             self.step = 0
         self._report(verdict)
         restart.on_verdict(verdict.step, source)
         self._schedule = _ScheduleWatch(optimizer, history)
         if source is not None and verdict.parts.get(RATE) and SCHEDULE not in verdict.parts:
-            self._schedule.source = source
+            self._schedule.source = source  # the rate is restored, but its scheduler may not be
         self._on_change()
 
     def _report(self, verdict: RestartVerdict) -> None:
@@ -260,9 +326,9 @@ def _fingerprint_all(stepping: Optimizer, history: FingerprintHistory) -> Finger
         return []
     checksums = HostChecksums()
     current = [take_fingerprint(stepping, checksums)]
-    if any(
-        each.layout != current[0].layout or len(state) > 1 for state in states for each in state
-    ):
+    layouts = {fingerprint.layout for state in states for fingerprint in state}
+    has_other_optimizers = layouts - {current[0].layout} or any(len(state) > 1 for state in states)
+    if has_other_optimizers:
         for other in fingerprints.find_instances(Optimizer):
             if other is not stepping and parameter_groups(other):
                 with suppress(Exception):  # a wrapper may lack the attributes of its base class
@@ -272,6 +338,9 @@ def _fingerprint_all(stepping: Optimizer, history: FingerprintHistory) -> Finger
 
 class _RunStart:
     """Digests of a run's first step. They stay on the GPU until the first checkpoint.
+
+    The initial weights later reveal a restart that has started over. The weights after the first
+    step and before the second show whether the script changes them outside its optimizer.
 
     Attributes:
         is_running: Whether no optimizer was called since that step.
@@ -325,7 +394,6 @@ class _ScheduleWatch:
         """Note the rate after `step` steps; return a verdict if the schedule was lost."""
         if optimizer is not self._optimizer() or (rate := host_learning_rate(optimizer)) is None:
             return None
-        history = self._history
         previous = self._digest
         if rate != self._rate:
             self._rate = rate
@@ -334,6 +402,12 @@ class _ScheduleWatch:
         verdict = self._judge(optimizer, step, previous)
         if verdict or has_changed:
             self.source = None
+        self._record_rate(step, on_change, has_changed=has_changed)
+        return verdict
+
+    def _record_rate(self, step: int, on_change: Callable[[], None], *, has_changed: bool) -> None:
+        """Store the run's first two rates, and the rate of the second step after a checkpoint."""
+        history = self._history
         if has_changed and history.early_rates[:1] == [self._digest]:
             history.repeats_rates = True
         if len(history.early_rates) < 2 and self._digest not in history.early_rates:
@@ -346,9 +420,9 @@ class _ScheduleWatch:
             ):
                 checkpoint.second_rate = self._digest
                 on_change()
-        return verdict
 
     def _judge(self, optimizer: Optimizer, step: int, previous: str) -> RestartVerdict | None:
+        """Return a verdict if the current rate shows that the restart has lost the schedule."""
         source = self.source
         if source is None or step <= source.step:
             return None
@@ -356,9 +430,11 @@ class _ScheduleWatch:
         if step == source.step + 1 and source.second_rate:
             is_lost = source.second_rate != self._digest
         else:
-            is_lost = self._digest in early and previous not in (self._digest, early[0])
-            is_lost = is_lost and fingerprints.has_young_scheduler(optimizer, step - source.step)
+            # Without a recorded rate, look for a new scheduler that repeats the run's first rates.
+            has_returned = self._digest in early and previous not in (self._digest, early[0])
+            steps = step - source.step
+            is_lost = has_returned and fingerprints.has_young_scheduler(optimizer, steps)
+        if not is_lost:
+            return None
         remark = f"step {step + 1} has another learning rate than without the restart"
-        if is_lost:
-            return RestartVerdict(source.step, {SCHEDULE: False}, remark)
-        return None
+        return RestartVerdict(source.step, {SCHEDULE: False}, remark)
