@@ -6,7 +6,7 @@ list in docs/reference/settings.md is generated from `DEFAULTS`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from mpidl.errors import ConfigError
 from mpidl.files import write_value
 from mpidl.options.unset import UNSET_MINUTES, Unset
 from mpidl.sync import SynchronousStrategy
+from mpidl.task import AUTO
 
 if TYPE_CHECKING:
     from mpidl.compat.differences import Difference
@@ -190,6 +191,14 @@ def read_release(value: object, where: str) -> str:
         setting="defaults",
         remedy=f'write defaults = "{NEWEST}"; the defaults of a later release need that release',
     )
+
+
+def asks_for_raw_targets(tree: Mapping[str, Any]) -> bool:
+    """Return whether `task.normalize = false` applies to an unnamed task, as it does since 0.10."""
+    task = tree.get("task")
+    if tree.get("defaults") in (None, "0.8", "0.9") or not isinstance(task, Mapping):
+        return False
+    return task.get("name", AUTO) == AUTO and task.get("normalize") is False
 
 
 def _list_entries(release: str | None) -> list[Default]:

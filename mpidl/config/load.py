@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs
-from mpidl.config.defaults import read_release
+from mpidl.config.defaults import asks_for_raw_targets, read_release
 from mpidl.config.features import RunFeatures
 from mpidl.config.inputs import EXPANDED, check_input_paths, find_beside, follow_run_settings
 from mpidl.config.inputs import WRITER as WRITER
@@ -110,12 +110,9 @@ class Config(Section, frozen=True):
         """Convert the sections, after checking `defaults`, which may explain unknown settings."""
         if tree.get("defaults") is not None:
             tree = {**tree, "defaults": read_release(tree["defaults"], place.origin("defaults"))}
-        task = tree.get("task")
-        is_open = isinstance(task, Mapping) and task.get("name", AUTO) == AUTO
-        has_defaults = tree.get("defaults") not in (None, "0.8", "0.9")
-        if not (has_defaults and is_open and tree["task"].get("normalize") is False):
+        if not asks_for_raw_targets(tree):
             return super().read_values(tree, place)
-        # This option of regression also applies if the labels select that task.
+        # The task "auto" has no options of its own, so it gets those of regression.
         others = {key: value for key, value in tree["task"].items() if key != "normalize"}
         values = super().read_values({**tree, "task": others}, place)
         options = TASKS.options("regression").read({"normalize": False}, place)

@@ -346,10 +346,15 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         # The options that selected the arrays may differ, as long as the fields are the same.
         plans = [plan for plan in (self.plan, other.plan) if plan and (plan.files or plan.picks)]
         plan = other.plan if plans else self.plan
-        named = msgspec.structs.replace(self, features=features, target=target, plan=plan)
-        named = msgspec.structs.replace(named, step_data=other.step_data)
         return msgspec.structs.replace(
-            named, tiles=other.tiles, grids=other.grids, spans_long_steps=other.spans_long_steps
+            self,
+            features=features,
+            target=target,
+            plan=plan,
+            tiles=other.tiles,
+            grids=other.grids,
+            spans_long_steps=other.spans_long_steps,
+            step_data=other.step_data,
         )
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
