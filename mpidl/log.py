@@ -32,7 +32,6 @@ NOTICE = 25  # between INFO and WARNING, as in syslog
 
 # Set by the launchers of Open MPI, MPICH and SLURM for their ranks, but not for a batch script
 _LAUNCHED = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS")
-# Names from files must not send commands to a terminal.
 _CONTROLS = {code: "?" for code in (*range(32), *range(127, 160)) if chr(code) not in "\t\n\r"}
 _RULE = "=" * 78
 _WARNINGS_MUTED = ContextVar("warnings_muted", default=False)
@@ -153,8 +152,13 @@ def _setting(variable: ContextVar[T], value: T) -> Iterator[None]:
         variable.reset(token)
 
 
+def replace_controls(text: str) -> str:
+    """Replace the characters that are commands to a terminal, or invalid in XML, with "?"."""
+    return text.translate(_CONTROLS)
+
+
 def to_printable(text: str) -> str:
-    """Replace the control characters that names from a user's files may have, but not newlines."""
+    """Like `replace_controls`, but also reveal invisible characters in names, such as tabs."""
     return "".join(letter if letter.isprintable() or letter == "\n" else "?" for letter in text)
 
 
@@ -187,7 +191,7 @@ def _frame(lines: str) -> str:
 
 def _write(text: str) -> None:
     """Write to stderr in one call, so that lines of other ranks do not get in between."""
-    write_to_log(text.translate(_CONTROLS), sys.stderr)
+    write_to_log(replace_controls(text), sys.stderr)
 
 
 def write_to_log(text: str, stream: TextIO) -> bool:

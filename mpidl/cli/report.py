@@ -10,7 +10,7 @@ from typing import Annotated
 
 from mpidl.cli.arguments import Plaintext, Recipients
 from mpidl.cli.command import NOTHING, Command, Flag, JsonObject, Positional
-from mpidl.log import to_printable
+from mpidl.log import replace_controls
 
 
 class ReportCommand(Command, frozen=True):
@@ -46,6 +46,6 @@ class ReportCommand(Command, frozen=True):
                 if len(runs) > 1:
                     print(f"{folder}:")
                 for item in items:
-                    print(to_printable(f"* {item['what']}: {item['remedy']}"))
+                    print(replace_controls(f"* {item['what']}: {item['remedy']}"))
             print(f"report: {path}")
         return {"report": str(path), "advice": advice}

@@ -112,7 +112,7 @@ class Config(Section, frozen=True):
             tree = {**tree, "defaults": read_release(tree["defaults"], place.origin("defaults"))}
         if not asks_for_raw_targets(tree):
             return super().read_values(tree, place)
-        # The task "auto" has no options of its own, so it gets those of regression.
+        # The task "auto" declares no options, so it gets the options of regression.
         others = {key: value for key, value in tree["task"].items() if key != "normalize"}
         values = super().read_values({**tree, "task": others}, place)
         options = TASKS.options("regression").read({"normalize": False}, place)

@@ -24,7 +24,7 @@ from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
 from mpidl.data.admission import DataAccess
-from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.plan import OPEN, is_up_to_0_9
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
 from mpidl.files.outages import (
@@ -252,6 +252,8 @@ class LoadedRun(LoadedModel):
         activity = f"building the model of {path} for inference"
         with context.fail_together(activity):
             self.spec = read_trained_spec(meta, path)
+        if self.spec.plan is not None and is_up_to_0_9(meta.release):
+            self.spec = msgspec.structs.replace(self.spec, has_former_plan=True)
         self.spec = with_former_dimensions(self.spec, meta, context)
         with context.fail_together(activity), using_stored(meta.pretrained):
             self.config = choose_config(meta, path, code, announce=context.is_root)

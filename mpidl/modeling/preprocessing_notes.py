@@ -94,10 +94,12 @@ def warn_of_bounds(task: Task, model: Model, loss: Loss) -> None:
 def _name_last_activation(model: Model) -> str:
     """Return the bounded activation that ends a module or a list of layers, or ""."""
     for layer in reversed(model.layers):
-        if getattr(layer, "has_relu", False):  # fused with its layer
+        if getattr(layer, "has_relu", False) is True:  # fused with its layer
             return "Relu"
         if layer.kind not in ("reshape", "flatten"):
-            name = getattr(layer, "activation", None) or getattr(layer, "function", layer.kind)
+            name = getattr(layer, "activation", None)
+            if not isinstance(name, str):  # a custom layer may keep an array under that name
+                name = getattr(layer, "function", layer.kind)
             if isinstance(name, str) and name.title() in BOUNDED_ACTIVATIONS:
                 return name.title()
             break

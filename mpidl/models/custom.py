@@ -278,6 +278,10 @@ class OwnModel:
         layer.has_batch_statistics |= settings.get("synchronized", False)  # for F.batch_norm
         return layer
 
+    def has_argument(self, name: str) -> bool:
+        """Return whether the user's code takes an argument, which hides a setting of that name."""
+        return name in self._names
+
     def _split_options(self, options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Split the given options into (arguments of the user's code, `ModuleOptions` settings)."""
         given = {key: value for key, value in options.items() if value is not msgspec.UNSET}

@@ -13,7 +13,7 @@ from html import escape
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.log import to_printable
+from mpidl.log import replace_controls
 from mpidl.observe.chart import Chart, Line, Mark
 
 STYLES = "abcdefgh"  # the CSS class of each color
@@ -98,7 +98,7 @@ def draw_chart(chart: Chart) -> str:
     heading = chart.y_label
     named = sorted((line for line in lines if line.name), key=lambda line: line.color is None)
     legend = "".join(map(_legend, named))
-    return to_printable(
+    return replace_controls(
         f"<figure><figcaption><b>{escape(heading)}</b>{legend}</figcaption>"
         f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(heading)}">'
         f"{''.join(parts)}</svg></figure>"

@@ -16,7 +16,7 @@ from mpidl.data.schema.axes import MAP_AXES, FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, is_cut, refuse_other
 from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.manifest import Manifest, require_dense
-from mpidl.data.schema.plan import AxisNames, ReadingPlan
+from mpidl.data.schema.plan import AxisNames, ReadingPlan, recall_plan, without_parts_of_0_10
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import DataError
 from mpidl.models.arguments import FieldShapes
@@ -202,7 +202,7 @@ class StepData(msgspec.Struct, frozen=True):
     plan: ReadingPlan | None = None
 
     @staticmethod
-    def of(manifest: Manifest) -> StepData:
+    def of(manifest: Manifest, *, up_to_0_9: bool) -> StepData:
         """Describe a dataset, without its statistics."""
         fields = {
             name: msgspec.structs.replace(
@@ -210,7 +210,7 @@ class StepData(msgspec.Struct, frozen=True):
             )
             for name, field in manifest.fields.items()
         }
-        return StepData(fields, manifest.plan)
+        return StepData(fields, recall_plan(manifest.plan, up_to_0_9=up_to_0_9))
 
     def select(self, role: str) -> dict[str, Field]:
         """Return the fields that have a role."""
@@ -245,6 +245,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             training set, if they are needed and still known.
         step_data: For a custom step on a stored dataset, how to make its batches from new files.
         series_channels_first: The value of `model.series_channels_first`, if it is true.
+        has_former_plan: True if a release up to 0.9.0 has read the training files.
     """
 
     task: str
@@ -260,6 +261,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
     former_dimensions: dict[str, tuple[str, ...]] | UnsetType = UNSET
     step_data: StepData | UnsetType = UNSET
     series_channels_first: bool | UnsetType = UNSET
+    has_former_plan: bool | UnsetType = UNSET
 
     @property
     def fitted(self) -> InputTransforms:
@@ -345,7 +347,9 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         features = _named_as(self.features, other.features)
         # The options that selected the arrays may differ, as long as the fields are the same.
         plans = [plan for plan in (self.plan, other.plan) if plan and (plan.files or plan.picks)]
-        plan = other.plan if plans else self.plan
+        plan = self.plan
+        if plans or without_parts_of_0_10(plan) == without_parts_of_0_10(other.plan):
+            plan = other.plan
         return msgspec.structs.replace(
             self,
             features=features,
@@ -355,6 +359,7 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
             grids=other.grids,
             spans_long_steps=other.spans_long_steps,
             step_data=other.step_data,
+            has_former_plan=other.has_former_plan,
         )
 
     def normalized_as(self, other: InputSpec) -> InputSpec:
@@ -391,6 +396,11 @@ def _normalized_as(
         else field
         for field, other in zip(fields, matches, strict=True)
     )
+
+
+def plan_for_new_files(spec: InputSpec) -> ReadingPlan | None:
+    """Return the plan that reads new files like a model's training files."""
+    return recall_plan(spec.plan, up_to_0_9=bool(spec.has_former_plan))
 
 
 def _named_as(

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.checkpoint.origin import JobOrigin
-from mpidl.data.schema.plan import has_grid_selection, has_kept_columns, has_selection
+from mpidl.data.schema.plan import has_grid_selection, has_parts_of_0_10, has_selection
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files.decoding import decode_tree
 from mpidl.optim import EMA, RunState
@@ -293,7 +293,7 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
-    if _needs_version_10(config) or has_kept_columns(plan):
+    if _needs_version_10(config) or has_parts_of_0_10(plan):
         return VERSION
     if _needs_version_9(config, spec):
         return GRIDS_VERSION

@@ -24,7 +24,7 @@ from mpidl.data.formats.roles import (
 )
 from mpidl.data.formats.stored import holds_dataset, open_stored_dataset
 from mpidl.data.schema.field import Reference
-from mpidl.data.schema.plan import OPEN, UNTRAINED, ReadingPlan
+from mpidl.data.schema.plan import OPEN, READ_AS_0_9, UNTRAINED, ReadingPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import (
     align_and_pick,
@@ -42,6 +42,7 @@ from mpidl.data.sources.layout.origins import with_places
 from mpidl.data.sources.selection import keeping_first
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
 from mpidl.data.sources.source import Importer, Roles, Source, name_files
+from mpidl.data.sources.variables import counts_360_day_months
 from mpidl.data.storage.hdf5 import has_writer, is_hdf5
 from mpidl.data.tables.importer import TableImporter, open_apart
 from mpidl.data.tables.source import TableFile
@@ -213,6 +214,8 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
+        if plan.up_to_0_9:
+            source = _with_former_reading(source)
         source = _with_warnings(report_joined(source), paths, roles, context)
         if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
             source = source if read_coordinate_times(source) else source.with_notes(doubts)
@@ -221,6 +224,16 @@ def _open_inputs(
         copied = [source.aliases.get(name) or find_field(name, source.fields) for name in past]
         source = with_past_fields(source, copied)
         return source if known else check_plan_applies(source, roles.plan, where)
+
+
+def _with_former_reading(source: Source) -> Source:
+    """Keep `up_to_0_9` in the source's plan, with a warning, if it matters for these files."""
+    grids = [known["joined"].first for known in source.metadata.values() if "joined" in known]
+    coordinates = [coordinate for grid in grids for coordinate in grid.coordinates.values()]
+    if any(counts_360_day_months(coordinate.attributes) for coordinate in coordinates):
+        source = source.with_notes([READ_AS_0_9])
+    has_effect = READ_AS_0_9 in source.notes  # a table adds this warning itself
+    return replace(source, plan=source.plan and structs.replace(source.plan, up_to_0_9=has_effect))
 
 
 def _with_warnings(

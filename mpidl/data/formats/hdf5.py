@@ -299,7 +299,7 @@ def _with_places(
         for name, path in strings.items()
     }
     metadata |= {name: {} for name in files[0].variables}  # string labels come first
-    columns = FileColumns(files)
+    columns = FileColumns(files, roles.plan)
     series = columns.plan_series() if roles.plan.series is not None else None
 
     def values(name: str) -> NDArray[Any]:

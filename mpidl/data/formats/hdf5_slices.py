@@ -340,7 +340,9 @@ class _SlicedFiles:
         return SeriesPlan(by)
 
     def _read_times(self) -> Times | None:
-        return read_step_times({**self._main.metadata, "blocks": self._blocks})
+        return read_step_times(
+            {**self._main.metadata, "blocks": self._blocks}, self._survey.roles.plan
+        )
 
     def _read_time_variable(self, name: str) -> Times:
         """Implement `SourcePlaces.times`."""
@@ -352,7 +354,7 @@ class _SlicedFiles:
             known = self._survey.survey(name, name).metadata
         units = known.get("units") or ""
         calendar = calendar_of({**known.get("reference", {}), "units": units})
-        return Times(to_seconds(values, units, calendar), calendar)
+        return Times(to_seconds(values, units, calendar, self._survey.roles.plan), calendar)
 
     def _read_values(self, name: str) -> NDArray[Any]:
         """Implement `Source.values`. Arrays are read only if an option names them."""

@@ -184,7 +184,7 @@ def _describe_places(
         return np.concatenate([each[name].values for each in opened])
 
     def times(name: str) -> tuple[NDArray[Any], str]:
-        values = np.concatenate([beside(each, name, dim) for each in opened])
+        values = np.concatenate([beside(each, name, dim, chosen.specified) for each in opened])
         return values, calendar_of(first[name].attrs)
 
     calendar = calendar_of(first[dim].attrs) if dim in first.coords else ""
@@ -403,4 +403,9 @@ def _part(path: Path, dataset: Any, chosen: ChosenVariables) -> Source:
     def read(start: int, stop: int) -> Arrays:
         return {name: column(name, start, stop) for name in chosen.names}
 
-    return Source(samples, read, column=column, values=lambda name: beside(dataset, name, dim))
+    return Source(
+        samples,
+        read,
+        column=column,
+        values=lambda name: beside(dataset, name, dim, chosen.specified),
+    )

@@ -296,4 +296,4 @@ class Hdf5TableImporter(TableImporter):
     ) -> TableFile:
         from mpidl.data.tables.hdf5_table import Hdf5Table
 
-        return Hdf5Table(paths, options.table)
+        return Hdf5Table(paths, options.table, roles.plan)

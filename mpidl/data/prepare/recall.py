@@ -111,7 +111,7 @@ def with_other_arrays(
         return source
     if _has_patterns(files) or any(map(sample_axis, files.axes.values())):
         return source
-    plain = _open_plainly(paths, specified)
+    plain = open_plainly(paths, specified)
     if plain is None or plain.samples != source.samples:
         return source
     names = [name for name in plain.fields if name not in source.fields]
@@ -132,7 +132,7 @@ def _open_finished_windows(
 ) -> Source | None:
     """Return the files as they are if they hold a label's past, which training has cut out."""
     pasts = [name for name in map(past_name, files.targets) if name in files.shapes]
-    if not (files.windows and pasts) or (source := _open_plainly(paths, specified)) is None:
+    if not (files.windows and pasts) or (source := open_plainly(paths, specified)) is None:
         return None
     with together(specified.get("context"), "comparing the fields"):
         axes = {name: len(field.shape) for name, field in source.fields.items()}
@@ -140,7 +140,7 @@ def _open_finished_windows(
     return source if has_windows else None
 
 
-def _open_plainly(paths: Sequence[Path], specified: Options) -> Source | None:
+def open_plainly(paths: Sequence[Path], specified: Options) -> Source | None:
     """Return the files without the stored options; None if they need some. Collective."""
     context = specified.get("context")
     try:

@@ -19,7 +19,7 @@ from mpidl.data.schema.description import FEW_BLOCKS, SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.packing import StoredPacking
-from mpidl.data.schema.plan import ReadingPlan, has_grid_selection, has_kept_columns, has_selection
+from mpidl.data.schema.plan import ReadingPlan, has_grid_selection, has_parts_of_0_10, has_selection
 from mpidl.data.schema.windows import StoredWindows
 from mpidl.errors import DataError, at_place
 from mpidl.files import check_file_size, meant, read_error, read_limited, reading, write_value
@@ -261,7 +261,7 @@ def with_described_version(manifest: Manifest) -> Manifest:
         or any(stored.differs_by_file for stored in slices)
     ):
         version = GRIDS_VERSION
-    if has_kept_columns(manifest.plan):
+    if has_parts_of_0_10(manifest.plan):
         version = VERSION
     return msgspec.structs.replace(manifest, version=version)
 
@@ -277,7 +277,7 @@ def new_manifest(
     extended = any(f.ragged or f.encoded or len(f.missing) > MAX_CHANNELS for f in fields.values())
     extended = extended or any(field.axis_names for field in fields.values())
     extended = extended or bool(plan and (plan.lines or plan.files)) or has_selection(plan)
-    extended = extended or has_kept_columns(plan)
+    extended = extended or has_parts_of_0_10(plan)
     extended = extended or any(shard.groups or shard.index for shard in shards)
     manifest = Manifest(
         FORMAT,

@@ -6,6 +6,7 @@ data. Attributes that are None or empty are undecided and get inferred from the 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, Protocol, TypeVar
@@ -14,6 +15,7 @@ import msgspec
 from msgspec import Meta
 
 from mpidl.data.schema.sequences import PackedArray
+from mpidl.log import WarningText
 
 Role = Literal["feature", "label", "other"]
 # number: continuous; class: integer categories; word: string categories; date: timestamps;
@@ -177,6 +179,8 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
         files: How the arrays were selected; None if no option was needed.
         picks: The selections within each sample.
         skips_gaps: Whether windows omit the places where a regular time series lacks steps.
+        up_to_0_9: Whether files are read as by releases up to 0.9.0, for their datasets and models:
+            a month of a 360-day calendar has 30.44 days, and a category of pandas is its code.
     """
 
     columns: Mapping[str, ColumnPlan] = {}
@@ -191,6 +195,7 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
     files: FilePlan | None = None
     picks: tuple[AxisPick, ...] = ()
     skips_gaps: bool = False
+    up_to_0_9: bool = False
 
     def column(self, name: str) -> ColumnPlan:
         """Return the plan of a column; an empty plan for an unknown name."""
@@ -229,12 +234,18 @@ class ReadingPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_
             specified.files or self.files,
             (*self.picks, *specified.picks),
             self.skips_gaps or specified.skips_gaps,
+            self.up_to_0_9 or specified.up_to_0_9,
         )
 
 
 _OPEN_COLUMN = ColumnPlan()
 _OPEN_ARRAY = ArrayPlan()
 OPEN = ReadingPlan()  # the empty plan: everything is undecided
+READ_AS_0_9 = WarningText(
+    "the training data were read by mpidl 0.9.0 or earlier, so these files are read in the same "
+    "way: with 30.44 days in a 360-day calendar's month, and with pandas' internal codes and "
+    "names. To correct that, shard or index the training files again, and train a new model"
+)
 
 
 def has_selection(plan: ReadingPlan | None) -> bool:
@@ -249,9 +260,31 @@ def has_grid_selection(plan: ReadingPlan | None) -> bool:
     return any(pick.among for pick in plan.picks) or bool(plan.series and plan.series.thinning)
 
 
-def has_kept_columns(plan: ReadingPlan | None) -> bool:
+def has_parts_of_0_10(plan: ReadingPlan | None) -> bool:
     """Return whether a plan has parts that releases up to 0.9.0 cannot read."""
-    return plan is not None and any(column.kept for column in plan.columns.values())
+    if plan is None:
+        return False
+    return plan.up_to_0_9 or any(column.kept for column in plan.columns.values())
+
+
+def without_parts_of_0_10(plan: ReadingPlan | None) -> ReadingPlan | None:
+    """Return the plan that release 0.9.0 would have stored for the same command."""
+    if plan is None:
+        return None
+    columns = {name: msgspec.structs.replace(c, kept=None) for name, c in plan.columns.items()}
+    return msgspec.structs.replace(plan, columns=columns, up_to_0_9=False)
+
+
+def is_up_to_0_9(release: str) -> bool:
+    """Return whether a file is older than 0.10.0. The oldest files name no release."""
+    return not release or re.match(r"0\.\d\.", release) is not None
+
+
+def recall_plan(stored: ReadingPlan | None, *, up_to_0_9: bool) -> ReadingPlan | None:
+    """Return a stored plan for reading new files, given the age of its dataset."""
+    if stored is None or not up_to_0_9:
+        return stored
+    return msgspec.structs.replace(stored, up_to_0_9=True)
 
 
 def _either(base: _Part | None, overrides: _Part | None) -> _Part | None:

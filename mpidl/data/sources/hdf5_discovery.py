@@ -310,7 +310,7 @@ def _walk(
             elif not isinstance(group.get(name, getlink=True), h5py.HardLink):
                 yield path, "a link to elsewhere"
             elif isinstance(item := group[name], h5py.Group):
-                if not (name.startswith("_i_") and name[3:] in group):  # an index of PyTables
+                if not (name.startswith("_i_") and "CLASS" in item.attrs):  # an index of PyTables
                     groups.append((f"{path}/", item))
             elif isinstance(item, h5py.Dataset):
                 try:

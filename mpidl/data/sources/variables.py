@@ -44,7 +44,9 @@ _SINCE = re.compile(
 )
 
 
-def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]:
+def to_seconds(
+    numbers: NDArray[Any], units: str, calendar: str, plan: ReadingPlan = OPEN
+) -> NDArray[Any]:
     """Convert CF times to seconds since 1970-01-01 UTC in their own calendar.
 
     Values whose `units` are not of the form "hours since 2000-01-01" are returned unchanged.
@@ -53,7 +55,9 @@ def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]
     if not (match := _SINCE.match(units.strip())):
         return numbers
     cftime = load_extra("cftime", "reading time coordinates")
-    lengths = _UNITS_OF_360_DAYS if calendar.lower() == "360_day" else _OTHER_UNITS
+    lengths = _OTHER_UNITS
+    if calendar.lower() == "360_day" and not plan.up_to_0_9:
+        lengths = _UNITS_OF_360_DAYS
     days = lengths.get(match[1].lower().removesuffix("s"))
     # cftime rejects month 0, day 0 and 24:00, which files do contain, so the clock is added here.
     year, month, day = (int(part) for part in match.group(2, 3, 4))
@@ -69,6 +73,12 @@ def to_seconds(numbers: NDArray[Any], units: str, calendar: str) -> NDArray[Any]
             unit: float = (later - zero).total_seconds() * (days or 1)
             return start + hours * 3600 + minutes * 60 + seconds + values * unit
     return values
+
+
+def counts_360_day_months(attributes: Mapping[str, Any]) -> bool:
+    """Return whether a coordinate counts months or years in the calendar 360_day."""
+    units = str(attributes.get("units", "")).strip().lower()
+    return calendar_of(attributes) == "360_day" and units.startswith(("month", "year"))
 
 
 def calendar_of(attributes: Mapping[str, Any]) -> str:
@@ -364,7 +374,7 @@ def packing_of(variable: Any, missing: Sequence[str] = ()) -> Packing:
     return Packing.of(variable.dtype, variable.attrs, unwritten=unwritten, missing=missing)
 
 
-def beside(dataset: Any, name: str, dim: str | None) -> NDArray[Any]:
+def beside(dataset: Any, name: str, dim: str | None, plan: ReadingPlan) -> NDArray[Any]:
     """Return the variable `name` as one number per sample, for grouping or ordering samples.
 
     Times become seconds since 1970, and strings become integer codes.
@@ -380,7 +390,7 @@ def beside(dataset: Any, name: str, dim: str | None) -> NDArray[Any]:
         return np.array([int.from_bytes(digest[:8], "big", signed=True) for digest in digests])
     numbers = packing_of(variable).decode(np.ascontiguousarray(variable.values))
     attributes = {key: str(variable.attrs.get(key, "")) for key in ("units", "calendar")}
-    return to_seconds(numbers, attributes["units"], attributes["calendar"])
+    return to_seconds(numbers, attributes["units"], attributes["calendar"], plan)
 
 
 def series_of(dataset: Any, chosen: ChosenVariables) -> SeriesPlan | None:

@@ -42,6 +42,9 @@ class Mixture:
         self.starts = [0, *accumulate(len(reader) for reader in readers)]
         folders = [str(reader.folder) for reader in readers]
         self.manifest = pool(folders, [reader.manifest for reader in readers])
+        for reader in readers:
+            if reader.fields.keys() - self.manifest.fields.keys():
+                reader.select([name for name in reader.fields if name in self.manifest.fields])
         self.fields: dict[str, Field] = {
             name: self.manifest.fields[name] for name in readers[0].fields
         }
@@ -133,12 +136,14 @@ def pool(folders: Sequence[str], manifests: Sequence[Manifest]) -> Manifest:
     Raises:
         DataError: The fields of the datasets do not match.
     """
-    places = zip(folders, (manifest.fields for manifest in manifests), strict=True)
+    omitted = _list_unshared_columns(manifests)
+    fields = [{n: f for n, f in m.fields.items() if n not in omitted} for m in manifests]
+    places = zip(folders, fields, strict=True)
     for (first, ours), (second, theirs) in combinations(places, 2):  # all pairs: units are optional
         _check_agree(ours, theirs, first, second)
     pooled = new_manifest(
         "shards",
-        {name: _pooled(name, manifests) for name in manifests[0].fields},
+        {name: _pooled(name, manifests) for name in fields[0]},
         tuple(shard for manifest in manifests for shard in manifest.shards),
         next((manifest.plan for manifest in manifests if manifest.plan is not None), None),
     )
@@ -146,6 +151,18 @@ def pool(folders: Sequence[str], manifests: Sequence[Manifest]) -> Manifest:
     return msgspec.structs.replace(
         pooled, samples=sum(m.samples for m in manifests), grids=manifests[0].grids
     )
+
+
+def _list_unshared_columns(manifests: Sequence[Manifest]) -> set[str]:
+    """Return the columns of `--read NAME=other` that a dataset lacks, or has in another dtype."""
+    plans = [manifest.plan for manifest in manifests if manifest.plan is not None]
+    kept = {name for plan in plans for name, column in plan.columns.items() if column.kept}
+    unshared = set()
+    for name in kept:
+        dtypes = {m.fields[name].dtype if name in m.fields else None for m in manifests}
+        if len(dtypes) > 1:
+            unshared.add(name)
+    return unshared
 
 
 def _check_agree(

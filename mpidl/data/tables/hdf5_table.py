@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -12,12 +13,13 @@ import numpy as np
 import pyarrow as arrow
 from numpy.typing import NDArray
 
+from mpidl.data.schema.plan import OPEN, READ_AS_0_9, ReadingPlan
 from mpidl.data.schema.ranges import overlaps
 from mpidl.data.sources.hdf5_attributes import DAMAGED, read_attribute
 from mpidl.data.sources.hdf5_discovery import list_variables
 from mpidl.data.storage.arrays.chunk_sizes import ChunkSizeCheck
 from mpidl.data.storage.hdf5 import h5py, has_plain_records, is_record, open_file, trusted_dataset
-from mpidl.data.tables.pandas_names import join_levels, read_pickled_names
+from mpidl.data.tables.pandas_names import join_levels, read_names_up_to_0_9, read_pickled_names
 from mpidl.data.tables.source import check_same_columns
 from mpidl.data.tables.stored import StoredTable, unique_names
 from mpidl.errors import DataError, UnreadableError, nearest
@@ -39,6 +41,7 @@ class StoredColumn(NamedTuple):
         place: Its index in a block of columns with the same dtype; None if it is stored alone.
         date_type: The NumPy dtype of its values, if they are dates.
         categories: Path of the table with its categories, if its values are their codes.
+        is_repeated: Whether another column of the table has the same name.
     """
 
     dataset: str
@@ -46,6 +49,7 @@ class StoredColumn(NamedTuple):
     place: int | None = None
     date_type: str = ""
     categories: str = ""
+    is_repeated: bool = False
 
 
 class Hdf5Table(StoredTable):
@@ -53,21 +57,29 @@ class Hdf5Table(StoredTable):
 
     Args:
         wanted: HDF5 path of the table; None if each file has only one.
+        plan: The user's or the stored plan, which may ask for the codes of a categorical column.
 
     Raises:
         DataError: A file is unreadable, has several tables, or has different columns.
     """
 
-    def __init__(self, paths: Sequence[Path], wanted: str | None) -> None:
+    def __init__(self, paths: Sequence[Path], wanted: str | None, plan: ReadingPlan = OPEN) -> None:
         self.paths = paths
-        self._columns = _choose(paths[0], wanted)
-        self.names = tuple(self._columns)
-        self.notes = _note_unread(paths[0], self._columns) + _note_dates(paths[0], self._columns)
-        self._places = {paths[0]: self._columns}  # files may order their columns differently
-        for path in paths[1:]:
-            self._places[path] = _choose(path, wanted)
-            check_same_columns((paths[0], self.names), (path, [*self._places[path]]))
         self._open = lru_cache(MAX_OPEN)(open_file)
+        self._plan = plan
+        self._places: dict[Path, Mapping[str, StoredColumn]] = {}  # the order may differ by file
+        notes: list[str] = []
+        for path in paths:
+            table, columns = _choose(path, wanted, notes)
+            if plan.up_to_0_9 and (former := _as_up_to_0_9(path, table, columns, plan)) != columns:
+                columns = former
+                notes.append(READ_AS_0_9)
+            self._places[path] = columns
+            check_same_columns((paths[0], [*self._places[paths[0]]]), (path, [*columns]))
+        first = self._places[paths[0]]
+        self.names = tuple(first)
+        notes += _note_unread(paths[0], first) + _note_dates(paths[0], first)
+        self.notes = tuple(dict.fromkeys(notes))
         self._size_checks: dict[tuple[Path, str], ChunkSizeCheck] = {}
         lengths = [len(self._dataset(path, self._places[path][self.names[0]])) for path in paths]
         self._edges = [0, *accumulate(lengths)]
@@ -103,39 +115,80 @@ class Hdf5Table(StoredTable):
     def _decode_categories(self, path: Path, name: str, codes: NDArray[np.integer]) -> arrow.Array:
         """Return the values of a categorical column, in which pandas marks gaps with -1."""
         place = self._places[path][name].categories
+        if place not in self._open(path):  # pandas stores no empty list of categories
+            return arrow.array(codes)
         table = trusted_dataset(self._open(path), place, path, records=True)
         if is_record(table) and "values" in table.dtype.names and codes.dtype.kind == "i":
             values = _to_arrow(_read_names(table)["values"], StoredColumn(place))
+            is_number = self._plan.column(name).kind == "number"
+            if is_number and not _has_numbers(values.to_pylist()):  # only the codes can be meant
+                return arrow.array(codes)
             if codes.max(initial=-1) < len(values):
                 return values.take(arrow.array(codes, mask=codes < 0))
         what = f"the categories of the column {name!r} cannot be read"
         raise DataError(what, file=path, column=name, remedy="save the frame with to_parquet")
 
 
+def _has_numbers(values: Iterable[object]) -> bool:
+    """Return whether any value is a number, or a string that is written as one."""
+    for value in values:
+        with suppress(TypeError, ValueError):
+            float(value)  # type: ignore[arg-type]
+            return True
+    return False
+
+
+def _as_up_to_0_9(
+    path: Path, table: str, columns: Mapping[str, StoredColumn], plan: ReadingPlan
+) -> dict[str, StoredColumn]:
+    """Return the columns with the names and category codes that an earlier plan has seen."""
+    former = find_tables(path, up_to_0_9=True).get(table, {})
+    if any(name in plan.columns or name in plan.names for name in former.keys() - columns.keys()):
+        columns = former
+    result = dict(columns)
+    for name, column in columns.items():
+        words = plan.column(plan.names.get(name, name)).words
+        if not words or _has_numbers(words):  # other words were never codes
+            result[name] = column._replace(categories="")
+    return result
+
+
 def _read_rows(dataset: h5py.Dataset, record: str, start: int, stop: int) -> np.ndarray:
     """Return rows of an HDF5 dataset, or of its member `record`."""
-    if not record:
-        return np.asarray(dataset[start:stop])
     kind = dataset.id.get_type()
+    if not record:
+        if kind.get_class() == h5py.h5t.BITFIELD and kind.get_size() == 1:
+            return _read_bits(dataset, kind, start, stop)[..., 0]
+        return np.asarray(dataset[start:stop])
     member = kind.get_member_type(kind.get_member_index(record.encode()))
     is_block = member.get_class() == h5py.h5t.ARRAY
     if (member.get_super() if is_block else member).get_class() != h5py.h5t.BITFIELD:
         return np.asarray(dataset.fields(record)[start:stop])
-    # PyTables stores booleans as bit fields, which h5py cannot convert.
     wanted = h5py.h5t.create(h5py.h5t.COMPOUND, member.get_size())
     wanted.insert(record.encode(), 0, member)
-    bits = np.zeros((stop - start, member.get_size()), np.uint8)
-    if len(bits):
-        space = dataset.id.get_space()
-        space.select_hyperslab((start,), (len(bits),))
-        dataset.id.read(h5py.h5s.create_simple((len(bits),)), space, bits, wanted)
+    bits = _read_bits(dataset, wanted, start, stop)
     return bits if is_block else bits[:, 0]
 
 
-def find_tables(path: Path) -> dict[str, dict[str, StoredColumn]]:
-    """Return the columns of each table in a file by its HDF5 path. Links are not followed."""
+def _read_bits(dataset: h5py.Dataset, kind: h5py.h5t.TypeID, start: int, stop: int) -> np.ndarray:
+    """Return the bytes of rows. PyTables stores booleans as bit fields, which h5py cannot read."""
+    shape = (stop - start, *dataset.shape[1:])
+    bits = np.zeros((*shape, kind.get_size()), np.uint8)
+    if bits.size:
+        space = dataset.id.get_space()
+        space.select_hyperslab((start, *[0] * len(shape[1:])), shape)
+        dataset.id.read(h5py.h5s.create_simple(shape), space, bits, kind)
+    return bits
+
+
+def find_tables(path: Path, *, up_to_0_9: bool = False) -> dict[str, dict[str, StoredColumn]]:
+    """Return the columns of each table in a file by its HDF5 path. Links are not followed.
+
+    Args:
+        up_to_0_9: Find only the tables and column names that releases up to 0.9.0 have found.
+    """
     with reading(path), open_file(path) as file:
-        return dict(_walk(file, "", path))
+        return dict(_walk(file, "", path, up_to_0_9))
 
 
 def _note_unread(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, ...]:
@@ -177,7 +230,9 @@ def _note_dates(path: Path, columns: Mapping[str, StoredColumn]) -> tuple[str, .
     return (note,) if dates else ()
 
 
-def _walk(group: Any, prefix: str, file: Path) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
+def _walk(
+    group: Any, prefix: str, file: Path, up_to_0_9: bool
+) -> Iterator[tuple[str, dict[str, StoredColumn]]]:
     pandas_type = str(read_attribute(group, "pandas_type") or "")
     if pandas_type == "frame":
         yield prefix.rstrip("/"), _frame(group, prefix, file)
@@ -191,18 +246,19 @@ def _walk(group: Any, prefix: str, file: Path) -> Iterator[tuple[str, dict[str, 
             continue
         item = group[name]
         if isinstance(item, h5py.Group) and prefix.count("/") < DEEPEST:
-            yield from _walk(item, f"{prefix}{name}/", file)
+            yield from _walk(item, f"{prefix}{name}/", file, up_to_0_9)
         elif isinstance(item, h5py.Dataset) and len(item.shape or ()) == 1:
-            columns = _records(item, prefix + name, file)
+            columns = _records(item, prefix + name, up_to_0_9)
             if columns:
                 table = prefix.rstrip("/") if pandas_type == "frame_table" else prefix + name
                 yield table, columns
 
 
-def _records(dataset: Any, path: str, file: Path) -> dict[str, StoredColumn]:
+def _records(dataset: Any, path: str, up_to_0_9: bool) -> dict[str, StoredColumn]:
     """Return the columns of a compound HDF5 dataset, or {} for any other."""
     kind = dataset.id.get_type()
-    if kind.get_class() != h5py.h5t.COMPOUND or not has_plain_records(kind, allow_bits=True):
+    is_compound = kind.get_class() == h5py.h5t.COMPOUND
+    if not (is_compound and has_plain_records(kind, allow_bits=not up_to_0_9)):
         return {}
     columns: list[tuple[str, StoredColumn]] = []
     for index in range(kind.get_nmembers()):
@@ -215,23 +271,30 @@ def _records(dataset: Any, path: str, file: Path) -> dict[str, StoredColumn]:
             if name != "index" or "index_kind" not in dataset.attrs:  # skip pandas' row index
                 columns.append((name, column))
             continue
-        names = _block_names(dataset, name)
+        names = _block_names(dataset, name, up_to_0_9)
         size = member.get_array_dims()
         if len(size) == 1 and len(names) == size[0]:
             columns += [(key, column._replace(place=place)) for place, key in enumerate(names)]
         elif size == (1,):
             columns.append((name, column._replace(place=0)))
-    unique_names([name for name, _ in columns], file)
-    return dict(columns)
+    return _by_name(columns)
 
 
-def _block_names(dataset: Any, block: str) -> list[str]:
+def _by_name(columns: Iterable[tuple[str, StoredColumn]]) -> dict[str, StoredColumn]:
+    """Return a table's columns. A repeated name is an error only once that table is chosen."""
+    named: dict[str, StoredColumn] = {}
+    for name, column in columns:
+        named[name] = column._replace(is_repeated=name in named)
+    return named
+
+
+def _block_names(dataset: Any, block: str, up_to_0_9: bool) -> list[str]:
     """Return the column names of a pandas block from their pickled list, without unpickling it."""
     try:
         raw = dataset.attrs.get(f"{block}_kind", b"")
         pickled = raw.encode("latin-1") if isinstance(raw, str) else bytes(raw)
-        return read_pickled_names(pickled)
-    except DAMAGED:
+        return read_names_up_to_0_9(pickled) if up_to_0_9 else read_pickled_names(pickled)
+    except (*DAMAGED, IndexError):
         return []
 
 
@@ -248,8 +311,8 @@ def _frame(group: Any, prefix: str, file: Path) -> dict[str, StoredColumn]:
             date_type = next((t for t in _TIMES if kind.startswith(t[:-1])), _TIMES[-1])
         for place, name in enumerate(_read_index(group, f"block{block}_items", file)):
             columns[name] = StoredColumn(f"{prefix}block{block}_values", "", place, date_type)
-    names = unique_names(_read_index(group, "axis0", file), file)
-    return {name: columns[name] for name in names if name in columns}
+    names = _read_index(group, "axis0", file)
+    return _by_name((name, columns[name]) for name in names if name in columns)
 
 
 def _read_index(group: h5py.Group, key: str, file: Path) -> list[str]:
@@ -282,11 +345,16 @@ def _decode(value: Any) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
-    """Return the columns of the table `wanted`, or of the file's only table."""
+def _choose(
+    path: Path, wanted: str | None, notes: list[str]
+) -> tuple[str, Mapping[str, StoredColumn]]:
+    """Return the name and the columns of the table `wanted`, or of the only table."""
     tables = find_tables(path)
     if wanted is None and len(tables) == 1:
         (wanted,) = tables
+    elif wanted is None and len(former := find_tables(path, up_to_0_9=True)) == 1:
+        (wanted,) = former  # the only table that 0.9.0 could read
+        notes.append(f"only the table {wanted!r} is read; --table selects another")
     if not tables and not wanted:
         what = "has no table whose column names are strings, numbers or levels of these"
         remedy = "save a frame with to_parquet; for arrays, use --format hdf5"
@@ -304,7 +372,8 @@ def _choose(path: Path, wanted: str | None) -> Mapping[str, StoredColumn]:
     if not (columns := tables[wanted.strip("/")]):
         what = f"the table {wanted!r} has only pickled columns, which are never read"
         raise DataError(what, file=path, remedy="save the frame with to_parquet")
-    return columns
+    unique_names([*columns, *(name for name in columns if columns[name].is_repeated)], path)
+    return wanted.strip("/"), columns
 
 
 def _to_arrow(values: NDArray[Any], column: StoredColumn) -> Any:

@@ -6,14 +6,20 @@ import pickletools
 from collections.abc import Iterable
 
 MAX_NAME = 1000  # characters
-_SCALARS = {"UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "STRING", "SHORT_BINSTRING"}
-_SCALARS |= {"INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "FLOAT", "BINFLOAT"}
+_STRINGS = {"UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "STRING", "SHORT_BINSTRING"}
+_NUMBERS = {"INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "FLOAT", "BINFLOAT"}
+_SCALARS = _STRINGS | _NUMBERS
 _IGNORED = {"PROTO", "FRAME", "EMPTY_LIST", "APPEND", "STOP"}
 
 
 def join_levels(levels: Iterable[str]) -> str:
     """Return the name of a column of a MultiIndex, such as "snout.x"."""
     return ".".join(filter(None, levels))[:MAX_NAME]
+
+
+def read_names_up_to_0_9(pickled: bytes) -> list[str]:
+    """Return all strings of a pickle, which releases up to 0.9.0 have taken for the names."""
+    return [str(text) for code, text, _ in pickletools.genops(pickled) if code.name in _STRINGS]
 
 
 def read_pickled_names(pickled: bytes) -> list[str]:

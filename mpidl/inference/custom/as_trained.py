@@ -2,25 +2,45 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
+from mpidl.checkpoint import Meta
 from mpidl.comm.context import together
 from mpidl.data.formats import choose_importers
 from mpidl.data.prepare.matching import fit_to_fields
 from mpidl.data.prepare.recall import Options
 from mpidl.data.schema.field import Field, refuse_other
 from mpidl.data.schema.grid_comparison import TRAINING_DATA
+from mpidl.data.schema.manifest import NAME, parse_manifest, read_stored_manifest
 from mpidl.data.schema.missing import replace_missing
 from mpidl.data.schema.plan import OPEN, ArrayPlan, ReadingPlan
 from mpidl.data.sources.selection import without_fields
 from mpidl.data.sources.source import Source, name_files
 from mpidl.data.storage.hdf5 import is_hdf5
-from mpidl.errors import DataError
+from mpidl.errors import DataError, MpidlError
+from mpidl.files.outages import ignoring_all_but_outages
 from mpidl.inference.inputs.samples import open_as_trained
 from mpidl.task.spec import CUSTOM, FieldSpec, InputSpec, StepData, TargetSpec
+
+
+def find_former_table(meta: Meta) -> StepData | None:
+    """Describe the training table of a checkpoint up to 0.9.0, if its dataset is unchanged.
+
+    Such a checkpoint has no column names, but it has the path and the SHA-256 of the manifest.
+    """
+    if not meta.origins or not meta.origins[-1].data:
+        return None
+    place, expected = next(iter(meta.origins[-1].data.items()))
+    with ignoring_all_but_outages(MpidlError, OSError):
+        stored = read_stored_manifest(place)
+        if hashlib.sha256(stored).hexdigest() == expected:
+            trained = StepData.of(parse_manifest(stored, Path(place, NAME)), up_to_0_9=True)
+            return trained if trained.is_table else None
+    return None
 
 
 def holds_table(paths: Sequence[Path], trained: StepData, options: Options) -> bool:
@@ -42,7 +62,7 @@ def open_table(
     """Open a table as a built-in task does. Collective if `options` have a context.
 
     Args:
-        scored: Require the labels. Otherwise the step gets them only if they are valid.
+        scored: Require the labels. Otherwise the step gets them if they are valid, or named.
 
     Raises:
         DataError: A column is missing, or does not fit the training data.
@@ -60,8 +80,10 @@ def open_table(
             if name in source.fields and not scored:
                 source = _order_label(source, name, field)
         unknown = _find_unknown_classes(source, labels, where, scored=scored)
-        source = without_fields(source, unknown)
-        common = {name: field for name, field in trained.fields.items() if name in source.fields}
+        if not options.get("label"):
+            source = without_fields(source, unknown)
+        names = source.fields.keys() - unknown
+        common = {name: field for name, field in trained.fields.items() if name in names}
         return _impute(fit_to_fields(source, common, where), common)
 
 
@@ -70,10 +92,12 @@ def recall_missing_values(trained: StepData, options: Options) -> Options:
     plan = trained.plan or OPEN
     if any(field.missing for field in trained.fields.values()):
         options = {"missing": True, **options}
-    arrays = {name: ArrayPlan(missing=a.missing) for name, a in plan.arrays.items() if a.missing}
-    if plan.files or plan.columns or not (arrays or plan.missing):  # see `open_for_step`
+    # Declaring a missing value turns integers into floats, which ids must not become.
+    names = [name for name, field in trained.fields.items() if field.role != "other"]
+    arrays = {name: ArrayPlan(missing=marks) for name in names if (marks := plan.missing_in(name))}
+    if plan.files or plan.columns or not arrays:  # see `open_for_step`
         return options
-    recalled = ReadingPlan(arrays=arrays, missing=plan.missing)
+    recalled = ReadingPlan(arrays=arrays)
     return {**options, "plan": recalled.with_words(options.get("plan", OPEN))}
 
 

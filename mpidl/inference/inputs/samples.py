@@ -51,6 +51,7 @@ from mpidl.modeling.evaluate import CheckedReader
 from mpidl.nn.losses.base import squeeze
 from mpidl.storage import content_sha256
 from mpidl.task import FieldSpec, InputSpec, Task
+from mpidl.task.spec import plan_for_new_files
 
 NAME_IT = MessageText(
     "name the field, or the column of a table, with ",
@@ -638,7 +639,7 @@ def as_trained(spec: InputSpec, options: Mapping[str, Any]) -> dict[str, Any]:
         {field.name: field for field in fields} for fields in (spec.features, target.fields)
     )
     kind = label_kind(target.classes, target.class_names)
-    return training_options(features, labels, kind, spec.plan, options)
+    return training_options(features, labels, kind, plan_for_new_files(spec), options)
 
 
 def is_dataset(paths: Sequence[Path]) -> bool:

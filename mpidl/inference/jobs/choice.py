@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.formats.stored import describe_stored
-from mpidl.data.prepare.recall import open_for_step, with_other_arrays
+from mpidl.data.prepare.recall import open_for_step, open_plainly, with_other_arrays
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRIDS
@@ -48,18 +49,19 @@ from mpidl.inference.inputs.samples import (
 from mpidl.inference.jobs.arrays import ArrayWork
 from mpidl.inference.jobs.volumes import VolumeWork
 from mpidl.inference.jobs.work import ChunkWork
+from mpidl.inference.loaded import LoadedRun
 from mpidl.inference.outputs import choose_outputs
 from mpidl.inference.predict import Predictor
 from mpidl.log import WarningText, logger
 from mpidl.storage import SealFor
 from mpidl.task import InputSpec
-from mpidl.task.spec import StepData
+from mpidl.task.spec import StepData, plan_for_new_files
 
 PREPARING = "preparing the prediction"
 _OF_DATASETS = {"tokenizer", "by_position"}  # the reading options that apply to them too
 _BY_POSITION = (
-    "the checkpoint does not record a training table, so the columns are taken in this file's "
-    "order; to match them by name, use the dataset of: mpidl shard FILE --like TRAINING_DATASET"
+    "the columns cannot be matched with a training table, so they are taken by position; to match "
+    "them by name, use the dataset of: mpidl shard FILE --like TRAINING_DATASET"
 )
 
 
@@ -221,23 +223,18 @@ class WorkChooser:
 
     def _open_step_files(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
         """Open raw files for a module that takes whole batches: as a table, arrays or records."""
-        from mpidl.inference.custom.as_trained import holds_table
-
-        predictor, options = self._predictor, self._settings.source
+        predictor = self._predictor
+        options = self._settings.source
         trained = predictor.spec.step_data
+        table = trained if trained and trained.is_table else None
         has_text = predictor.processor or options.keys() & {"text", "template"}
-        table = trained if trained and trained.is_table and not has_text else None
         if _holds_arrays(paths, options, predictor.spec.plan):
-            with self._context.fail_together("choosing the data"):
-                if table and not holds_table(paths, table, options):
-                    table = None
-            return self._open_table(paths, table) if table else self._open_raw_batches(paths)
-        if table is None:
+            work = None if has_text else self._match_columns(paths, table)
+            return work or self._open_raw_batches(paths)
+        if table is None or has_text:
             return self._open_records(paths, resources)
-        if self._settings.outputs is None:
-            return self._evaluate_table(paths, table, resources)
-        try:  # a predict_step that works on records keeps getting them
-            return self._open_records(paths, resources)
+        try:  # a step that works on records keeps getting them
+            return self._try_records(paths, resources)
         except MpidlError as error:
             if self._context.size > 1 and not error.agreed:
                 raise
@@ -250,27 +247,52 @@ class WorkChooser:
             what = f"{error.what}\n  with the file's records instead of that batch: {on_records}"
             raise error.replace(what=what) from error
 
-    def _evaluate_table(
-        self, paths: Sequence[Path], trained: StepData, resources: ExitStack
-    ) -> ChunkWork:
-        """Open a table, or else records that already have the fields of the batch."""
-        from mpidl.inference.inputs.records import open_record_files
+    def _try_records(self, paths: Sequence[Path], resources: ExitStack) -> ChunkWork:
+        """Open records, and raise if the step fails on them. A prediction always tests that."""
+        from mpidl.inference.jobs.steps import StepEvaluationWork
 
+        work = self._open_records(paths, resources)
+        if isinstance(work, StepEvaluationWork):
+            with self._context.fail_together(PREPARING):
+                work.try_first_batch()
+        return work
+
+    def _match_columns(self, paths: Sequence[Path], table: StepData | None) -> ChunkWork | None:
+        """Open files like the training table, or return None if they must be read on their own.
+
+        Files that lack the trained columns are read on their own if the user has named the
+        features, if they hold the batch's fields, or if the checkpoint is from 0.9.0 or earlier.
+        """
+        from mpidl.inference.custom.as_trained import find_former_table, holds_table
+
+        predictor = self._predictor
         context = self._context
+        options = self._settings.source
+        is_former = not predictor.spec.step_data and isinstance(predictor.loaded, LoadedRun)
+        if is_former and predictor.config.data.stored:
+            find = partial(find_former_table, predictor.meta)
+            table = context.on_root(find, "reading the training columns", StepData | None)
+        with context.fail_together("choosing the data"):
+            is_table = table is not None and holds_table(paths, table, options)
+        if table is None or not is_table:
+            return None
         try:
-            return self._open_table(paths, trained)
+            return self._open_table(paths, table)
         except DataError as error:
             if context.size > 1 and not error.agreed:
                 raise
-            names: Sequence[str] = ()
-            with (
-                suppress(DataError, ConfigError),
-                open_record_files(paths, self._settings.source, context, self._predictor) as files,
-            ):
-                names = files.names
-            if not trained.select("feature").keys() <= set(names):
-                raise
-        return self._open_records(paths, resources)
+            if is_former or options.get("features") or self._has_batch_fields(paths, table):
+                return None
+            raise
+
+    def _has_batch_fields(self, paths: Sequence[Path], trained: StepData) -> bool:
+        """Return whether files hold each input of the step as an array or a column of lists."""
+        source = open_plainly(paths, {**self._settings.source, "context": self._context})
+        if source is None:
+            return False
+        with self._context.fail_together("choosing the data"):
+            names = {name for name, field in source.fields.items() if not field.columns}
+        return trained.select("feature").keys() <= names
 
     def _open_table(self, paths: Sequence[Path], trained: StepData) -> ChunkWork:
         from mpidl.inference.custom.as_trained import open_table
@@ -310,7 +332,8 @@ class WorkChooser:
             options["aligned_axes"] = declared
         if trained := predictor.spec.step_data:
             options = dict(recall_missing_values(trained, options))
-        source = open_for_step(paths, predictor.spec.plan, options, scored=settings.outputs is None)
+        plan = plan_for_new_files(predictor.spec)
+        source = open_for_step(paths, plan, options, scored=settings.outputs is None)
         with context.fail_together(PREPARING):
             where = name_files(paths)
             if not options.get("by_position"):
@@ -318,7 +341,8 @@ class WorkChooser:
                 source = align_with_model(source, spec.grids or None, spec.plan, where)
             if trained:
                 source = match_arrays(source, trained, where)
-            elif source.plan and source.plan.columns and predictor.config.data.stored:
+            has_columns = any(f.columns for f in source.fields.values() if f.role == "feature")
+            if has_columns and predictor.config.data.stored:
                 source = source.with_notes([WarningText(_BY_POSITION)])
             for note in source.notes:
                 if isinstance(note, WarningText) and context.is_root:

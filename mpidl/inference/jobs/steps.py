@@ -145,6 +145,15 @@ class StepEvaluationWork(_BatchWork):
         chunk = chunk_of_batches(plan.global_batch, len(source))
         self.layout = PredictionLayout(len(source), chunk, {}, 0, about, notes)
 
+    def try_first_batch(self) -> None:
+        """Raise if the step fails on the first micro-batch. The module keeps its attributes."""
+        layer = step_layer(self.predictor.step_model())
+        attributes = layer.export_state().data
+        try:
+            self._run.encode([(0, piece) for piece in self._cut(range(1))[:1]])
+        finally:
+            layer.import_state(attributes)
+
     def _cut(self, rows: range) -> list[range]:
         size, samples = self._plan.global_batch, len(self._source)
         return [piece for low in rows[::size] for piece in self._plan.cut(low // size, samples)]

@@ -14,6 +14,7 @@ from mpidl.config import Config
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes
 from mpidl.data.schema.field import Field, Statistics, is_cut
 from mpidl.errors import ConfigError
+from mpidl.models.custom import OwnModel
 from mpidl.task.rollout import frame_order, trajectory_axes
 from mpidl.task.spec import FieldSpec, InputSpec, as_grid
 from mpidl.usercode.code import is_code
@@ -90,8 +91,12 @@ def takes_maps(config: Config) -> bool:
 
 
 def takes_channels_first(config: Config) -> bool:
-    """Return the value of `model.series_channels_first`."""
-    return getattr(config.model.options, "series_channels_first", False) is True
+    """Return the value of `model.series_channels_first`, unless the model itself takes it."""
+    name = "series_channels_first"
+    if getattr(config.model.options, name, False) is not True:
+        return False
+    model = config.model.chosen
+    return isinstance(model, OwnModel) and not model.has_argument(name)
 
 
 def _arrange_series(config: Config, fields: Mapping[str, Field]) -> dict[str, FieldAxes]:

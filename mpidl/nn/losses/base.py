@@ -180,7 +180,7 @@ class Loss(ABC):
         if self.ops.name != "numpy" and isinstance(targets, np.ndarray):
             self._check_host_targets(outputs, targets)
         targets = self.ops._accept(targets, self.target_dtype(outputs.dtype))
-        return self._run(outputs, targets, global_count)
+        return self._compute_for_global_batch(outputs, targets, global_count)
 
     def _accept_outputs(self, outputs: Array) -> Array:
         if isinstance(outputs, np.ndarray) and outputs.dtype == np.float32 and outputs.flags.carray:
@@ -211,7 +211,9 @@ class Loss(ABC):
             return targets.astype(self.target_dtype(np.float64))
         return targets if targets.ndim else targets.reshape(1)
 
-    def _run(self, outputs: Array, targets: Array, global_count: int) -> LossResult:
+    def _compute_for_global_batch(
+        self, outputs: Array, targets: Array, global_count: int
+    ) -> LossResult:
         scale = self.gradient_scale / max(as_number(global_count), 1)
         if self.ops.name != "cupy":
             return self.compute(outputs, targets, scale)

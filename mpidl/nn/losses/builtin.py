@@ -97,7 +97,7 @@ class CrossEntropy(Loss):
                 where="loss",
                 remedy="pass one probability per class",
             )
-        return self._run(outputs, self.ops._accept(targets), global_count)
+        return self._compute_for_global_batch(outputs, self.ops._accept(targets), global_count)
 
     def _accept_outputs(self, outputs: Array) -> Array:
         return outputs if self._has_padded_logits else super()._accept_outputs(outputs)

@@ -13,7 +13,7 @@ from mpidl.data.schema.description import GREGORIAN
 from mpidl.data.schema.field import FieldMetadata
 from mpidl.data.schema.grid import GridCoordinate
 from mpidl.data.schema.grid_comparison import write_coordinate
-from mpidl.data.schema.plan import OPEN
+from mpidl.data.schema.plan import OPEN, ReadingPlan
 from mpidl.data.sources.axes import sample_axis
 from mpidl.data.sources.source import Source
 from mpidl.data.sources.variables import calendar_of, to_seconds
@@ -65,7 +65,7 @@ def read_coordinate_times(source: Source) -> Times | None:
         is_timed = has_steps or (along is not None and axes[along] == "time")
         if not known.get("slice") and has_variable:
             continue  # in Zarr and classic NetCDF files, that variable takes precedence
-        if is_timed and (times := read_step_times(known)):
+        if is_timed and (times := read_step_times(known, source.plan or OPEN)):
             return times
     return None
 
@@ -79,7 +79,7 @@ def has_time_variable(source: Source) -> bool:
     return not any(series.order[0] in grid.names for grid in grids)
 
 
-def read_step_times(known: FieldMetadata) -> Times | None:
+def read_step_times(known: FieldMetadata, plan: ReadingPlan) -> Times | None:
     """Return the numeric coordinate of the axis of a field that the source numbers count."""
     if "joined" not in known:
         return None
@@ -89,11 +89,11 @@ def read_step_times(known: FieldMetadata) -> Times | None:
         axis = stored.time_axis if stored else None
     if axis is None:
         return None
-    times = read_row_coordinate(known, known["joined"].first.names[axis])
+    times = read_row_coordinate(known, known["joined"].first.names[axis], plan)
     return times if times and times.values.dtype.kind != "S" else None
 
 
-def read_row_coordinate(known: FieldMetadata, name: str) -> Times | None:
+def read_row_coordinate(known: FieldMetadata, name: str, plan: ReadingPlan = OPEN) -> Times | None:
     """Return a coordinate of a field by source number; None if one of its files lacks it."""
     blocks = known["blocks"]
     stored = known.get("slice")
@@ -107,7 +107,7 @@ def read_row_coordinate(known: FieldMetadata, name: str) -> Times | None:
     for block in np.flatnonzero(np.diff(blocks.starts)).tolist():
         if (coordinate := known["joined"].coordinate(name, blocks.key(block))) is None:
             return None
-        if (times := decode_times(coordinate)) is None:
+        if (times := decode_times(coordinate, plan)) is None:
             return None
         values, calendar = times
         if picked:
@@ -117,14 +117,14 @@ def read_row_coordinate(known: FieldMetadata, name: str) -> Times | None:
     return Times(np.concatenate(parts), calendar) if parts else None
 
 
-def decode_times(coordinate: GridCoordinate) -> Times | None:
+def decode_times(coordinate: GridCoordinate, plan: ReadingPlan = OPEN) -> Times | None:
     """Return a coordinate with its dates as seconds; None if they cannot be converted."""
     values = coordinate.values.values
     calendar = calendar_of(coordinate.attributes)
     if values.dtype.kind == "S" or not calendar:
         return Times(values, "")
     try:
-        return Times(to_seconds(values, coordinate.attributes["units"], calendar), calendar)
+        return Times(to_seconds(values, coordinate.attributes["units"], calendar, plan), calendar)
     except MpidlError:  # a missing cftime, which training does not need
         return None
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.data.schema.plan import SeriesPlan
+from mpidl.data.schema.plan import ReadingPlan, SeriesPlan
 from mpidl.data.sources.hdf5_attributes import read_attributes
 from mpidl.data.sources.hdf5_discovery import NO_NUMBERS, ExaminedFile
 from mpidl.data.sources.variables import calendar_of, to_seconds
@@ -28,6 +28,7 @@ class FileColumns:
     """The columns of files whose rows are concatenated. An unknown name raises `KeyError`."""
 
     files: Sequence[ExaminedFile]
+    plan: ReadingPlan
 
     @property
     def names(self) -> list[str]:
@@ -64,7 +65,7 @@ class FileColumns:
                 dataset = trusted_dataset(opened, path, file.path)
                 numbers = packing.decode(np.asarray(LibraryRows(dataset)[:], packing.stored))
                 calendar = calendar_of(read_attributes(dataset, ("units", "calendar")))
-            parts.append(to_seconds(numbers, file.columns[path].units or "", calendar))
+            parts.append(to_seconds(numbers, file.columns[path].units or "", calendar, self.plan))
         return np.concatenate(parts), calendar
 
 

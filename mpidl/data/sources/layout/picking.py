@@ -110,7 +110,7 @@ def _pick_axis(
         return source, pick
     dimension = SelectableDimension(length)
     if coordinate is not None:
-        dimension = _as_dimension(grid.names[axis], coordinate)
+        dimension = _as_dimension(grid.names[axis], coordinate, source.plan or OPEN)
     elif grid.axes and not pick.by_position:
         _reject_varying(source.metadata[name], grid.names[axis], pick, where)
     positions, is_single, warnings = _find_as_trained(pick, dimension, where)
@@ -169,10 +169,10 @@ def _reject_varying(known: FieldMetadata, name: str, pick: AxisPick, where: str)
         )
 
 
-def _as_dimension(name: str, coordinate: GridCoordinate) -> SelectableDimension:
+def _as_dimension(name: str, coordinate: GridCoordinate, plan: ReadingPlan) -> SelectableDimension:
     values = coordinate.values.values
     if calendar := calendar_of(coordinate.attributes):
-        values = to_seconds(values, coordinate.attributes["units"], calendar)
+        values = to_seconds(values, coordinate.attributes["units"], calendar, plan)
     return SelectableDimension(len(values), values, calendar, is_longitude(name, coordinate))
 
 
