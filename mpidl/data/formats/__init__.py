@@ -214,8 +214,7 @@ def _open_inputs(
         source = with_places(
             source if importer.HEEDS_ROLES else with_user_plan(source, plan), paths, plan
         )
-        if plan.up_to_0_9:
-            source = _with_former_reading(source)
+        source = _with_former_reading(source, plan)
         source = _with_warnings(report_joined(source), paths, roles, context)
         if source.places and (doubts := doubt_decimals(source.places.blocks.paths)):
             source = source if read_coordinate_times(source) else source.with_notes(doubts)
@@ -226,8 +225,10 @@ def _open_inputs(
         return source if known else check_plan_applies(source, roles.plan, where)
 
 
-def _with_former_reading(source: Source) -> Source:
+def _with_former_reading(source: Source, plan: ReadingPlan) -> Source:
     """Keep `up_to_0_9` in the source's plan, with a warning, if it matters for these files."""
+    if not plan.up_to_0_9:
+        return source
     grids = [known["joined"].first for known in source.metadata.values() if "joined" in known]
     coordinates = [coordinate for grid in grids for coordinate in grid.coordinates.values()]
     if any(counts_360_day_months(coordinate.attributes) for coordinate in coordinates):
