@@ -181,7 +181,7 @@ def mean(value: Any, group: Group, name: str, add: Callable[[Any], None], count:
         with np.errstate(over="ignore"):
             value[...] = wide.astype(value.dtype)
         return
-    if value.dtype.kind in "iu":
+    if value.dtype.kind in "iu" and value.size:
         _refuse_overflow(value, group, name)
     add(value)
     xp = array_module(value)

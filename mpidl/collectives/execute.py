@@ -206,6 +206,8 @@ class _Execution:
             entry[PEER] = self.group.world[step.source]
             entry[AWAITED] = (stop - start) * self.buffer.dtype.itemsize
         if not step.reduce:
+            if stop > start:  # a pending float32 sum would later overwrite the message
+                self._round(step.receive)
             return self.wire[start:stop], None
         self.turn ^= 1
         scratch = self.group.scratch(self.buffer, stop - start, self.turn)
