@@ -1,0 +1,274 @@
+"""What a job takes from a saved run, what it refuses, and which failures count as crashes."""
+
+import errno
+import json
+import shutil
+from contextlib import chdir, closing, contextmanager
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from mpidl import checkpoint as ckpt
+from mpidl.checkpoint.file.reader import read_step
+from mpidl.checkpoint.restarts import read_attempts, read_restarts
+from mpidl.config import build_config
+from mpidl.config.load import WRITER, override
+from mpidl.data import ShardWriter
+from mpidl.errors import CheckpointError, ConfigError, DataError, MpidlError, NumericsError
+from mpidl.train.evaluator import Evaluator
+from mpidl.train.step.guard import ReplicaGuard
+from mpidl.train.trainer import Trainer
+from tests.support.raising import raises
+from tests.support.training.trainer import Recorder
+
+BASE = (
+    "data.train=data data.validation=validation model.name=mlp model.hidden=[3] task.best=accuracy "
+    "train.output=run train.epochs=9 train.global_batch=8 checkpoint.mode=sync checkpoint.keep=9 "
+    "optim.lr=1e-6 optim.schedule=plateau optim.warmup_epochs=0"
+)
+FOLDER = Path("run/checkpoints")
+
+
+def write_data(name, seed, **options):
+    x = np.random.default_rng(seed).random((22, 3), "f4")
+    with ShardWriter(name, **options) as writer:
+        writer.append(x=x, y=x.argmax(axis=1))
+
+
+@contextmanager
+def prepared(settings="", observers=(), **how):
+    tree = {}
+    for text in f"{BASE} {settings}".split():
+        override(tree, text)
+    said = []
+    with closing(
+        Trainer(build_config(tree, "test"), say=said.append, observers=[*observers])
+    ) as trainer:
+        trainer.prepare(**how or {"auto_resume": True})
+        trainer.said = "\n".join(said)
+        yield trainer
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
+    """A run that was stopped at step 7, after equal accuracies at steps 3 and 6."""
+    with chdir(folder := tmp_path_factory.mktemp("restoring")):
+        for seed, name in enumerate(["data", "validation", "other"]):
+            write_data(name, seed)
+        with prepared("data.order=uniform", [Recorder(stop_after=6)]) as trainer:
+            trainer.run()
+    return folder, trainer.position
+
+
+@pytest.fixture(autouse=True)
+def saved(original, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(original[0], tmp_path / "copy"))
+    return original[1]
+
+
+def list_steps(folder=FOLDER):
+    return sorted(map(ckpt.step_in_name, ckpt.list_checkpoints(folder)))
+
+
+def test_changes_that_would_corrupt_the_run_are_refused():
+    for change, term in {
+        "train.seed=1": "train.seed",
+        "train.global_batch=4": "train.global_batch",
+        "data.drop_last=true": "data.drop_last",
+        "optim.ema=0.9": "optim.ema is",
+        "optim.name=adam": "'adam', but",
+        "model.hidden=[4]": "another model",
+        "model.hidden=[4] data.train=other": "another model",
+        "data.train=other": "other samples",
+        "data.robust=true": "data.robust",
+        'model.frozen=["dense1"]': "different set of frozen",
+        "model.weights=run/checkpoints/best.h5": "model.weights",
+        "task.distill.run=run": "teacher",
+    }.items():
+        with raises(MpidlError, term, agreed=True), prepared(change, resume=True):
+            pass
+    write_data("data", 3, append=True)
+    with raises(ConfigError, setting="data.train", file=FOLDER / "step-00000007.h5"), prepared():
+        pass
+    assert list_steps() == [3, 6, 7] and read_restarts(FOLDER).count == 0
+
+
+def test_the_position_and_the_order_come_from_the_checkpoint(saved):
+    meta = ckpt.read_checkpoint(ckpt.checkpoint_path(FOLDER, 7)).meta
+    assert (meta.epoch, meta.epoch_step, len(meta.origins)) == (2, 1, 1)
+    with prepared("train.epochs=3") as trainer:
+        at = trainer.position
+        assert vars(at) | {"last": None} == vars(saved) | {"last": None} and at.stalled == 1
+        assert at.last.record() == saved.last.record()
+        assert trainer.parts.feed.sampler.order == "uniform" and "twice" not in trainer.said
+        trainer.run()
+    assert "train.epochs" in str(json.loads(Path("run/config.json").read_text())[WRITER]["changes"])
+    assert ckpt.read_checkpoint(ckpt.checkpoint_path(FOLDER, 9)).meta.origins[0] == meta.origins[0]
+    for step in (7, 6):
+        with prepared(
+            "data.order=lanes", resume_from=ckpt.checkpoint_path(FOLDER, step)
+        ) as trainer:
+            assert trainer.parts.feed.sampler.order == "lanes" and list_steps()[-1] == step
+            assert ("twice" in trainer.said) == (step == 7) and "epsilon" not in trainer.said
+
+
+@pytest.mark.parametrize(("read_bytes", "window"), [(0, 1), (10**6, 3)])
+def test_a_resumed_run_keeps_its_windows(read_bytes, window, monkeypatch):
+    monkeypatch.setattr(
+        "mpidl.data.loading.training.grown_steps", lambda *given: 3 * bool(given[-1])
+    )
+    settings = "train.max_steps=1 data.window_bytes=1"
+    with prepared(
+        f"{settings} data.order=lanes data.read_bytes={read_bytes}", overwrite=True
+    ) as trainer:
+        trainer.run()
+    for change, expected in [("", window), ("data.read_bytes=0", 1)]:
+        with prepared(f"{settings} {change}") as trainer:
+            sampler = trainer.parts.feed.sampler
+            assert (sampler.window, sampler.order) == (expected, "lanes")
+
+
+def test_model_selection_starts_again_only_for_other_scores(saved):
+    loss = ckpt.read_checkpoint(FOLDER / ckpt.BEST).meta.metrics["loss"]
+    write_data("same", 1, compression="gzip")
+    for change, expected in {
+        "task.best=loss": (-loss, 0, 6),
+        "data.validation=other": (None, 0, -1),
+        "data.validation=same": (saved.best_score, 1, 6),
+    }.items():
+        with prepared(change) as trainer:
+            at = trainer.position
+            assert (at.best_score, at.stalled, at.evaluated) == expected
+            assert (at.step, at.highest) == (7, at.best_score)
+
+
+def test_the_newest_of_memory_and_files_is_resumed(tmp_path):
+    def crash(step):
+        raise MemoryError
+
+    settings = f"checkpoint.memory_steps=1 checkpoint.local={tmp_path} train.epochs=3"
+    with prepared(settings) as trainer, pytest.raises(MemoryError):
+        trainer.parts.evaluator.run = crash
+        trainer.run()
+    for count in (1, 2, 3):
+        with prepared(settings) as trainer:
+            assert trainer.position.step > 7 and read_restarts(FOLDER).count == count
+            assert read_attempts(FOLDER).step == trainer.position.step
+        if count == 3:
+            with prepared(settings) as trainer:  # that state may be the cause
+                assert trainer.position.step == 7
+        elif count == 1:
+            before = (FOLDER / ckpt.RESTARTS).read_bytes()
+            with raises(ConfigError), prepared(f"{settings} train.seed=1", resume=True):
+                pass
+            (FOLDER / ckpt.RESTARTS).write_bytes(before)
+
+
+@pytest.mark.parametrize(
+    ("error", "step", "counts"),
+    [
+        (RuntimeError(), 16, (1, 1)),
+        (RuntimeError(), 18, (0, 1)),
+        (NumericsError("", agreed=True), 8, (1, 0)),
+        (ConfigError(""), 8, (0, 1)),
+        (OSError(errno.EIO, ""), 8, (0, 0)),
+        (OSError(errno.EACCES, ""), 8, (0, 1)),
+        (DataError("", agreed=True), "evaluation", (0, 0)),
+        (NumericsError("", agreed=True), "evaluation", (1, 0)),
+    ],
+)
+def test_only_crashes_count_against_the_checkpoint_and_the_run(error, step, counts, monkeypatch):
+    def fail(*arguments):
+        raise error
+
+    recorder = Recorder()
+    recorder.step_finished = lambda record: record.step == step and fail()
+    if step == "evaluation":
+        monkeypatch.setattr(Evaluator, "_evaluate", fail)
+    with prepared("", [recorder]) as trainer, pytest.raises(type(error)):
+        trainer.run()
+    assert (read_restarts(FOLDER).count, read_attempts(FOLDER).count) == counts
+
+
+def test_a_crash_loop_falls_back_and_then_ends():
+    for step in (7, 7, 7, 6, 6):
+        with prepared() as trainer:
+            assert trainer.position.step == step
+    with raises(CheckpointError, "5 jobs"), prepared():
+        pass
+    with prepared("train.epochs=2", resume=True) as trainer:
+        trainer.run()
+    assert (read_restarts(FOLDER).count, read_attempts(FOLDER).count) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_warned"), [(errno.EIO, True), (errno.EIO, False), (errno.EACCES, True)]
+)
+def test_a_stop_request_ends_the_wait_for_a_file_system(code, is_warned, monkeypatch):
+    def read(*arguments):
+        recorder.stop_after *= not is_warned
+        raise OSError(code, "unreadable")
+
+    monkeypatch.setattr("mpidl.train.feed.guarded.GuardedBatches.read", read)
+    with prepared("", [recorder := Recorder()]) as trainer:
+        if code == errno.EIO and is_warned:
+            assert trainer.run().stopped and "stopping at 7" in recorder.events
+        else:
+            with raises(MpidlError, "unreadable"):
+                trainer.run()
+    assert trainer.saver.files.save_count == read_restarts(FOLDER).count == 0
+
+
+@pytest.mark.parametrize("check", ["replicas", "data"])
+def test_nothing_is_saved_after_a_failed_check(check, monkeypatch):
+    def fail(*arguments, synchronized=check == "data"):
+        if synchronized:
+            raise DataError(check, agreed=True)
+
+    with prepared() as trainer, raises(DataError, check):
+        method = (
+            (type(trainer.parts.data), "wait_checked")
+            if check == "data"
+            else (ReplicaGuard, "check")
+        )
+        monkeypatch.setattr(*method, fail)
+        trainer.run()
+    assert list_steps() == [3, 6, 7]
+
+
+def test_a_new_run_deletes_an_earlier_one_only_on_request():
+    stale = ["trackers/id", "tensorboard/events.1", "metrics.jsonl", "checkpoints/attempts.json"]
+    for path in (Path("run", name) for name in [*stale, "checkpoints/a.partial", "notes.txt"]):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text("1")
+    for remedy in ("--resume,", "--resume-from"):
+        with raises(ConfigError, remedy), prepared(resume=False):
+            pass
+        for path in ckpt.list_checkpoints(FOLDER):
+            path.rename(f"{path}.bad")
+    with raises(CheckpointError, "--resume-from"), prepared(resume=True):
+        pass
+    with prepared(overwrite=True):
+        pass
+    assert {p.name for p in Path("run").rglob("*") if p.is_file()} == {"config.json", "notes.txt"}
+    for number in "12":
+        Path("run/metrics.jsonl").write_text(number)
+        with prepared():
+            assert Path(f"run/metrics-{number}.jsonl").read_text() == number
+
+
+def test_a_linear_fit_competes_for_the_best_model():
+    with ShardWriter("linear") as writer:
+        x = np.random.default_rng(0).random((16, 3), "f4")
+        writer.append(x=x, y=x.sum(axis=1))
+    settings = "data.train=linear data.validation=linear task.best=loss task.linear_path=true"
+    settings += " train.output=fit optim.name=adam optim.lr=1 optim.warmup_steps=3"
+    at_zero = {"resume_from": Path("fit/checkpoints/best.h5")}
+    for epochs, how, evaluations in [(1, {}, 2), (2, {}, 1), (1, at_zero, 1)]:
+        with prepared(
+            f"{settings} train.epochs={epochs}", [recorder := Recorder()], **how
+        ) as trainer:
+            trainer.run()
+        assert recorder.events.count("evaluated 16") == evaluations
+        assert read_step(at_zero["resume_from"]) == 0
