@@ -29,7 +29,8 @@ TARGETS = [
         "train/state train/test_timetable.py train/test_trainer.py train/test_going_on.py "
         "train/test_endurance.py train/test_resume_choice.py train/test_checkpoint_policy.py "
         "train/observers/test_callbacks.py checkpoint/test_checkpoint.py "
-        "checkpoint/test_retention.py",
+        "checkpoint/test_retention.py train/test_sealed_checkpoint.py "
+        "train/feed/test_custom_datasets.py",
     ),
     _group(
         "torch/state torch/resume/position",

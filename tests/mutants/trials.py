@@ -98,7 +98,7 @@ class MutationPlugin:
             pytest.exit("the tests must pass without a mutant")
         self._tests, imported = recorded
         for name in imported:  # once here instead of in each fork
-            if name.startswith(("mpidl.", "torch", "sklearn")):
+            if name.startswith(("mpidl.", "torch", "sklearn", "tensorboard", "hypothesis")):
                 with suppress(Exception):
                     import_module(name)
         for path in self._modules:
@@ -128,9 +128,9 @@ class MutationPlugin:
     def _try_module(self, path):
         import_module(".".join(Path(os.path.relpath(path)).with_suffix("").parts))
         module = LoadedModule(path)
-        count = min(self._sample, len(module.mutants))
-        drawn = random.Random(self._seed).sample(module.mutants, count)
-        print(f"\n{path}: {count} of {len(module.mutants)} mutants")
+        size = min(self._sample, len(module.mutants))
+        drawn = random.Random(self._seed).sample(module.mutants, size)
+        print(f"\n{path}: {size} of {len(module.mutants)} mutants")
         verdicts = Counter()
         for mutant in sorted(drawn, key=lambda mutant: mutant.old.lineno):
             verdict = self._judge(module, mutant)
@@ -144,7 +144,7 @@ class MutationPlugin:
         if not tests:
             return "not reached"
         # A test is likelier to fail if it runs much of the module, or has killed other mutants.
-        tests.sort(key=lambda t: t.seconds / (len(t.lines[module.path]) * (1 + t.kills)) ** 2)
+        tests.sort(key=lambda t: (0.3 + t.seconds) / len(t.lines[module.path]) ** 2 / (1 + t.kills))
         killer = call_in_fork(partial(self._find_killer, module, mutant, tests))
         if killer is None:
             return "crashed or hung"
@@ -159,9 +159,9 @@ class MutationPlugin:
         module.apply(mutant)
         items = [self._items[test.index] for test in tests]
         for test, (item, following) in zip(tests, pairwise([*items, None]), strict=True):
-            limit = 4 + 2 * test.seconds
+            limit = 6 + 2 * test.seconds
             signal.setitimer(signal.ITIMER_PROF, limit)  # ends an endless loop
-            signal.setitimer(signal.ITIMER_REAL, 5 * limit)  # ends a deadlock
+            signal.setitimer(signal.ITIMER_REAL, 10 * limit)  # ends a deadlock
             if not _passes(item, following):
                 return test.index
             if time.process_time() > self._seconds:

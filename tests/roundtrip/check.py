@@ -24,7 +24,7 @@ from mpidl.data.sources.source import Source
 from mpidl.errors import MpidlError
 from tests.roundtrip.dialects import Dialect, draw_dialect, write_table
 from tests.roundtrip.truth import Column, Truth, draw_truth
-from tests.unit.data.tables.ranks import on_ranks
+from tests.support.thread_ranks import on_ranks
 
 # Smaller limits, with which ordinary tables also span many blocks and are split among the ranks
 SMALL_LIMITS = {

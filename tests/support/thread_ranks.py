@@ -175,7 +175,7 @@ class ThreadComm:
 
 
 def on_ranks(size, function, seed=0):
-    """Return `function(context)` of each rank, or raise the first error."""
+    """Return `function(context)` of each rank, or raise the error that all ranks raise."""
     job = _Job(size, seed)
     results = [None] * size
     errors = []
@@ -199,5 +199,8 @@ def on_ranks(size, function, seed=0):
     if errors and isinstance(errors[-1], Deadlock):
         raise AssertionError("ranks were left waiting") from errors[0]
     if errors:
+        is_shared = len(errors) == size and len(set(map(str, errors))) == 1
+        if not (is_shared or isinstance(errors[0], AssertionError)):
+            raise AssertionError(f"the ranks have not raised one error: {errors}") from errors[0]
         raise errors[0]
     return results

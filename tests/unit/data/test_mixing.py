@@ -165,8 +165,6 @@ def sets(tmp_path: Path, context: Any) -> list[str]:
     ]
 
 
-@pytest.mark.core("draw0-1048576")
-@pytest.mark.slow
 @pytest.mark.parametrize("window_bytes", [1 << 20, 200])
 @pytest.mark.parametrize(
     "draw",

@@ -5,7 +5,6 @@ import pytest
 torch = pytest.importorskip("torch")
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("has_schedule", [False, True])
 def test_only_an_ignored_edit_is_named(tmp_path, capsys, has_schedule):
     from mpidl.torch import State

@@ -73,7 +73,7 @@ def through_file(state):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
-@pytest.mark.core("unbatched", "stream")
+@pytest.mark.core("unbatched", "stream", "generator", "lazy sampler")
 @pytest.mark.ci("subclass")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)

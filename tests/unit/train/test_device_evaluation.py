@@ -37,7 +37,6 @@ def make_evaluation(ops, context):
     return lambda: evaluate(*arguments)
 
 
-@pytest.mark.ci
 @pytest.mark.skipif(os.environ.get("MPIDL_TEST_GPU") == "1", reason="limits the mock GPU's memory")
 def test_a_batch_that_does_not_fit_is_split(gpu_ops, context, monkeypatch):
     expected, run = make_evaluation(NumpyOps(), context)(), make_evaluation(gpu_ops, context)

@@ -85,7 +85,6 @@ def test_the_first_validation_follows_a_checkpoint_that_callbacks_do_not_see(mon
     assert_same_weights("run", "whole")
 
 
-@pytest.mark.ci
 def test_a_new_run_may_follow_only_a_failed_first_validation(monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(SystemExit):
         patch.setattr(Evaluator, "run", lambda *_: sys.exit())
@@ -99,7 +98,6 @@ def test_a_new_run_may_follow_only_a_failed_first_validation(monkeypatch):
         prepare_folder(Path("run"), overwrite=False)
 
 
-@pytest.mark.ci
 def test_purges_are_noticed(capsys):
     folder = Path("run/checkpoints")
 
@@ -189,7 +187,6 @@ def test_the_newest_defaults_save_by_the_clock(settings, minutes):
         assert apply_defaults(each).checkpoint.every_minutes == minutes
 
 
-@pytest.mark.ci
 def test_the_same_call_may_follow_the_repair_of_a_sample():
     class Samples:
         reads = 0

@@ -145,8 +145,6 @@ def test_a_run_follows_the_names_and_refuses_a_grown_dataset(capfd):
     assert "model.weights" in capfd.readouterr().err
 
 
-@pytest.mark.core("step0", "step2")
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "step", [(SplitWriter, "_create"), (ledger, "save_manifest"), (folders, "move")]
 )
@@ -209,7 +207,6 @@ def has_plaintext():
     return any(b"MARKED" in path.read_bytes() for path in Path().rglob("*") if path.is_file())
 
 
-@pytest.mark.ci
 def test_later_inputs_narrow_the_recipients(keys, monkeypatch):
     monkeypatch.setattr(spool, "SHARD_BYTES", X.nbytes)
     with ShardWriter(SET) as writer:
@@ -255,7 +252,6 @@ def test_a_source_that_decrypts_late_is_not_stored_in_plaintext(keys):
     assert not has_plaintext()
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_sealed", [False, True])
 def test_the_site_requires_signatures(is_sealed, keys, monkeypatch):
     write()

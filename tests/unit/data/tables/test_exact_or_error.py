@@ -17,7 +17,7 @@ from mpidl.data.tables.arrays import to_texts
 from mpidl.data.tables.columns.dates import dates_to_seconds
 from mpidl.errors import ConfigError, DataError
 from tests.support.raising import raises
-from tests.unit.data.tables.ranks import on_ranks
+from tests.support.thread_ranks import on_ranks
 
 pytestmark = pytest.mark.ci
 

@@ -15,7 +15,7 @@ from mpidl.data.tables.text import blocks as text_blocks
 from mpidl.data.tables.text import table as text_scan
 from mpidl.errors import DataError
 from tests.support.raising import raises
-from tests.unit.data.tables.ranks import on_ranks
+from tests.support.thread_ranks import on_ranks
 
 pytestmark = pytest.mark.ci
 

@@ -24,7 +24,7 @@ from mpidl.data.tables.text.table import open_text
 from mpidl.errors import DataError
 from tests.support.data.text_tables import rows_of
 from tests.support.raising import raises
-from tests.unit.data.tables.ranks import on_ranks
+from tests.support.thread_ranks import on_ranks
 
 pytestmark = pytest.mark.ci
 

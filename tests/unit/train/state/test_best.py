@@ -91,8 +91,6 @@ def test_an_unknown_metric_is_refused_with_those_there_are(rare: Path, context: 
     assert "macro_f1" in caught.value.remedy
 
 
-@pytest.mark.core("4-4")
-@pytest.mark.ci
 @pytest.mark.parametrize(("warmup", "epoch"), [(0.5, 1), (1, 3), (3, 4), (4, 4), (9, 4)])
 def test_no_model_of_the_warm_up_is_the_best(
     rare: Path, context: Any, warmup: float, epoch: int

@@ -12,6 +12,7 @@ import pytest
 from mpidl import checkpoint as ckpt
 from mpidl.checkpoint.file.reader import read_step
 from mpidl.checkpoint.restarts import read_attempts, read_restarts
+from mpidl.comm import phases
 from mpidl.config import build_config
 from mpidl.config.load import WRITER, override
 from mpidl.data import ShardWriter
@@ -28,6 +29,20 @@ BASE = (
     "optim.lr=1e-6 optim.schedule=plateau optim.warmup_epochs=0"
 )
 FOLDER = Path("run/checkpoints")
+NET = """
+import torch
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = torch.nn.Linear(3, 3).requires_grad_(False)
+        self.last = torch.nn.Linear(3, 3)
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        return self.last(self.first(x)) * (1 + self.calls)
+"""
 
 
 def write_data(name, seed, **options):
@@ -48,6 +63,12 @@ def prepared(settings="", observers=(), **how):
         trainer.prepare(**how or {"auto_resume": True})
         trainer.said = "\n".join(said)
         yield trainer
+
+
+def train(settings, *observers, **how):
+    """Run a job, and return the arrays of its last checkpoint."""
+    with prepared(settings, observers, **how) as trainer:
+        return ckpt.read_checkpoint(Path(trainer.run().checkpoint)).buffers
 
 
 @pytest.fixture(scope="module")
@@ -72,6 +93,7 @@ def list_steps(folder=FOLDER):
 
 
 def test_changes_that_would_corrupt_the_run_are_refused():
+    shutil.copytree("run", "teacher")
     for change, term in {
         "train.seed=1": "train.seed",
         "train.global_batch=4": "train.global_batch",
@@ -84,10 +106,11 @@ def test_changes_that_would_corrupt_the_run_are_refused():
         "data.robust=true": "data.robust",
         'model.frozen=["dense1"]': "different set of frozen",
         "model.weights=run/checkpoints/best.h5": "model.weights",
-        "task.distill.run=run": "teacher",
+        "task.distill.run=teacher": "another teacher",
     }.items():
-        with raises(MpidlError, term, agreed=True), prepared(change, resume=True):
+        with raises(MpidlError, term, agreed=True) as caught, prepared(change, resume=True):
             pass
+        assert caught.value.remedy and ("weights" in change or "step-0" in caught.value.location)
     write_data("data", 3, append=True)
     with raises(ConfigError, setting="data.train", file=FOLDER / "step-00000007.h5"), prepared():
         pass
@@ -242,7 +265,7 @@ def test_a_new_run_deletes_an_earlier_one_only_on_request():
     for path in (Path("run", name) for name in [*stale, "checkpoints/a.partial", "notes.txt"]):
         path.parent.mkdir(exist_ok=True)
         path.write_text("1")
-    for remedy in ("--resume,", "--resume-from"):
+    for remedy in ("--resume,", "--resume-from .*best.h5"):
         with raises(ConfigError, remedy), prepared(resume=False):
             pass
         for path in ckpt.list_checkpoints(FOLDER):
@@ -266,9 +289,86 @@ def test_a_linear_fit_competes_for_the_best_model():
     settings += " train.output=fit optim.name=adam optim.lr=1 optim.warmup_steps=3"
     at_zero = {"resume_from": Path("fit/checkpoints/best.h5")}
     for epochs, how, evaluations in [(1, {}, 2), (2, {}, 1), (1, at_zero, 1)]:
-        with prepared(
-            f"{settings} train.epochs={epochs}", [recorder := Recorder()], **how
-        ) as trainer:
+        if how:
+            with prepared(settings, **how):
+                assert list_steps(Path("fit/checkpoints")) == [0]
+        with prepared(f"{settings} train.epochs={epochs}", [recorder := Recorder()]) as trainer:
             trainer.run()
         assert recorder.events.count("evaluated 16") == evaluations
         assert read_step(at_zero["resume_from"]) == 0
+
+
+@pytest.mark.parametrize(
+    "feature",
+    ["optim.ema=0.5", "sync.strategy=zero", "sync.strategy=local_sgd", "sync.strategy=hogwild"],
+)
+def test_a_stop_and_a_failed_evaluation_change_no_result(feature, monkeypatch):
+    def fail(*arguments):
+        raise DataError("evaluation", agreed=True)
+
+    settings = f"{feature} train.epochs=2 optim.lr=0.1 checkpoint.mode=async train.output=runs/"
+    expected = train(f"{settings}whole")
+    train(f"{settings}parts", recorder := Recorder(stop_after=1))
+    assert len(recorder.steps) <= 3
+    with monkeypatch.context() as patch, raises(DataError, "evaluation"):
+        patch.setattr(Evaluator, "_evaluate", fail)
+        train(f"{settings}parts")
+    np.testing.assert_equal(train(f"{settings}parts"), expected)
+
+
+def test_a_module_keeps_its_frozen_weights_its_attributes_and_its_code(monkeypatch):
+    pytest.importorskip("torch")
+    monkeypatch.setattr("mpidl.checkpoint.stores.file.MIN_BYTES", 1)
+    Path("net.py").write_text(NET)
+    settings = "model={name='net.py:Net',kernels='pytorch'} optim.lr=0.1 train.epochs=2"
+    expected = train(settings, overwrite=True)
+    train(f"{settings} train.max_steps=2", overwrite=True)
+    (frozen,) = FOLDER.glob("frozen-*")
+    Path("link").hardlink_to(frozen)
+    Path("net.py").write_text(f"{NET}\nVERSION = 2")
+    with raises(MpidlError, "accept_changes"):
+        train(settings)
+    np.testing.assert_equal(train(f"{settings} checkpoint.accept_changes=true"), expected)
+    assert frozen.samefile("link")
+    copies = {path.read_text() for path in Path("run/code").rglob("*") if path.is_file()}
+    assert {NET, Path("net.py").read_text()} <= copies
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_deferred"),
+    [
+        ("", False),
+        ("checkpoint.mode=async", True),
+        ("checkpoint.mode=async sync.strategy=zero", False),
+    ],
+)
+def test_a_background_checkpoint_is_a_copy_that_later_steps_complete(settings, is_deferred):
+    recorder = Recorder()
+    completed = {}
+    recorder.saved = lambda record: completed.setdefault(record.step, len(recorder.steps))
+    settings += " train.epochs=2 train.global_batch=2"
+    with (
+        prepared(settings, [recorder], overwrite=True) as trainer,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+
+        def save(snapshot, original=trainer.saver.files.save, **options):
+            live = trainer.parts.model.parameters.values
+            assert not is_deferred or not any(
+                np.shares_memory(live, p.values) for p in snapshot.pieces
+            )
+            original(snapshot, **options)
+
+        patch.setattr(trainer.saver.files, "save", save)
+        patch.setattr(type(trainer.saver.files), "written", 1.0)  # as with a very fast disk
+        trainer.run()
+    assert (completed[11] > 11) == is_deferred and completed[11] < completed[22] == 22
+
+
+def test_replicas_are_compared_early_and_each_phase_is_recorded(monkeypatch):
+    events = []
+    monkeypatch.setattr(phases, "enter", lambda phase, *step: events.append(phase))
+    monkeypatch.setattr(ReplicaGuard, "check", lambda _, step, **options: events.append(step))
+    train("train.epochs=4")
+    expected = ["evaluate", "checkpoint", 9, 10, "evaluate", "checkpoint", 12]
+    assert [each for each in events if each in (*expected, *range(13))] == expected
