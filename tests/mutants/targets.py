@@ -34,7 +34,8 @@ TARGETS = [
     ),
     _group(
         "torch/state torch/resume/position",
-        "torch/test_state_histories.py torch/test_state_restarts.py torch/test_optimizer_edits.py",
+        "torch/test_state_histories.py torch/test_state_restarts.py torch/test_optimizer_edits.py "
+        "torch/test_state_kinds.py launch/test_identity.py",
     ),
     _group(
         "data/prepare/appending data/prepare/growing/store data/prepare/growing/ledger "

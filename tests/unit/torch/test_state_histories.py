@@ -20,6 +20,7 @@ import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch import State  # noqa: E402
 from mpidl.torch.resume import interval, sources  # noqa: E402
 from mpidl.torch.resume.position import EpochIteration  # noqa: E402
+from mpidl.torch.resume.writer import CommitWriter  # noqa: E402
 from tests.support.pytorch import positions  # noqa: E402
 from tests.support.pytorch.loops import world  # noqa: E402, F401
 from tests.support.pytorch.positions import CUSTOM, LOADERS, DataLoader  # noqa: E402
@@ -302,3 +303,31 @@ def test_other_rank_counts_share_values_but_not_random_numbers(tmp_path, monkeyp
     values, local, common = zip(*on_ranks(4, run), strict=True)
     assert (set(values), set(common)) == ({0}, {saved[0][2]})
     assert local[:2] == (saved[0][1], saved[1][1]) and len(set(local)) == 4
+
+
+def test_only_periodic_commits_are_written_in_the_background(tmp_path, monkeypatch):
+    def write(*arguments, background, original=CommitWriter.write):
+        modes.append(background)
+        original(*arguments, background=background)
+
+    modes = []
+    monkeypatch.setattr(CommitWriter, "write", write)
+    monkeypatch.setattr("mpidl.torch.resume.writer.SMALL", 0)
+    state, reader = (State(tmp_path, done=0) for _ in range(2))
+    state.commit()
+    for item in state.loop(range(3), every_steps=1):
+        assert reader.restore() and reader.done == item
+        state.done += 1
+    assert modes == [False, True, True, False]
+
+
+def test_another_task_of_a_sweep_may_read_but_not_train(tmp_path, monkeypatch):
+    def check(folder, *, will_train):
+        if will_train:
+            raise ConfigError("another task")
+
+    State(tmp_path).commit()
+    monkeypatch.setattr("mpidl.launch.identity.check_identity", check)
+    assert State(tmp_path).restore()
+    with pytest.raises(ConfigError, match="another task"):
+        State(tmp_path).loop("a")

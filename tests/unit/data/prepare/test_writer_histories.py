@@ -1,5 +1,6 @@
 """A `ShardWriter` loses and repeats no sample, on any rank counts and wherever its jobs end."""
 
+import errno
 import os
 import random
 import shutil
@@ -297,6 +298,9 @@ def test_mistakes_of_one_rank_keep_the_last_commit():
         with raises(DataError, option="all_ranks"):
             writer.resume()
         writer.append(x=np.full((1, 4, 4), np.nan))
+    for method, option in [("resume", "append"), ("commit", "shared")]:
+        with raises(DataError, option=option), ShardWriter("new", shared=True) as writer:
+            getattr(writer, method)()
     with ShardWriter(SET, append=True) as writer:
         writer.append(x=np.ones((2, 4, 4)))
     assert writer.manifest.samples == 4 and writer.manifest.fields["x"].missing
@@ -321,3 +325,48 @@ def test_a_journal_outlasts_short_writes_and_detects_any_damage(is_signed, rng, 
             written.path.write_bytes(content[:index] + rest)
             with raises(DataError, file=written.path):
                 list(read())
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+@pytest.mark.parametrize("step", ["pwrite", "fsync", "move", "save_manifest"])
+def test_an_error_that_the_program_ignores_publishes_no_gap(step, has_parts, monkeypatch):
+    def fail(*arguments):
+        patch.undo()
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def run(context):
+        with ShardWriter(SET, comm=context, append=True) as writer:
+            for n in range(writer.resume().get("done", 0), 4):
+                if n == failing and context.is_root:
+                    patch.setattr(os if hasattr(os, step) else ledger, step, fail)
+                with suppress(MpidlError):
+                    if has_parts:
+                        writer.append_parts(x=[1.0 * n] if context.rank else None)
+                    elif context.is_root:
+                        writer.append(x=[[1.0 * n]])
+                with suppress(MpidlError):
+                    writer.commit(done=n + 1)
+
+    monkeypatch.setattr(journal, "FRAME_BYTES", 8)
+    failing = 3
+    with monkeypatch.context() as patch, raises(MpidlError, match="space"):
+        on_ranks(2, run)
+    failing = None
+    on_ranks(2, run)
+    assert read_dataset(SET)[0]["x"].ravel().tolist() == [0, 1, 2, 3]
+
+
+def test_only_an_intact_dataset_or_an_empty_folder_is_continued():
+    with ShardWriter(SET, append=True) as writer:
+        writer.commit(step=0)
+    with ShardWriter(SET, append=True, labels="z", compression="gzip") as writer:
+        assert writer.resume() == {"step": 0}
+        writer.append(z=np.full((1, 999), 1 + 2j), y=[1])
+        writer.append_parts(z=FieldPart(np.full(999, 3j), (), [999]), y=0)
+    stored, manifest = read_dataset(SET)
+    assert stored["z"][:, -1].tolist() == [[1, 2], [0, 3]]
+    assert [manifest.fields[name].role for name in "yz"] == ["feature", "label"]
+    os.truncate(SET / manifest.shards[0].file, 100)
+    for folder in (SET, "."):
+        with raises(DataError), ShardWriter(folder, append=True):
+            pytest.fail(f"{folder} was opened")
