@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.paths import ROOT
 
 MODULE = """
@@ -29,6 +31,7 @@ def test_elsewhere():
 """
 
 
+@pytest.mark.timeout(300)
 def test_verdicts(tmp_path):
     def run(module):
         (tmp_path / "limits.py").write_text(module)

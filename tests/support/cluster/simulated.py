@@ -1,4 +1,4 @@
-"""A clock, a scheduler and a job's ranks, which replace those of `mpidl.cluster.allocation`.
+"""A simulated clock, scheduler and set of ranks for tests of `mpidl.cluster.allocation`.
 
 The ranks read and write the same notes as real ones, so a note that the supervisor leaves behind or
 omits has its real effect. Each attempt meets one fate, and records what has truly happened.

@@ -14,7 +14,7 @@ from mpidl.collectives.reduction import CODES, OP_CODES
 from mpidl.collectives.schedule import Exchange, Native
 from mpidl.comm import activity, mpi
 from mpidl.errors import CollectiveError
-from tests.support.collectives.products import REDUCTIONS, check_collectives, reduce_parts
+from tests.support.collectives.comparison import REDUCTIONS, check_collectives, reduce_parts
 from tests.support.thread_ranks import ThreadRequest, on_ranks
 
 execute = import_module("mpidl.collectives.execute")

@@ -73,7 +73,7 @@ def train(settings, *observers, **how):
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory):
-    """A run that was stopped at step 7, after equal accuracies at steps 3 and 6."""
+    """Return a run that was stopped at step 7, after equal accuracies at steps 3 and 6."""
     with chdir(folder := tmp_path_factory.mktemp("restoring")):
         for seed, name in enumerate(["data", "validation", "other"]):
             write_data(name, seed)

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 import mpidl.distributed as dist
-from tests.support.collectives.products import (
+from mpidl.distributed.groups import world
+from tests.support.collectives.comparison import (
     REDUCTIONS,
     check_collectives,
     draw_parts,
@@ -31,7 +32,7 @@ def _world():
 
 @pytest.mark.parametrize("lengths", [[0, 1, 2, 7, 100], [4099, 20_011]])
 def test_flat_collectives_in_shared_memory(lengths):
-    assert not check_collectives(dist.world().group(), 0, lengths)
+    assert not check_collectives(world().group(), 0, lengths)
 
 
 def list_calls(parts, rank, root, op):
@@ -89,7 +90,7 @@ def test_arguments_of_all_kinds_and_layouts(kind):
     others = dist.new_group(range(1, dist.size()))
     wrong = []
     for group, op, layout in [
-        *product([dist.world()], REDUCTIONS, LAYOUTS),
+        *product([world()], REDUCTIONS, LAYOUTS),
         *product([others] * others.included(), ["mean"], LAYOUTS),
     ]:
         calls = compare_calls(group, lambda x, layout=layout: wrap(LAYOUTS[layout](x)), rng, op)
