@@ -144,7 +144,7 @@ class Layer(ABC):
         super().__init_subclass__(**kwargs)
         require_opt_in(cls, "capturable", "fusable")
         if "__init__" in vars(cls) and not cls.__module__.startswith("mpidl."):
-            cls.__init__ = record_calls(cls.__init__)  # type: ignore[method-assign]
+            record_calls(cls)
         cls.recordable = vars(cls).get("recordable", False)
         for name in ("fusable_function", "forward_activated"):
             # A fusion that was written for a base class would bypass a new forward pass.

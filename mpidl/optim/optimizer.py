@@ -298,7 +298,8 @@ class Optimizer(ABC):
         shape = getattr(lr, "shape", ())
         if self.ops.name != "numpy" and shape == (codes("CONTROL")["size"],):
             return lr
-        if self.reads_sums and shape == self.parameters.values.shape:  # one rate per element
+        can_broadcast = self.reads_sums or not getattr(self.ops, "has_c_kernels", True)
+        if can_broadcast and shape == self.parameters.values.shape:  # one rate per element
             return self.ops._accept(lr)
         if shape not in ((), (1,)) or not isinstance(lr, SupportsFloat):
             raise ConfigError(

@@ -1,5 +1,6 @@
 """Correct programs of 0.9.0 that lie close to the corrections of 0.10.0 keep their results."""
 
+import copy
 import pickle
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 import mpidl
 from mpidl import nn
+from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.cli.main import main
 from mpidl.data.formats import open_source
 from mpidl.data.schema.plan import ColumnPlan, ReadingPlan
@@ -16,6 +18,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.tables.hdf5_table import Hdf5Table
 from mpidl.errors import DataError
+from mpidl.modeling.handbuilt.layers import describe_network
 from mpidl.observe.chart import Chart, Line
 from mpidl.report.svg import draw_chart
 from mpidl.task.spec import StepData
@@ -214,3 +217,34 @@ def test_a_group_may_be_named_like_an_index_of_pytables():
 def test_a_chart_keeps_unusual_spaces():
     line = Line("T\N{NO-BREAK SPACE}max\x1b", [0, 1], [1, 2])
     assert "T\N{NO-BREAK SPACE}max?" in draw_chart(Chart("loss", [line]))
+
+
+class Gain(nn.Layer):
+    kind = "gain"
+
+    def __init__(self, factor):
+        self.factor = factor
+
+    def output_shape(self, shape):
+        return shape
+
+    def forward(self, x, *, train):
+        return x * self.factor, lambda dy: dy * self.factor
+
+
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, lambda layer: Gain(**vars(layer))])
+def test_a_new_layer_has_only_the_attributes_that_its_constructor_sets(clone):
+    layer = clone(Gain(3.0))
+    assert vars(layer) == {"factor": 3.0}
+    model = nn.Model([nn.Dense(2), layer], (3,), mpidl.create_ops("numpy"))
+    assert describe_network(model).layers[1].arguments == {"factor": 3.0}
+
+
+def test_sgd_in_pure_numpy_takes_one_rate_per_element():
+    ops = NumpyOps(use_c=False)
+    parameters = nn.Model([nn.Dense(2)], (3,), ops).parameters
+    parameters.values[:] = 1
+    parameters.gradients[:] = 2
+    rates = np.linspace(0, 0.25, parameters.values.size, dtype="f4")
+    mpidl.optim.SGD(parameters, ops, momentum=0.0).step(rates)
+    np.testing.assert_allclose(parameters.values, 1 - 2 * rates, rtol=1e-6)
