@@ -70,7 +70,7 @@ def test_python_examples_run(
     if any("import torch" in text for text in texts):
         pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
-    names: dict[str, Any] = {"__name__": "example"}
+    names: dict[str, Any] = {"__name__": "example", "pytest": pytest}  # for tests/README.md
     for text in texts:
         exec(compile(text, str(page), "exec"), names)
 
