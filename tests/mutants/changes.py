@@ -98,9 +98,14 @@ class _Replacement(ast.NodeTransformer):
         self._mutant = mutant
 
     def visit(self, node):
-        if node is self._mutant.old:
-            return ast.copy_location(self._mutant.new, node)
-        return self.generic_visit(node)
+        if node is not self._mutant.old:
+            return self.generic_visit(node)
+        # The old node stays as dead code, because a live closure must keep all its variables.
+        if isinstance(node, ast.stmt):
+            choice = ast.If(ast.Constant(True), [self._mutant.new], [node])
+        else:
+            choice = ast.IfExp(ast.Constant(True), self._mutant.new, node)
+        return ast.copy_location(choice, node)
 
 
 class LoadedModule:
@@ -124,6 +129,6 @@ class LoadedModule:
         for code in codes:
             codes += [each for each in code.co_consts if isinstance(each, CodeType)]
             for function in self._functions[code.co_qualname, code.co_firstlineno]:
-                # A closure cannot take code that has lost the last use of one of its variables.
+                # Two lambdas on one line have the same key.
                 if code.co_freevars == function.__code__.co_freevars:
                     function.__code__ = code

@@ -18,6 +18,7 @@ torch = pytest.importorskip("torch")
 
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch import State  # noqa: E402
+from mpidl.torch.batches.order import order_checks  # noqa: E402
 from mpidl.torch.resume import interval, sources  # noqa: E402
 from mpidl.torch.resume.position import EpochIteration  # noqa: E402
 from mpidl.torch.resume.writer import CommitWriter  # noqa: E402
@@ -331,3 +332,22 @@ def test_another_task_of_a_sweep_may_read_but_not_train(tmp_path, monkeypatch):
     assert State(tmp_path).restore()
     with pytest.raises(ConfigError, match="another task"):
         State(tmp_path).loop("a")
+
+
+@pytest.mark.parametrize("shift", [0, 1])
+def test_a_replay_notices_other_batches(shift, tmp_path):
+    batches = torch.arange(6).reshape(3, 2)
+    state = State(tmp_path)
+    for _ in state.iterate(list(batches)):
+        state.commit()
+        break
+    state.restore()
+    order_checks.clear()
+    assert len(list(state.iterate(list(batches + shift)))) == 2
+    assert list(order_checks) == [shift == 0]
+
+
+def test_a_pass_after_the_loop_commits_nothing(tmp_path):
+    state = State(tmp_path)
+    assert [*state.loop("a", every_steps=1), *state.iterate("xyz")] == list("axyz")
+    assert list_numbers(tmp_path) == [1]

@@ -59,6 +59,9 @@ def list_batches(sampler, epoch, first=0, field="rows"):
     assert [n for w in windows for n in range(w.first_step, w.last_step)] == [
         *range(first, sampler.steps)
     ]
+    if sampler.window:  # a dropped last step is read too
+        most = (sampler.window + sampler.drop_last) * len(sampler.lanes)
+        assert all(sum(stop - start for start, stop in w.pieces) <= most for w in windows)
     return [sample_numbers(w.pieces, rows).tolist() for w in windows for rows in getattr(w, field)]
 
 

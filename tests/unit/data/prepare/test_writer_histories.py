@@ -117,9 +117,11 @@ class DrawnJobs:
         with suppress(SystemExit), ShardWriter(SET, comm=context, **options) as writer:
             if self.mode == "resume":
                 assert writer.resume(all_ranks=True) == self.values
+            with raises(DataError, match="finite"):
+                writer.append(y=[0], x=np.full((1, 3), np.nan))
             for call in self.calls:
                 if isinstance(call, str):
-                    writer.commit({"call": call}, odd=context.rank % 2)
+                    writer.commit({"call": call}, third=context.rank == 2)
                 elif self.has_parts:
                     for n in call:
                         at = slice(*(3 * (context.rank + k) // context.size for k in (0, 1)))
@@ -146,7 +148,7 @@ class DrawnJobs:
             if isinstance(call, str):
                 self.samples += self.tail
                 self.tail = []
-                self.values = [{"call": call, "odd": rank % 2} for rank in range(self.size)]
+                self.values = [{"call": call, "third": rank == 2} for rank in range(self.size)]
             else:
                 self.tail += call
         if not commits and self.mode != "resume":
@@ -182,7 +184,7 @@ def test_drawn_jobs_leave_the_samples_of_a_list(seed, monkeypatch):
 
 @pytest.mark.parametrize(("has_parts", "commits"), list(product([False, True], repeat=2)))
 def test_shards_are_bounded_and_appear_while_the_job_runs(has_parts, commits, monkeypatch):
-    monkeypatch.setattr(spool, "SHARD_BYTES", 20)  # three samples
+    monkeypatch.setattr(spool, "SHARD_BYTES", 20 if has_parts else 24)  # three samples
     marks = []
     monkeypatch.setattr(phases, "commit_listeners", [marks.append])
 
@@ -370,3 +372,17 @@ def test_only_an_intact_dataset_or_an_empty_folder_is_continued():
     for folder in (SET, "."):
         with raises(DataError), ShardWriter(folder, append=True):
             pytest.fail(f"{folder} was opened")
+
+
+@pytest.mark.parametrize("commits", [(), (6, 8, 13), (6, 9, 13), (6, 8)])
+def test_parts_keep_their_order_across_unpublished_commits(commits, monkeypatch):
+    def run(context):
+        with ShardWriter(SET, comm=context) as writer:
+            for n in range(1, 14):
+                writer.append_parts(x=1.0 * n)
+                if n in commits:
+                    writer.commit()
+
+    monkeypatch.setattr(spool, "SHARD_BYTES", 16)  # two samples
+    on_ranks(2, run)
+    assert read_dataset(SET)[0]["x"].tolist() == list(range(1, 14))

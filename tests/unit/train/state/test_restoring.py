@@ -19,6 +19,7 @@ from mpidl.data import ShardWriter
 from mpidl.errors import CheckpointError, ConfigError, DataError, MpidlError, NumericsError
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.guard import ReplicaGuard
+from mpidl.train.timetable import Timetable
 from mpidl.train.trainer import Trainer
 from tests.support.raising import raises
 from tests.support.training.trainer import Recorder
@@ -228,19 +229,22 @@ def test_a_crash_loop_falls_back_and_then_ends():
 @pytest.mark.parametrize(
     ("code", "is_warned"), [(errno.EIO, True), (errno.EIO, False), (errno.EACCES, True)]
 )
-def test_a_stop_request_ends_the_wait_for_a_file_system(code, is_warned, monkeypatch):
-    def read(*arguments):
+@pytest.mark.parametrize("step", [7, 9])
+def test_a_stop_request_ends_the_wait_for_a_file_system(code, is_warned, step, monkeypatch):
+    def read(batches, current):
+        if current < step:
+            return
         recorder.stop_after *= not is_warned
         raise OSError(code, "unreadable")
 
     monkeypatch.setattr("mpidl.train.feed.guarded.GuardedBatches.read", read)
     with prepared("", [recorder := Recorder()]) as trainer:
         if code == errno.EIO and is_warned:
-            assert trainer.run().stopped and "stopping at 7" in recorder.events
+            assert trainer.run().stopped and f"stopping at {step}" in recorder.events
         else:
             with raises(MpidlError, "unreadable"):
                 trainer.run()
-    assert trainer.saver.files.save_count == read_restarts(FOLDER).count == 0
+    assert (trainer.saver.files.save_count, read_restarts(FOLDER).count) == (step > 7, 0)
 
 
 @pytest.mark.parametrize("check", ["replicas", "data"])
@@ -372,3 +376,12 @@ def test_replicas_are_compared_early_and_each_phase_is_recorded(monkeypatch):
     train("train.epochs=4")
     expected = ["evaluate", "checkpoint", 9, 10, "evaluate", "checkpoint", 12]
     assert [each for each in events if each in (*expected, *range(13))] == expected
+
+
+def test_a_state_that_no_file_holds_is_saved_at_the_end_of_an_epoch_or_run():
+    with prepared("train.max_steps=8", overwrite=True) as trainer:
+        timetable = Timetable(trainer)
+        for step in range(1, 9):
+            trainer.position.step = step  # as after a resume from memory
+            assert timetable.needs_epoch_checkpoint == (step in (3, 6, 8))
+            assert timetable.needs_provisional_checkpoint
