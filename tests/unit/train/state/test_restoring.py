@@ -77,7 +77,7 @@ def original(tmp_path_factory):
     """Return a run that was stopped at step 7, after equal accuracies at steps 3 and 6."""
     with chdir(folder := tmp_path_factory.mktemp("restoring")):
         for seed, name in enumerate(["data", "validation", "other"]):
-            write_data(name, seed)
+            write_data(name, seed, append=name == "data")
         with prepared("data.order=uniform", [Recorder(stop_after=6)]) as trainer:
             trainer.run()
     return folder, trainer.position
