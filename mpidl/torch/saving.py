@@ -20,7 +20,7 @@ from mpidl.comm import context as job
 from mpidl.config import Config, build_config
 from mpidl.data.schema.field import Field, Statistics
 from mpidl.data.schema.manifest import FORMAT, VERSION, Manifest
-from mpidl.errors import ConfigError, MpidlError
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.log import logger
 from mpidl.modeling.build import build_for_data
 from mpidl.modeling.inputs import choose_task
@@ -167,7 +167,14 @@ def _rebuild(
     with as_reference(module) as reference:
         fields = _describe(reference, samples, y, statistics)
         config = _configure(reference if model is None else model, samples, task_name)
-        task = choose_task(Manifest(FORMAT, VERSION, "shards", 0, fields, ()), config)
+        try:
+            task = choose_task(Manifest(FORMAT, VERSION, "shards", 0, fields, ()), config)
+        except DataError as error:
+            if y is not None or error.setting != "data.label":
+                raise
+            what = "y is required, unless the module is a language model"
+            remedy = "pass the targets of x too: save_model(folder, module, x, y)"
+            raise DataError(what, where=WHERE, remedy=remedy) from error
         filled = build_for_data(config.model, task, NumpyOps())
         if find_module_source(filled) is None:
             raise ConfigError(

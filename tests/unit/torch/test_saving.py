@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpidl.cli.main import main
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, DataError
 from mpidl.inference.predict import Predictor
 
 torch = pytest.importorskip("torch")
@@ -201,3 +201,8 @@ def test_torch_saves_a_module_that_has_a_distributed_optimizer(tmp_path: Path) -
     hvd.DistributedOptimizer(torch.optim.SGD(module.parameters(), lr=0.1))
     torch.save(module, tmp_path / "module.pt")
     assert torch.equal(torch.load(tmp_path / "module.pt", weights_only=False).weight, module.weight)
+
+
+def test_missing_targets_are_named() -> None:
+    with pytest.raises(DataError, match="y is required"):
+        hvd.save_model("model", torch.nn.Linear(2, 3), REAL)
