@@ -80,8 +80,8 @@ train-config: $(call if_config_reads,fashion-mnist,shards) \
               $(call if_config_reads,data/digits/train,data/digits/train/manifest.json)
 	@scripts/train.sh '$(CONFIG)' '$(EXPLICIT_RANKS)' $(LAUNCHER)
 
-# The tests must not see ARGS, since some of them call make.
-PYTEST := env -u ARGS -u MAKEFLAGS $(PY) -m pytest -q --install --workers=3 \
+# The tests must not see ARGS, since some of them call make. Only the workers run assertions.
+PYTEST := env -u ARGS -u MAKEFLAGS $(PY) -m pytest -q --install --workers=3 --assert=plain \
           $(if $(SEED),--random-order-bucket=global --random-order-seed=$(SEED))
 test: setup-tests ## the core of the tests; ARGS="-m ci" or other arguments of pytest select others
 	@$(PYTEST) $(ARGS)

@@ -131,8 +131,7 @@ FOUND = {  # by fuzzing: what once was an error that nobody had expected
 }
 
 
-@pytest.mark.ci("MATLAB file", "manifest.json")
-@pytest.mark.core
+@pytest.mark.ci
 @pytest.mark.parametrize("name", FOUND)
 def test_what_fuzzing_has_found(name: str, tmp_path: Path) -> None:
     made = TARGETS[name](tmp_path)

@@ -14,8 +14,8 @@ from tests.suite.launches import LAUNCH, UnavailableError
 from tests.suite.worker import Worker, make_report
 
 # The kinds of tests that share a process, and the most cases in a batch. The first kinds mostly
-# wait, so they start first. There is one local SLURM at a time.
-BATCH_SIZES = {"slurm": 1000, "jobs": 200, "other": 600, "ranks": 800, "peer": 300, "unit": 1700}
+# wait, so they start first; ranks come last, since one batch of them can use all cores.
+BATCH_SIZES = {"slurm": 1000, "jobs": 200, "other": 600, "unit": 2800, "peer": 300, "ranks": 800}
 OVERTIME_SECONDS = 240  # after --minutes, for the tests that are running
 
 

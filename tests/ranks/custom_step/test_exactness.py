@@ -103,7 +103,7 @@ def test_repeated_passes_and_the_trial_leave_no_trace(train, context):
     assert tried.steps == run.steps[:1]
 
 
-@pytest.mark.ci
+@pytest.mark.core
 def test_terms_are_logged_and_evaluated(train, context, folder):
     task = {"best": "epoch_index", "maximize": ["epoch_index"]}
     run = train("Metrics", task=task)

@@ -35,7 +35,8 @@ def assert_acceptable(seed, context, folder):
     assert outcome.is_acceptable, str(outcome)
 
 
-@pytest.mark.core("0", "1", "2", "3")
+@pytest.mark.core("0", "1")
+@pytest.mark.ci("2", "3")
 @pytest.mark.slow
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("seed", QUICK_SEEDS)

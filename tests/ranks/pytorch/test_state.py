@@ -102,6 +102,7 @@ def train(folder, stop_after, start_seed=0):
     return parameters_of(model), losses, scaler.get_scale()
 
 
+@pytest.mark.core
 def test_all_state_of_a_loop_is_restored_on_each_rank(shared_folder):
     expected = train(shared_folder / "whole", None)
     train(shared_folder / "parts", 5)
@@ -209,6 +210,7 @@ def test_a_changed_configuration_is_not_overwritten(shared_folder):
     assert state.config["epochs"] == 10
 
 
+@pytest.mark.core
 def test_new_ranks_get_the_values_of_rank_0_and_their_own_random_numbers(
     shared_folder, context, monkeypatch
 ):
@@ -276,6 +278,7 @@ def test_elastic_state_starts_from_rank_0_but_keeps_local_generators(shared_fold
     assert len(set(hvd.allgather_object(state.noise.random()))) == hvd.size()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("exchanged", [True, False])
 def test_all_ranks_stop_after_the_same_step(exchanged, monkeypatch):
     for name, value in (vars(Stops()) | {"poll": stops.poll}).items():

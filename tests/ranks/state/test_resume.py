@@ -77,9 +77,9 @@ def assert_equal(context: Any, folder: Path, first: str, second: str) -> None:
 UNEVEN = ("allreduce", "robust", "zero", "zero 3", "random gossip", "push-sum", "int8", "topk")
 
 
-@pytest.mark.core("allreduce", "adam", "topk", "plateau", "dropout", "PyTorch")
-@pytest.mark.ci("local_sgd", "push-sum")
-@pytest.mark.core("topk", on="ranks2")
+@pytest.mark.core("allreduce", "topk", "plateau", "dropout", "PyTorch")
+@pytest.mark.ci("adam", "local_sgd", "push-sum")
+@pytest.mark.ci("topk", on="ranks2")
 @pytest.mark.parametrize(
     "name", [on_ranks(name, 2, 3) if name in UNEVEN else name for name in TREES]
 )

@@ -359,6 +359,7 @@ def test_a_sweep_of_a_script_sets_its_arguments(
     subprocess.run(["bash", "-n"], input=text, text=True, check=True, timeout=10)
 
 
+@pytest.mark.ci
 @pytest.mark.ci("*ments0-a.py, line 2:", "tarin.py--arguments3-'tarin.py'")
 @pytest.mark.parametrize(
     ("name", "text", "arguments", "message"),

@@ -274,6 +274,7 @@ def test_jobs_continue_in_their_own_folder(folder: Path, monkeypatch: pytest.Mon
     assert len(calls(folder)) == 2
 
 
+@pytest.mark.ci
 @pytest.mark.core(
     "arguments0---nodes:*",
     "arguments1---time: .* 03:00:00 .*default.* 02:00:00",

@@ -327,6 +327,7 @@ def config_file(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", EXAMPLES, ids=str)
 def test_the_configurations_that_are_shipped_have_no_idle_settings(path: Path) -> None:
     found: list[str] = []

@@ -32,6 +32,19 @@ class LazyBatches:
         return (torch.randint(22, (4,)).tolist() for _ in range(6))
 
 
+class Rotating(data.Sampler):
+    """Advances its own state in every epoch."""
+
+    shift = 0
+
+    def __len__(self):
+        return 22
+
+    def __iter__(self):
+        self.shift += 5
+        return iter([(index + self.shift) % 22 for index in range(22)])
+
+
 class Doubling(data.DataLoader):
     def __iter__(self):
         return (2 * batch for batch in super().__iter__())
@@ -50,6 +63,7 @@ LOADERS = {
     "shuffled": lambda: data.DataLoader(Augmented(), 4, shuffle=True),
     "generator": lambda: data.DataLoader(Augmented(), 4, shuffle=True, generator=seeded()),
     "lazy sampler": lambda: data.DataLoader(Augmented(), batch_sampler=LazyBatches()),
+    "stateful sampler": lambda: data.DataLoader(Augmented(), 4, sampler=Rotating()),
     "unbatched": lambda: data.DataLoader(data.Subset(Augmented(), [4, 1, 7, 9]), None, True),
     "subclass": lambda: Doubling(Augmented(), 4, shuffle=True),
     "stream": lambda: data.DataLoader(Counting(), 4),
@@ -73,7 +87,7 @@ def through_file(state):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
-@pytest.mark.core("unbatched", "stream", "generator", "lazy sampler")
+@pytest.mark.core("unbatched", "stream", "generator", "* sampler")
 @pytest.mark.ci("subclass")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)

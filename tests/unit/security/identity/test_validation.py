@@ -201,7 +201,6 @@ def test_names_come_back(site: str, kind: Any, name: str, submitter: str) -> Non
     assert parse_uri(made.uri + "/") is None and parse_uri(made.uri.upper()) is None
 
 
-@pytest.mark.core
 @given(text=st.text() | st.text("abcz./-", max_size=30).map("spiffe://".__add__))
 def test_uris_have_one_spelling(text: str) -> None:
     found = parse_uri(text)
