@@ -90,7 +90,6 @@ def test_exports_equal_predict_without_mpidl(terminal, whole, export, plain):
     terminal.python(plain, EQUAL_TO_PREDICT)
 
 
-@pytest.mark.core
 @shows("README.md", "predictions written")
 @checks("README.md", commands="mpidl init")
 def test_data(terminal, commands):

@@ -69,7 +69,6 @@ def test_http(server: Serving, expected: np.ndarray) -> None:
             client.infer("cnn", [tensor(http_client, IMAGES[:, :9])])
 
 
-@pytest.mark.core
 def test_grpc(server: Serving, expected: np.ndarray) -> None:
     with grpc_client.InferenceServerClient(server.grpc) as client:
         assert client.is_server_live() and client.is_server_ready() and client.is_model_ready("cnn")

@@ -169,7 +169,7 @@ def gpus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gpus]:
     made.pools.close()
 
 
-@pytest.mark.core("cnn-2")
+@pytest.mark.ci("cnn-2")
 @pytest.mark.slow("cnn-1", "resnet18-2", "gpt-2", "unet-1", "fno-1", "lstm-2")
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("model", "ranks"), CASES)

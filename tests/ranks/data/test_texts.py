@@ -42,6 +42,7 @@ def test_all_ranks_have_the_tokens_of_one(
         np.testing.assert_array_equal(found.read(0, found.samples)[name], array)
 
 
+@pytest.mark.ci
 def test_bytes_that_are_no_text_are_refused_on_all_ranks(context: Context, tmp_path: Path) -> None:
     tokenizers: Any = pytest.importorskip("tokenizers")
     folder = Path(context.comm.bcast(str(tmp_path)))
@@ -55,6 +56,7 @@ def test_bytes_that_are_no_text_are_refused_on_all_ranks(context: Context, tmp_p
         open_source([folder / "a.txt"], tokenizer=str(folder / "t.json"), context=context)
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2, 3)
 def test_text_columns_are_read_as_on_one_rank(
     context: Context, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -150,6 +150,7 @@ def test_workers_may_leave_an_epoch_early(context, case):
     assert sum(context.allgather_object(work(strategy, 1.0, 6), int)) == 6
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", [case for case in CASES if "server" in CASES[case][0]])
 def test_each_worker_has_its_own_momentum(context, case):
     """The look-ahead must not reach the servers' parameters."""

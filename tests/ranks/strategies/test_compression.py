@@ -22,7 +22,7 @@ def group(context: Any) -> Any:
     made.free()
 
 
-@pytest.mark.core("topk")
+@pytest.mark.ci("topk")
 @pytest.mark.slow
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("name", sorted(COMPRESSORS))
@@ -49,6 +49,7 @@ def test_with_error_feedback_nothing_is_lost(context: Any, group: Any, name: str
     assert len(set(context.allgather_object(received.tobytes(), bytes))) == 1
 
 
+@pytest.mark.ci
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_bytes_on_the_wire(context: Any, group: Any, name: str) -> None:

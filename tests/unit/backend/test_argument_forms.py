@@ -42,6 +42,7 @@ def test_all_forms_agree_in_each_layer(gpu, part):
     assert list_differences(OF_LAYERS[part::8], gpu) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", forms.ANYWHERE)
 def test_the_writer_takes_device_arrays_as_host_arrays(gpu, form, tmp_path):
     def write(ops, reform):

@@ -79,6 +79,7 @@ def test_exact_restart_passes_despite_clocks_and_leftovers(jitter):
     assert ("bit" in result.detail) == (not jitter)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("jitter", [0, 1e-6])
 @pytest.mark.parametrize(
     ("changes", "step", "term"),

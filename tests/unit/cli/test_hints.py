@@ -19,6 +19,7 @@ from tests.support.training.outcome import command, in_temporary_folder  # noqa:
 VALUES = np.random.default_rng(0).normal(size=(6, 3)).astype("f4")
 
 
+@pytest.mark.ci
 def test_a_variable_with_several_strings_per_profile_is_skipped():
     xarray = pytest.importorskip("xarray")
     variables = {
@@ -52,6 +53,7 @@ def test_an_advised_command_quotes_its_path():
     assert shlex.split(advised) == ["shard", str(path), "--out", "FOLDER"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("option", ["", "--label y", "--read y=feature"])
 def test_a_label_between_x_and_z_gives_a_warning(option, capfd):
     np.savez("a.npz", **dict(zip("xyz", VALUES.T, strict=True)))

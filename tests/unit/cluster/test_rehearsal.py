@@ -27,7 +27,7 @@ def check(run_folder, monkeypatch):
     return run_check
 
 
-@pytest.mark.core(
+@pytest.mark.ci(
     'optim.groups=[{params="nothing*",lr=0.5}]',
     "data.driver=mpio",
     "sync.strategy=parameter_server",
@@ -79,7 +79,7 @@ def test_rank_count_decides(check, settings, fits, fails, setting, reads_data):
         check(settings, fails, reads_data=reads_data)
 
 
-@pytest.mark.core(
+@pytest.mark.ci(
     "*-3",
     "sync.strategy=zero sync.stage=3-4",
     "sync.strategy=hogwild-2",
@@ -112,7 +112,7 @@ def test_model_must_fit_the_parallel_layout_and_the_device(check):
         check("sync.strategy=zero sync.stage=3 train.shares=measured", 2)
 
 
-@pytest.mark.core("*-make", "self.typo()-False-Net")
+@pytest.mark.ci("*-make", "self.typo()-False-Net")
 @pytest.mark.parametrize("name", ["Net", "make"])
 @pytest.mark.parametrize(
     ("line", "needs_gpu"),

@@ -366,6 +366,7 @@ def test_gpus_of_a_node(gres: str, gpus: int) -> None:
     assert gpus_of(gres) == gpus
 
 
+@pytest.mark.ci
 @given(st.sets(st.integers(0, 50)))
 def test_ranges_name_each_task_once(tasks: set[int]) -> None:
     found: list[int] = []

@@ -86,6 +86,7 @@ def test_an_error_names_its_rank(tmp_path: Path) -> None:
         assert (found.end, found.causes) == ("error", causes) and str(error) in found.reason
 
 
+@pytest.mark.ci
 def test_the_record_outlives_kill_9(tmp_path: Path) -> None:
     code = f"""
 import os, pathlib
@@ -100,6 +101,7 @@ os.kill(os.getpid(), 9)
     assert (found.last.phase, found.last.step, found.end) == ("checkpoint", 7, "")
 
 
+@pytest.mark.ci
 @given(st.data())
 def test_a_damaged_file_is_read_or_refused(data: st.DataObject) -> None:
     raw = bytearray(flight.SIZE)

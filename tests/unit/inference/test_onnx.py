@@ -72,6 +72,7 @@ def run_layers(layers: list[Layer], x: np.ndarray, rng: np.random.Generator) -> 
     return program
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", LAYERS)
 def test_layers(name: str, rng: np.random.Generator) -> None:
     make, shape = LAYERS[name]
@@ -201,6 +202,7 @@ def test_values_in_their_units(shape: tuple[int, ...], dtype: str, rng: Any) -> 
     assert_close(found["raw"], expected["raw"])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("frame", "dimensions"), [((6,), 1), ((6, 2), 1), ((4, 4, 2), 2)])
 def test_the_next_frame(frame: tuple[int, ...], dimensions: int, rng: Any) -> None:
     field = FieldSpec("u", (5, *frame), (2.0,), (3.0,))

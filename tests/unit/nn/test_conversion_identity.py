@@ -176,6 +176,7 @@ def counterpart():
     return OwnCounterpart(Tied, (3,), "Tied")
 
 
+@pytest.mark.ci
 def test_frozen_patterns_use_the_names_of_the_module(counterpart):
     def frozen(*patterns):
         model = Model(counterpart.make_layers(), (3,), NumpyOps(), frozen=patterns)

@@ -86,6 +86,7 @@ def test_bfloat16_and_bytes() -> None:
     assert list(decode_raw("x", "BYTES", (2,), data)) == [b"abc", b""]
 
 
+@pytest.mark.ci
 @given(st.sampled_from([*DTYPES, "FP8"]), st.lists(st.integers(-1, 1 << 50), max_size=20),
        st.binary(max_size=64))  # fmt: skip
 @example("UINT8", [0, 1956, 1956, 2_410_749_170_100], b"")
@@ -109,6 +110,7 @@ def test_numbers_out_of_range_are_refused(datatype: str, numbers: list[int]) -> 
 
 
 # --- REST ---
+@pytest.mark.ci
 @given(tensors(), st.booleans(), st.booleans())
 def test_json_requests(given_: tuple[str, np.ndarray], nested: bool, binary: bool) -> None:
     datatype, array = given_
@@ -146,6 +148,7 @@ LIKE = st.recursive(
 )
 
 
+@pytest.mark.ci
 @given(st.binary(max_size=200) | (JSON | LIKE).map(msgspec.json.encode),
        st.none() | st.integers(-5, 300))  # fmt: skip
 def test_any_body_is_read_or_refused(body: bytes, header: int | None) -> None:
@@ -241,6 +244,7 @@ def test_our_fields_are_the_published_ones() -> None:
     assert compared > 90
 
 
+@pytest.mark.ci
 @given(tensors())
 def test_grpc_requests(given_: tuple[str, np.ndarray]) -> None:
     datatype, array = given_
@@ -266,6 +270,7 @@ def test_grpc_requests(given_: tuple[str, np.ndarray]) -> None:
         read_request(message)
 
 
+@pytest.mark.ci
 @given(st.binary(max_size=200), st.integers(0, 60), st.binary(max_size=8))
 def test_any_bytes_are_read_or_refused(data: bytes, at: int, change: bytes) -> None:
     message = MESSAGES.ModelInferRequest(model_name="m", raw_input_contents=[b"12345678"])
@@ -277,6 +282,7 @@ def test_any_bytes_are_read_or_refused(data: bytes, at: int, change: bytes) -> N
 
 
 # --- between ranks ---
+@pytest.mark.ci
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=5))
 def test_batches_between_ranks(rows: list[int]) -> None:
     rng = np.random.default_rng(sum(rows))
@@ -304,6 +310,7 @@ def test_a_damaged_batch_is_read_or_refused(at: int, change: bytes) -> None:
                 assert not isinstance(value, np.ndarray) or value.nbytes <= buffer.size
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 40_000), min_size=1, max_size=3), st.integers(0, 60), st.binary())
 def test_raw_tensors_bypass_protobuf_with_its_result(sizes, at, change) -> None:
     tensors = [np.random.default_rng(size).bytes(size) for size in sizes]

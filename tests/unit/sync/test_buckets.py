@@ -27,6 +27,7 @@ from mpidl.sync.synchronous.buckets import (
 )
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(1, 500), min_size=1, max_size=12), st.integers(4, 4000))
 @settings(max_examples=100, deadline=None)
 def test_buckets_cover_everything_once_and_leave_when_complete(
@@ -51,6 +52,7 @@ def test_buckets_cover_everything_once_and_leave_when_complete(
         assert gone == buckets
 
 
+@pytest.mark.ci
 @given(st.lists(st.integers(0, 500), min_size=1, max_size=12), st.integers(4, 4000), st.randoms())
 @settings(max_examples=200, deadline=None)
 def test_buckets_follow_the_agreed_order_and_are_never_sent_incomplete(

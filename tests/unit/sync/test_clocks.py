@@ -83,6 +83,7 @@ def test_the_bound_holds_and_every_gradient_counts_once(
     assert sum(network.clocks.applied.values()) == len(network.used)
 
 
+@pytest.mark.ci
 @given(st.integers(2, 6), st.integers(0, 3), st.randoms(use_true_random=False))
 @settings(max_examples=100, deadline=None)
 def test_everybody_gets_on_whatever_the_delays(count: int, staleness: int, random: object) -> None:

@@ -34,6 +34,7 @@ def test_adam_moves_as_far_as_with_the_global_batch(deviation):
     assert distances[1] == pytest.approx(distances[0], rel=0.1)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("nesterov", [False, True])
 @pytest.mark.parametrize("is_enabled", [False, True])

@@ -43,6 +43,7 @@ def test_the_network_sorts(count: int) -> None:
     np.testing.assert_array_equal(rows, wanted)
 
 
+@pytest.mark.ci
 @given(st.integers(1, 9), st.integers(1, 40), st.data())
 def test_median_and_trimmed_mean(count: int, length: int, data: st.DataObject) -> None:
     rows = np.random.default_rng(count * 99 + length).standard_normal((count, length))
@@ -90,6 +91,7 @@ def test_the_geometric_median_has_the_least_sum_of_distances() -> None:
     assert total(found) < total(rows.mean(axis=0))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", [name for name in AGGREGATORS if name != "mean"])
 @pytest.mark.parametrize("attack", ["flipped", "large", "noise", "zero", "equal"])
 @pytest.mark.parametrize("count", [5, 8, 11])

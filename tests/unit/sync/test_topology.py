@@ -14,6 +14,7 @@ from tests.support.raising import raises
 KINDS = ["ring", "torus", "exponential", "random", "complete"]
 
 
+@pytest.mark.ci
 @given(st.sampled_from(KINDS), st.integers(1, 24), st.integers(0, 9), st.integers(0, 3))
 @settings(max_examples=60, deadline=None)
 def test_nothing_is_made_or_lost(kind: str, size: int, step: int, seed: int) -> None:
@@ -26,6 +27,7 @@ def test_nothing_is_made_or_lost(kind: str, size: int, step: int, seed: int) -> 
     assert (matrix >= 0).all() and (np.diag(matrix) > 0).all()
 
 
+@pytest.mark.ci
 @given(st.sampled_from(KINDS), st.integers(1, 12), st.integers(0, 5), st.booleans())
 @settings(max_examples=60, deadline=None)
 def test_what_the_ranks_do_is_the_matrix(kind: str, size: int, step: int, directed: bool) -> None:

@@ -66,6 +66,7 @@ def test_bfloat16_is_not_called_damaged():
     np.testing.assert_array_equal(open_source([Path("a.h5")]).read(0, 1000)["x"], values)
 
 
+@pytest.mark.ci
 def test_control_characters_stay_text(capfd):
     figure = pytest.importorskip("matplotlib.figure").Figure()
     from mpidl.observe.plot import finish

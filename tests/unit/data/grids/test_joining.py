@@ -70,7 +70,7 @@ def curvilinear(array):
     )
 
 
-@pytest.mark.core("*-index")
+@pytest.mark.ci("*-index")
 @both
 @pytest.mark.parametrize("kind", ["names", "curvilinear", "meridian"])
 def test_other_kinds_of_coordinates_are_aligned(name, kind):
@@ -87,7 +87,7 @@ def test_other_kinds_of_coordinates_are_aligned(name, kind):
     np.testing.assert_array_equal(read("data")["t"], array)
 
 
-@pytest.mark.core("nc3")
+@pytest.mark.ci("nc3")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("suffix", ["zarr", "nc3"])
 def test_zarr_and_netcdf_3_are_aligned(suffix):
@@ -102,7 +102,6 @@ def test_zarr_and_netcdf_3_are_aligned(suffix):
     assert_same(read_labeled("data", "t"), array)
 
 
-@pytest.mark.core
 @both
 def test_files_that_are_samples_are_aligned(name):
     array = weather(steps=3)
@@ -180,7 +179,6 @@ def test_files_that_label_each_other_keep_their_order(name):
     np.testing.assert_array_equal(read("data")["x_label"], read("data")["x"][::-1])
 
 
-@pytest.mark.core
 def test_patterns_warn_of_decimals_and_hidden_folders(capfd):
     for path in ("a/u_0.25.h5", "a/u_0.5.h5", ".old/u_0.5.h5"):
         write_plain(path, "t", 1)
@@ -215,7 +213,7 @@ def test_packed_and_plain_files_are_joined(name, layout, packed):
     assert_same(read_labeled("data", "t"), expected, 1e-5)
 
 
-@pytest.mark.core("index")
+@pytest.mark.ci("index")
 @both
 def test_longitudes_cross_the_meridian(name, capfd):
     array = weather(sizes=(2, 12))
@@ -229,7 +227,6 @@ def test_longitudes_cross_the_meridian(name, capfd):
     assert "lon=300:60" in list_warnings(capfd)[0]
 
 
-@pytest.mark.core
 @pytest.mark.parametrize("text", ["-992.5560951,", "-992.5560951:-992.5560951"])
 def test_a_level_is_selected_as_printed(text):
     save("a.nc", t=weather(levels=(-992.556095123291, -976.325407391414)))
@@ -256,7 +253,6 @@ def test_short_steps_are_counted(capfd):
     assert "2 of 7" in list_warnings(capfd)[0]
 
 
-@pytest.mark.core
 def test_an_order_given_with_like_stays(capfd):
     save("a.nc", t=weather())
     command(f"index a.nc {FORECAST} --out data")

@@ -132,6 +132,7 @@ def test_a_series_without_a_time_column_is_reported(tmp_path, name):
 FORMATS = ("%y-%m-%d %H", "%d%m%Y%H", "%Hh%M %d/%m/%Y", "%Y-%j %I%p", "%b %d %Y at %H:%M:%S.%f%z")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", FORMATS)
 def test_a_time_format_agrees_with_strptime_and_is_stored(tmp_path, form):
     times = [(time + timedelta(microseconds=250_000)).astimezone() for time in HOURS]

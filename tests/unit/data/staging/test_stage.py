@@ -62,6 +62,7 @@ class Forbidding(SimpleHTTPRequestHandler):
         self.send_error(403)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("protocol", ["folder", "file", "memory", "http"])
 def test_sources(make_dataset: Any, begin: Any, protocol: str) -> None:
     folder, arrays = make_dataset(500)

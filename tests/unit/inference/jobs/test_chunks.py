@@ -22,6 +22,7 @@ def cut(sizes, limits):
     return cut_chunks(np.arange(len(sizes) + 1), np.cumsum(np.r_[0, sizes]), limits)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("limits", [ChunkLimits(1, 1024, False, 16_000), ChunkLimits(32, 128)])
 @pytest.mark.parametrize("name", SIZES)
 def test_a_thousand_ranks_get_similar_work(name, limits):

@@ -108,7 +108,6 @@ def test_where_the_file_is(tmp_path: Path) -> None:
         endpoints.place_of(tmp_path / "run")
 
 
-@pytest.mark.core
 def test_a_table_is_read_as_the_training_data_were(tmp_path: Path) -> None:
     """By the names of its columns, in any order, in CSV and in Parquet."""
     names = ("wind", "soil=clay", "soil=sand")
@@ -141,7 +140,6 @@ def test_a_file_that_lies_is_refused(changes: dict[str, Any], tmp_path: Path) ->
         endpoints.read_endpoint(path)
 
 
-@pytest.mark.core
 @ANYTHING
 @given(st.binary(max_size=300), st.integers(0, 300))
 def test_any_file_is_read_or_refused(tmp_path: Path, content: bytes, at: int) -> None:
@@ -226,7 +224,6 @@ def test_objects_are_not_read(tmp_path: Path) -> None:
             read_arrays(tmp_path / name)
 
 
-@pytest.mark.core
 @given(
     hnp.arrays(
         st.sampled_from(["?", "u1", "<i8", ">i4", "<f2", ">f4", "<f8"]),
@@ -383,7 +380,6 @@ def test_what_a_server_says(status: int, content: bytes, kind: type[MpidlError],
             c.model("m")
 
 
-@pytest.mark.core
 @ANYTHING
 @given(
     st.binary(max_size=40), st.integers(0, 200), st.integers(-2, 300), st.sampled_from([200, 400])

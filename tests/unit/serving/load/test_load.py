@@ -75,7 +75,6 @@ class OneAtATime:
         return OK
 
 
-@pytest.mark.core
 @given(st.lists(st.floats(1e-6, 1e3), min_size=1, max_size=300))
 def test_percentiles_are_measured_values_of_nearest_rank(seconds: list[float]) -> None:
     found = percentiles(seconds)

@@ -58,7 +58,6 @@ def test_long_prompts_are_encoded_beside_the_event_loop(
     with_writers(tmp_path, test)
 
 
-@pytest.mark.core
 def test_whole_and_streamed_texts(tmp_path: Path) -> None:
     async def test(made: Made) -> None:
         wanted = expect("abc", 30, seed=5)
@@ -301,7 +300,6 @@ NAMES = ["max_tokens", "temperature", "top_k", "top_p", "seed", "stop", "timeout
 values = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.lists(st.text())
 
 
-@pytest.mark.core
 @given(st.dictionaries(st.sampled_from(NAMES), values))
 def test_any_parameters_are_parsed_or_refused(parameters: dict[str, Any]) -> None:
     try:
