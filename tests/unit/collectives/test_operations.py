@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl import collectives
+from mpidl.accelerator.array import TensorArray
 from mpidl.collectives import Group, api, repeated, transfer
 from mpidl.collectives.api import Window
 from mpidl.collectives.reduction import CODES, OP_CODES
@@ -21,6 +22,10 @@ execute = import_module("mpidl.collectives.execute")
 journal = execute.journal
 MAX_COUNT = 40
 LENGTHS = [0, 1, 2, 5, 7, 13, 31, 64, 101]
+
+
+def to_tensor(array):
+    return TensorArray(pytest.importorskip("torch").from_numpy(array))
 
 
 class ThreadGroup(Group):
@@ -58,7 +63,8 @@ class Library:
             group.shares = True
             group.shared = group.fast = self
         else:
-            route = SimpleNamespace(by_nccl=SimpleNamespace(run=self._run_on_device))
+            nccl = SimpleNamespace(run=self._run_on_device, communicator=self)
+            route = SimpleNamespace(by_nccl=nccl)
             group.connect_devices = lambda like: route
             group.reads_devices = lambda like: False
 
@@ -86,6 +92,15 @@ class Library:
     def _run_on_device(self, what, array, op, root, exact):
         self.run(host := array.get(), op, what, root)
         array.set(host)
+        self.calls += ["exact"] * exact
+
+    @property
+    def gpu(self):
+        return to_tensor(np.ones(1)).device
+
+    def all_reduce(self, array, op):
+        self._run_on_device("all_reduce", array, op, 0, False)
+        self.calls.append("repeated")
 
     @staticmethod
     def run_fast(kernel, node, array, code, op, words):
@@ -356,3 +371,162 @@ def test_a_window_acts_like_an_array(context, rng, gpu_ops):
     for _ in range(2):
         window.free()
         assert not window.win
+
+
+def test_a_window_is_synchronized_and_released(context, monkeypatch):
+    """One rank cannot show a missing flush, so this checks the calls that MPI requires."""
+    MPI = mpi.load()
+
+    class RecordedWindow(MPI.Win):
+        def __getattribute__(self, name):
+            calls.append(name)
+            return super().__getattribute__(name)
+
+    def allocate(*arguments, original=MPI.Win.Allocate):
+        memory = original(*arguments)
+        np.frombuffer(memory.tomemory(), np.uint8)[:] = 255
+        return RecordedWindow(memory)
+
+    calls = []
+    monkeypatch.setattr(mpi, "_hooks", [])
+    monkeypatch.setattr(MPI, "Win", SimpleNamespace(Allocate=allocate))
+    window = Window(context.comm, 99, np.int32)
+    assert calls[-3:] == ["Lock_all", "Sync", "Sync"] and mpi._hooks == [window.free]
+    calls.clear()
+    window.accumulate(0, np.arange(97), 1)
+    window.get(0, values := np.empty(99, np.int32))
+    assert (values.tolist(), window.fetch(0, 9)) == ([0, *range(97), 0], 8)
+    window.free()
+    assert calls[:8] == [*3 * ["Accumulate"], "Flush", *3 * ["Get_accumulate"], "Flush"]
+    assert calls[8:] == ["Fetch_and_op", "Flush", "Unlock_all", "Free"]
+    assert not (mpi._hooks or window._closing)
+
+
+@pytest.mark.parametrize("kind", ["messages", "no kernels", "nodes", "cupy", "torch"])
+def test_calls_are_compared_as_documented(kind, gpu_ops, monkeypatch):
+    def run(context):
+        group = ThreadGroup(context, 64 * (kind == "nodes"))
+        if kind in ("cupy", "torch"):
+            Library(group, "nccl")
+        elif kind != "messages":
+            group.shared = SimpleNamespace(compiled=False)
+        for group.guard, (operation, options, by_default) in product(["off", "auto", "on"], calls):
+            getattr(collectives, operation)(convert(np.ones(4)), comm=group, **options)
+            expected = {"off": False, "auto": by_default, "on": True}[group.guard]
+            assert ((group, group.count) in compared) == expected, (operation, options)
+
+    convert = {"cupy": gpu_ops.xp.asarray, "torch": to_tensor}.get(kind, np.asarray)
+    convert(np.ones(1))  # skips the test without PyTorch
+    calls = [
+        ("all_reduce", {"algorithm": "ring"}, kind == "no kernels"),
+        ("all_reduce", {"algorithm": "native", "op": "max"}, True),
+        ("all_reduce", {}, kind in ("messages", "no kernels")),
+        ("all_reduce", {"op": "min"}, kind == "no kernels"),
+        ("broadcast", {}, kind != "torch"),
+        ("reduce_scatter", {}, False),
+    ]
+    compared = []
+    monkeypatch.setattr(api.checks, "agreement", lambda g, _: compared.append((g, g.count)))
+    on_ranks(2, run)
+
+
+@pytest.mark.parametrize("size", [1, 2, 4])
+def test_only_plain_sums_of_tensors_skip_the_checks(size):
+    pytest.importorskip("torch")
+
+    def run(context):
+        group = ThreadGroup(context)
+        calls = Library(group, "nccl").calls
+        for options, expected in [
+            ({}, ["all_reduce"]),
+            ({}, ["all_reduce", "repeated"]),
+            ({"op": "max"}, ["all_reduce"]),
+            ({"algorithm": "ring"}, []),
+            ({"exact": True}, ["all_reduce", "repeated" if size == 2 else "exact"]),
+        ]:
+            calls.clear()
+            collectives.all_reduce(x := to_tensor(np.ones(3)), comm=group, **options)
+            assert x.get().tolist() == [1 if "op" in options else size] * 3
+            assert calls == (expected if size > 1 else [])
+        collectives.broadcast(x, comm=group)
+        collectives.all_reduce(np.ones(0), comm=group)
+        assert group.count == 1 + 6 * (size > 1)  # its creation counts too
+
+    on_ranks(size, run)
+
+
+def test_a_limited_number_of_rings_is_prepared_once_and_reused(monkeypatch):
+    def prepare(call, group):
+        def repeat(buffer):
+            assert group.call.name == call.name
+            events[group.rank] += call.name
+            original(buffer)
+
+        original = repeated.prepare_ring(call, group)
+        events[group.rank] += call.name.upper()
+        return None if call.name == "b" else repeat
+
+    def run(context):
+        group = ThreadGroup(context)
+        for algorithm, name in product(["doubling", "ring", "doubling"], "bbacdacd"):
+            collectives.all_reduce(np.ones(2), comm=group, algorithm=algorithm, name=name)
+        for x, op in [([1], "sum"), (np.ones(2), ["sum"])]:
+            with pytest.raises(CollectiveError):
+                collectives.all_reduce(x, comm=group, op=op, algorithm="ring")
+
+    events = ["", ""]
+    monkeypatch.setattr(journal.latest, "journal", None)
+    monkeypatch.setattr(api, "prepare_ring", prepare)
+    monkeypatch.setattr(api, "PLANS", 3)
+    on_ranks(2, run)
+    assert events == ["BACac"] * 2
+
+
+def test_a_short_all_gather_takes_fewer_rounds(monkeypatch):
+    def run(context):
+        group = ThreadGroup(context)
+        for length, algorithm in [(7, "bruck"), (8, "ring")]:
+            messages = {}
+            for name in ("auto", "bruck", "ring"):
+                context.comm.sent = messages[name] = []
+                collectives.all_gather(np.ones(length), comm=group, algorithm=name)
+            assert messages["auto"] == messages[algorithm]
+        return messages["bruck"] != messages["ring"]
+
+    monkeypatch.setattr(api, "SHORT_GATHER", 64)
+    assert any(on_ranks(4, run))
+
+
+def test_shared_memory_takes_only_arrays_that_all_ranks_have_on_the_host(gpu_ops):
+    def run(context):
+        group = ThreadGroup(context)
+        library = Library(group, "shared")
+        arrays = np.ones(2), np.ones(2, complex), gpu_ops.xp.ones(2)
+        for library.exchanges_blocks, group.mixed, stages in product([False, True], repeat=3):
+            group._must_stage = lambda buffer, stages=stages: stages
+            able = library.exchanges_blocks and not group.mixed
+            assert [api.shares_blocks(x, group) for x in arrays] == [able, False, able and stages]
+
+    on_ranks(1, run)
+
+
+def test_errors_of_the_shared_memory_kernel_are_raised(monkeypatch):
+    def run_fast(kernel, node, array, *codes):
+        array[:] = 0  # a ValueError if it is read-only
+        return 3
+
+    def check(status):
+        raise CollectiveError(f"status {status}")
+
+    def run(context):
+        group = ThreadGroup(context)
+        Library(group, "shared").check = check
+        for x, term in [(np.ones(1), "status 3"), (np.frombuffer(bytes(8)), "what to do")]:
+            with pytest.raises(CollectiveError, match=term):
+                collectives.all_reduce(x, comm=group)
+        monkeypatch.setattr(api, "_fast_all_reduce", None)
+        collectives.all_reduce(x := np.ones(1), comm=group)
+        assert x[0] == 1 and group.call is None
+
+    monkeypatch.setattr(api, "_fast_all_reduce", run_fast)
+    on_ranks(1, run)

@@ -1,0 +1,81 @@
+"""Parts are joined if they cover each value exactly once, whichever ranks hold them."""
+
+import random
+from itertools import pairwise, product
+
+import numpy as np
+import pytest
+
+from mpidl.data import FieldPart
+from mpidl.data.prepare import writer
+from mpidl.data.prepare.growing.fields import FieldDeclaration
+from mpidl.data.prepare.growing.parts import BOXES_AHEAD, DecomposedSample
+from mpidl.errors import DataError
+from tests.support.raising import raises
+from tests.support.thread_ranks import on_ranks
+
+
+def join(fields, context, owner=0):
+    sample = DecomposedSample(fields, context)
+    return sample.stream(FieldDeclaration((), False).build_schema(sample.empty), owner)
+
+
+def draw_parts(rng, whole):
+    cuts = [sorted({0, rng.randrange(size), size}) for size in whole.shape]
+    for corners in product(*map(pairwise, cuts)):
+        box = tuple(slice(*pair) for pair in corners)
+        starts = np.array([span.start for span in box])
+        at = rng.choice([box, starts, np.trim_zeros(starts, "b").tolist()])
+        yield FieldPart(whole[box], at, whole.shape)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_drawn_tilings_are_joined_or_rejected(size, monkeypatch):
+    def run(context):
+        def select(parts):
+            return {"u": [part for rank, part in parts if rank == context.rank], "t": 0.5}
+
+        rng = random.Random(size)
+        for axes, factor in product([1, 2, 3], [1, 1 + 2j]):
+            whole = factor * np.random.default_rng(0).random(rng.choices([2, 3, 5], k=axes))
+            parts = [(rng.randrange(size), part) for part in draw_parts(rng, whole)]
+            owner = rng.randrange(size)
+            joined = b"".join(box.tobytes() for box in join(select(parts), context, owner))
+            expected = np.float64(0.5).tobytes() + whole.tobytes()
+            assert joined == (expected if context.rank == owner else b"")
+            rank, part = parts[-1]
+            with raises(DataError, column="u", match=f"ranks {rank} and {rank} overlap"):
+                join(select([*parts, parts[-1]]), context)
+            term = f"gap of {part.values.size} " if parts[1:] else "no rank"
+            with raises(DataError, column="u", match=term):
+                join(select(parts[:-1]), context)
+        with raises(DataError, match="no fields"):
+            join({}, context)
+
+    monkeypatch.setattr(writer, "MAX_CHUNK_BYTES", 64)
+    on_ranks(size, run)
+
+
+def test_a_misplaced_part_is_rejected_with_advice(context):
+    for at, shape in [((0, 0), [2]), (0, [2, 1]), (0.0, [2]), (0, [2.0]), (-1, [2]), (1, [2])]:
+        with raises(DataError, column="u", match="does not fit") as caught:
+            join({"u": FieldPart(np.ones(2), at, shape)}, context)
+        assert "ghost cells" in caught.value.remedy
+    with raises(DataError, column="u", match="numbers"):
+        join({"u": [FieldPart([1], 0, [2]), FieldPart(["a"], 1, [2])]}, context)
+
+
+def test_no_rank_sends_more_than_a_few_boxes_ahead(monkeypatch):
+    def run(context):
+        def barrier(original=context.comm.Barrier):
+            sent.append(len(context.comm.sent))
+            original()
+
+        sent = []
+        boxes = join({"u": np.ones((20, 8)) if context.rank else None}, context)
+        context.comm.Barrier = barrier
+        return len(list(boxes)), sent
+
+    monkeypatch.setattr(writer, "MAX_CHUNK_BYTES", 64)
+    (count, _), (_, sent) = on_ranks(2, run)
+    assert count == 20 and sent == list(range(BOXES_AHEAD, count + 1, BOXES_AHEAD))

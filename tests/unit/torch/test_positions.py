@@ -1,0 +1,209 @@
+"""An epoch continues at any batch, and is replayed only if no state holds its position."""
+
+from copy import deepcopy
+from itertools import chain, count
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+import mpidl.torch as hvd  # noqa: E402
+from mpidl.torch.batches.order import order_checks  # noqa: E402
+from mpidl.torch.batches.weights import Epoch, batch_weights  # noqa: E402
+from mpidl.torch.resume import sources  # noqa: E402
+from mpidl.torch.resume.loaders import LoaderStates  # noqa: E402
+from mpidl.torch.resume.position import EpochPosition, Epochs  # noqa: E402
+from mpidl.torch.resume.variables import LoopVariables  # noqa: E402
+from tests.support.pytorch import positions  # noqa: E402
+from tests.support.pytorch.loops import world  # noqa: E402, F401
+from tests.support.pytorch.positions import DataLoader, tqdm  # noqa: E402
+
+
+class Job:
+    """The parts of `State` that follow a loader, with checkpoints in memory."""
+
+    def __init__(self, build, saved=None):
+        sources._loaders.clear()
+        order_checks.clear()
+        torch.manual_seed(0)
+        self.loader = build()
+        self.warnings = []
+        self.epochs = Epochs(self.warnings.append)
+        self.states = LoaderStates(self.warnings.append)
+        if saved:
+            position, states, generator = deepcopy(saved)
+            self.states.restore(states)
+            torch.set_rng_state(generator)
+            self.epochs.restore(EpochPosition(**position), self.states.saved)
+
+    def run(self, wrap=lambda loader: loader):
+        """Return the steps of an epoch, and a checkpoint after each."""
+        steps = []
+        saved = []
+        generators = {"torch": torch.default_generator}
+        pairs = self.epochs.iterate(wrap(self.loader), generators.copy, LoopVariables(None), bool)
+        for index, batch in pairs:
+            steps.append((index, torch.as_tensor(batch).tolist(), torch.rand(1).item()))
+            parts = self.epochs.capture(), self.states.capture(()), torch.get_rng_state()
+            saved.append(deepcopy(parts))
+        return steps, saved
+
+    def has_warned(self, term):
+        return any(term in text for text in self.warnings)
+
+
+class Late:
+    """Has no state before its first iteration, and no position."""
+
+    def __iter__(self):
+        self.seed = 5
+        return iter(torch.randperm(4))
+
+    def state_dict(self):
+        return {"seed": self.seed}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+class LatePosition(Late):
+    def __iter__(self):
+        self.seed = getattr(self, "seed", 0)
+        while self.seed < 4:
+            self.seed += 1
+            yield self.seed
+
+
+class Reading(positions.Positioned):
+    """Counts the batches that it reads, and forgets its position when an iterator is closed."""
+
+    reads = 0
+
+    def __iter__(self):
+        try:
+            for batch in super().__iter__():
+                self.reads += 1
+                yield batch
+        finally:
+            self.position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+
+class ReadingAhead(tqdm):
+    def __iter__(self):
+        yield from list(self.iterable)
+
+
+def shuffled(size=4):
+    return DataLoader(range(size), shuffle=True)
+
+
+def legacy():
+    loader = hvd.share_batches(shuffled())
+    loader.legacy_seeds = True
+    return loader
+
+
+BUILDERS = {
+    "plain": shuffled,
+    "resumable": lambda: hvd.resumable(shuffled()),
+    "shared": lambda: hvd.share_batches(shuffled()),
+    "legacy": legacy,
+    "epoch": positions.EpochCounter,
+    "seeding": positions.Seeding,
+    "reading": Reading,
+    "late": Late,
+    "late position": LatePosition,
+}
+WRAPPERS = {
+    "bare": lambda loader: loader,
+    "tqdm": lambda loader: tqdm(tqdm(loader, disable=True), disable=True),
+    "ahead": lambda loader: ReadingAhead(loader, disable=True),
+}
+
+
+@pytest.mark.parametrize("name", BUILDERS)
+def test_an_epoch_continues_after_one_or_two_restarts(name):
+    build = BUILDERS[name]
+    for wrapper, wrap in WRAPPERS.items():
+        expected, checkpoints = Job(build).run(wrap)
+        # After one batch, nothing shows yet whether a late state holds the position.
+        for done in range(1 + ((name, wrapper) == ("late", "bare")), 4):
+            job = Job(build, checkpoints[done - 1])
+            steps, later = job.run(wrap)
+            assert steps == expected[done:] and False not in order_checks
+            discards = (
+                name == "plain" or wrapper == "ahead" or (wrapper == "tqdm" and "late" in name)
+            )
+            assert (job.has_warned("discarding"), len(job.warnings)) == (discards, 1 + discards)
+            if name == "reading":
+                assert job.loader.reads == (4 - done if wrapper == "bare" and done > 1 else 4)
+            assert Job(build, later[0]).run(wrap)[0] == expected[done + 1 :]
+
+
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_an_earlier_release_keeps_its_seeds(release):
+    expected, checkpoints = Job(legacy).run()
+    position, states, generator = checkpoints[1]
+    position = {name: position[name] for name in ("batches", "length", "start")}
+    job = Job(BUILDERS["shared"], (position, states if release == "0.5.0" else None, generator))
+    assert job.run()[0] == expected[2:] and job.loader.legacy_seeds
+    assert set(order_checks) == {None}
+
+
+def test_compatibility_replays_a_state_that_only_looks_like_a_position(monkeypatch):
+    monkeypatch.setenv("MPIDL_COMPAT", "0.4.0")
+    expected, checkpoints = Job(positions.BatchCounter).run()
+    assert Job(positions.BatchCounter, checkpoints[1]).run()[0] == expected[2:]
+
+
+def test_a_wrapped_loader_that_began_in_the_middle_of_its_epoch_continues():
+    job = Job(Reading)
+    job.loader.position = 1
+    expected, checkpoints = job.run(WRAPPERS["tqdm"])
+    assert Job(Reading, checkpoints[1]).run(WRAPPERS["tqdm"])[0] == expected[2:]
+
+
+@pytest.mark.parametrize("name", ["plain", "resumable", "reading"])
+def test_another_loader_starts_again(name):
+    saved = Job(BUILDERS[name]).run()[1][1]
+    job = Job(lambda: shuffled(5), saved)
+    assert [step[0] for step in job.run()[0]] == list(range(5))
+    assert job.has_warned("starts again") and list(order_checks) == [False]
+
+
+def test_replayed_batches_do_not_count_for_the_loss_weights(monkeypatch):
+    def uneven_batches():
+        epoch = Epoch(0, 2, True, [3] * 3)
+        for batch in range(3):
+            batch_weights.start_batch(epoch, 3)
+            yield batch
+
+    monkeypatch.setattr(batch_weights, "_epochs", [])
+    saved = Job(uneven_batches).run()[1][1]
+    assert batch_weights.consume(is_mean=True, is_applied=True)  # three batches for one gradient
+    assert len(Job(uneven_batches, saved).run()[0]) == 1
+    assert not batch_weights.consume(is_mean=True, is_applied=True)
+
+
+def test_a_loader_starts_again_without_its_previous_wrapper():
+    saved = Job(BUILDERS["resumable"]).run(chain)[1][1]
+    job = Job(BUILDERS["resumable"], saved)
+    assert len(job.run()[0]) == 4 and job.has_warned("starts again")
+
+
+def test_a_state_is_loaded_if_a_replay_does_not_reproduce_it():
+    class Unseeded(Reading):
+        def __iter__(self):
+            self.epoch = self.epoch or next(entropy)
+            return super().__iter__()
+
+        def state_dict(self):
+            return {"position": self.position, "epoch": self.epoch}
+
+    entropy = count(1)
+    for wrap, done in [(WRAPPERS["bare"], 1), (WRAPPERS["tqdm"], 2)]:
+        expected, checkpoints = Job(Unseeded).run(wrap)
+        assert Job(Unseeded, checkpoints[done - 1]).run(wrap)[0] == expected[done:]
