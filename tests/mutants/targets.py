@@ -30,16 +30,19 @@ TARGETS = [
         "train/test_endurance.py train/test_resume_choice.py train/test_checkpoint_policy.py "
         "train/observers/test_callbacks.py checkpoint/test_checkpoint.py "
         "checkpoint/test_retention.py train/test_sealed_checkpoint.py "
-        "train/feed/test_custom_datasets.py",
+        "train/feed/test_custom_datasets.py train/test_loop.py train/test_validation.py "
+        "train/feed/test_order.py train/observers/test_audited.py",
     ),
     _group(
         "torch/state torch/resume/position",
         "torch/test_state_histories.py torch/test_state_restarts.py torch/test_optimizer_edits.py "
-        "torch/test_state_kinds.py launch/test_identity.py",
+        "torch/test_state_kinds.py launch/test_identity.py torch/test_state_jobs.py "
+        "torch/test_positions.py",
     ),
     _group(
         "data/prepare/appending data/prepare/growing/store data/prepare/growing/ledger "
         "data/prepare/growing/spool data/prepare/growing/journal data/prepare/growing/parts",
-        "data/prepare/test_growing.py data/prepare/test_writer_histories.py",
+        "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
+        "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py",
     ),
 ]

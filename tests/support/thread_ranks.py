@@ -13,6 +13,7 @@ from functools import reduce
 import numpy as np
 
 import mpidl
+from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.comm.context import using_ranks
 
@@ -172,6 +173,26 @@ class ThreadComm:
         queue = self._job.unmatched[source, self._rank, tag]
         self._job.wait(self._rank, lambda: queue)
         status.Set_elements(mpi.load().BYTE, queue[0]["send"].size)
+
+
+class ThreadGroup(Group):
+    """A group without shared memory. With `piece`, each rank is a node of a TCP network."""
+
+    protected = shares = _may_become_mixed = False
+    shared = fast = _unequal = None
+    mixed = True  # device arrays go through the host
+    requests = ThreadRequest
+
+    def __init__(self, context, piece=0):
+        self.piece = piece
+        super().__init__(context.comm, name="threads")
+        self.forget()
+
+    def _connect(self, comm):
+        self.comm = comm
+        self.nobody = mpi.load().PROC_NULL
+        self.nodes = tuple(range(self.size)) if self.piece else (0,) * self.size
+        self.node_count = len(set(self.nodes))
 
 
 def on_ranks(size, function, seed=0):

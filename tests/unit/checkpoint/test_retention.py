@@ -3,14 +3,19 @@
 import errno
 import os
 import random
+from itertools import product
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from mpidl.checkpoint import restarts, retention
+from mpidl.checkpoint.file.format import DamagedCheckpoint, UntrustedCheckpoint
 from mpidl.checkpoint.retention import BEST, SCHEDULED_BEST, checkpoint_path
 from mpidl.errors import CheckpointError
+from mpidl.files import partial_path
 from mpidl.storage import signature_path
+from tests.support.raising import raises
 
 
 def read_step(path):
@@ -105,3 +110,98 @@ def test_the_interval_is_the_numerical_optimum(cost):
     intervals = np.linspace(1, 100, 10_000)
     best = intervals[np.argmin(np.expm1((intervals + cost) / 100) / intervals)]
     assert retention.best_interval(cost, 100) == pytest.approx(best, rel=0.006)
+    assert retention.best_interval(199 + cost, 100) == 100
+    assert retention.best_interval(200 - cost / 100, 100) == pytest.approx(800 / 9, rel=0.002)
+
+
+def test_the_newest_usable_checkpoint_is_loaded_and_the_lost_steps_are_counted(
+    tmp_path, monkeypatch
+):
+    def read(path):
+        step = retention.step_in_name(path)
+        if error := {"damaged": DamagedCheckpoint, "unsigned": UntrustedCheckpoint}.get(
+            kinds[step]
+        ):
+            raise error("unusable", file=path, remedy=kinds[step])
+        return SimpleNamespace(meta=SimpleNamespace(step=step - (kinds[step] == "renamed")))
+
+    monkeypatch.setattr(retention, "read_checkpoint", read)
+    for remedy in ("without --resume", "--resume-from"):
+        with raises(CheckpointError, remedy):
+            retention.load_latest(tmp_path, print)
+        (tmp_path / BEST).touch()
+    steps = 12, 7, 3
+    for step in steps:
+        checkpoint_path(tmp_path, step).touch()
+    for drawn in product(["intact", "damaged", "unsigned", "renamed"], repeat=3):
+        kinds = dict(zip(steps, drawn, strict=True))
+        said = []
+        if "intact" in drawn:
+            step = retention.load_latest(tmp_path, said.append).meta.step
+            assert step == steps[drawn.index("intact")]
+            assert f" {12 - step} step" in said[-1] if step < 12 else not said
+        else:
+            with raises(CheckpointError, "unsigned" if "unsigned" in drawn else "without --resume"):
+                retention.load_latest(tmp_path, said.append)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_file_of_another_run_is_adopted_with_its_frozen_weights(has_links, tmp_path, monkeypatch):
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse_link)
+    sources = [tmp_path / BEST, tmp_path / "frozen-1.h5"]
+    monkeypatch.setattr(retention, "frozen_files", lambda _: sources[1:])
+    folder = tmp_path / "run" / "checkpoints"
+    for text in "abcd":
+        for path in sources:
+            path.unlink(missing_ok=True)
+            path.write_text(text)
+        retention.keep_former(adopted := retention.adopt(folder, sources[0], 5))
+        partial_path(folder / BEST).write_text("of a killed job")
+        for _ in range(2):
+            retention.link_best(adopted)
+            assert retention.find(folder.parent).samefile(sources[0]) == has_links
+    suffixes = {".former": "a", ".superseded": "a", ".superseded-2": "b", ".superseded-3": "c"}
+    expected = {adopted.name + suffix: text for suffix, text in suffixes.items()}
+    expected |= dict.fromkeys([adopted.name, BEST, "frozen-1.h5"], "d")
+    assert {path.name: path.read_text() for path in folder.iterdir()} == expected
+
+
+def test_the_best_is_durable_before_older_files_are_deleted(tmp_path, monkeypatch):
+    synced = []
+    paths = [checkpoint_path(tmp_path, step) for step in (1, 2, 3)]
+    monkeypatch.setattr(
+        retention, "sync", lambda at: synced.append((read_step(at / BEST), paths[0].exists()))
+    )
+    for step, path in enumerate(paths, 1):
+        path.write_text(str(step))
+    # Another process has deleted a file since it was listed.
+    listed = [*paths[::-1], checkpoint_path(tmp_path, 0)]
+    monkeypatch.setattr(retention, "list_checkpoints", lambda _: listed)
+    retention.retain(paths[1], keep=2, best=True)
+    for path in paths[:0:-1]:
+        retention.link_final_as_best(path)
+    assert synced == [(2, True), (3, False), (2, False)]
+    monkeypatch.setattr(retention, "read_step", read_step)
+    monkeypatch.setattr(retention, "read_best_score", lambda _: None)
+    for step, best in [(2, 2), (3, 2), (2, -1)]:  # only an unscored best of that step is deleted
+        retention.restore_scheduled_best(tmp_path, step)
+        assert [read_step(tmp_path / name) for name in (BEST, SCHEDULED_BEST)] == [best, -1]
+
+
+def test_the_resumed_file_is_never_set_aside(tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "read_step", read_step)
+    paths = [checkpoint_path(tmp_path, 9), tmp_path / BEST]
+    assert list(map(retention.step_in_name, paths)) == [9, -1]
+    for loaded, other in (paths, paths[::-1]):
+        for path in paths:
+            path.write_text("9")
+        assert retention.set_aside_later(tmp_path, loaded, 5) == [other] and loaded.exists()
+
+
+def test_only_a_best_model_that_has_existed_is_reported_as_lost(tmp_path, capsys):
+    for exists, score in product([False, True], [None, 0.0]):
+        if exists:
+            (tmp_path / BEST).touch()
+        is_lost = retention.warn_if_best_is_lost(checkpoint_path(tmp_path, 1), score)
+        assert is_lost == (BEST in capsys.readouterr().err) == (score == 0 and not exists)

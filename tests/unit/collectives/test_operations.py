@@ -9,14 +9,14 @@ import pytest
 
 from mpidl import collectives
 from mpidl.accelerator.array import TensorArray
-from mpidl.collectives import Group, api, repeated, transfer
+from mpidl.collectives import api, repeated, transfer
 from mpidl.collectives.api import Window
 from mpidl.collectives.reduction import CODES, OP_CODES
 from mpidl.collectives.schedule import Exchange, Native
 from mpidl.comm import activity, mpi
 from mpidl.errors import CollectiveError
 from tests.support.collectives.comparison import REDUCTIONS, check_collectives, reduce_parts
-from tests.support.thread_ranks import ThreadRequest, on_ranks
+from tests.support.thread_ranks import ThreadGroup, on_ranks
 
 execute = import_module("mpidl.collectives.execute")
 journal = execute.journal
@@ -26,26 +26,6 @@ LENGTHS = [0, 1, 2, 5, 7, 13, 31, 64, 101]
 
 def to_tensor(array):
     return TensorArray(pytest.importorskip("torch").from_numpy(array))
-
-
-class ThreadGroup(Group):
-    """A group without shared memory. With `piece`, each rank is a node of a TCP network."""
-
-    protected = shares = _may_become_mixed = False
-    shared = fast = _unequal = None
-    mixed = True  # device arrays go through the host
-    requests = ThreadRequest
-
-    def __init__(self, context, piece=0):
-        self.piece = piece
-        super().__init__(context.comm, name="threads")
-        self.forget()
-
-    def _connect(self, comm):
-        self.comm = comm
-        self.nobody = mpi.load().PROC_NULL
-        self.nodes = tuple(range(self.size)) if self.piece else (0,) * self.size
-        self.node_count = len(set(self.nodes))
 
 
 class Library:

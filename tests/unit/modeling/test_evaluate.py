@@ -1,6 +1,7 @@
 """An evaluation equals NumPy and scikit-learn, for drawn data on any number of ranks."""
 
 import math
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
@@ -8,18 +9,25 @@ import numpy as np
 import pytest
 
 from mpidl.backend.numpy_ops import NumpyOps
+from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
-from mpidl.errors import DataError, MpidlError
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.volumes import VolumeReader
+from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.modeling.evaluate import CheckedReader, EpochAverage, evaluate, pass_size
 from mpidl.modeling.inputs import Inputs
-from mpidl.nn import CrossEntropy, Dense, Model
+from mpidl.modeling.model_parallel import RankSamples, find_local_rows
+from mpidl.nn import Conv2D, CrossEntropy, Dense, Model
 from mpidl.nn.losses import LOSSES
 from mpidl.optim import RunState
+from mpidl.parallel.sequence import divide_samples
 from mpidl.step import EPOCH_MEAN
 from mpidl.task import FieldSpec, InputSpec, TargetSpec
 from mpidl.task.regression import Regression
+from mpidl.task.spec import Tiles
+from tests.support.raising import raises
 from tests.support.tasks import X, case, classification
-from tests.support.thread_ranks import on_ranks
+from tests.support.thread_ranks import ThreadGroup, on_ranks
 
 sk = pytest.importorskip("sklearn.metrics")
 SIZES = [(1, 3), (15, 1), (17, 2), (33, 5), (49, 3), (70, 7), (131, 4)]  # samples and ranks
@@ -121,6 +129,9 @@ def test_ranks_whose_passes_communicate_run_equally_many(count, size, reason, rn
         arguments = model, make_loss(model.ops), Inputs(make_task(), model), Samples(x=x, y=y)
         assert evaluate(*arguments, context).loss == pytest.approx(expected["loss"], 1e-5)
         assert len(passes) == math.ceil(count / 16 / size) and all(passes)
+        assert sum(context.comm.allgather(sum(passes) - len(passes))) == count - math.ceil(
+            count / 16
+        )
         passes.clear()
         assert evaluate(*arguments, context, only=-1).samples == 0
         assert passes[0] == count % 16
@@ -140,10 +151,11 @@ def test_missing_inputs_are_rejected_or_filled(tmp_path):
 
 
 @pytest.mark.parametrize("limit", [0, 1, 5])
-@pytest.mark.parametrize("memory", [0, 1 << 40])
-def test_only_a_gpu_splits_the_batches_that_do_not_fit(limit, memory, rng, context):
+@pytest.mark.parametrize("kind", ["cpu", "gpu", "model-parallel", "lockstep"])
+def test_only_an_independent_gpu_splits_large_batches(limit, kind, rng, context, monkeypatch):
     def forward(batch):
         assert len(batch)
+        events.append(len(batch))
         if len(batch) > limit:
             raise MemoryError("Out of memory allocating 512 bytes")
         return model.forward(batch)
@@ -151,15 +163,21 @@ def test_only_a_gpu_splits_the_batches_that_do_not_fit(limit, memory, rng, conte
     x = rng.normal(size=(23, 4)).astype("f4")
     y, make_task, make_loss, expected = draw_classes(rng, x)
     model = build_model(6)
-    model.ops.memory = memory
+    events = []
+    model.ops.memory = (kind != "cpu") << 40
+    model.ops.trim_memory = lambda: events.append("freed")
     model.ops.is_memory_tight = lambda: False
     through = SimpleNamespace(forward=forward, output_shape=(6,))
+    if kind == "model-parallel":
+        through.division = SimpleNamespace(context=context)
+    monkeypatch.setattr(Model, "always_collective", property(lambda _: kind == "lockstep"), False)
     arguments = model, make_loss(model.ops), Inputs(make_task(), model), Samples(x=x, y=y)
     starts = []
     run = partial(evaluate, *arguments, context, through, on_batch=lambda n, _: starts.append(n))
-    if limit and memory:
+    if limit and kind == "gpu":
         assert run().record() == pytest.approx(expected | {"samples": 23}, 1e-5)
         assert starts == list(range(0, 23, min(limit, 4)))
+        assert events[:5] == [16, "freed", 8, "freed", 4] and events[-1] != "freed"
     else:
         with pytest.raises(MpidlError, match="memory"):
             run()
@@ -210,3 +228,132 @@ def test_epoch_averages_are_weighted_and_outlast_restarts(kind, rng):
         expected = {"accuracy": accuracy} if task.counts_correct else {"a": a / weight, "b": b}
         assert seen.metrics == pytest.approx(expected) and seen.loss == pytest.approx(loss)
         assert task.counts_correct or average.epoch_means() == pytest.approx({"b": b})
+
+
+def test_a_full_gpu_counts_no_batch_twice_and_gets_its_memory_back(rng, context):
+    def on_batch(start, scored):
+        if scored.count > 8:
+            raise MemoryError("Out of memory allocating 512 bytes")
+
+    x = rng.normal(size=(23, 4)).astype("f4")
+    y, make_task, make_loss, expected = draw_classes(rng, x)
+    model = build_model(6)
+    model.ops.memory = 1 << 40
+    model.ops.is_memory_tight = lambda: is_tight
+    loss = make_loss(model.ops)
+    run = partial(evaluate, model, loss, Inputs(make_task(), model), Samples(x=x, y=y), context)
+    is_tight = True
+    assert run(on_batch=on_batch).record() == pytest.approx(expected | {"samples": 23}, 1e-5)
+    assert not loss.workspace._buffers and loss.runtime is model.runtime
+    is_tight = False
+    run()
+    allocations = model.ops.allocations
+    is_tight = True
+    run()  # the workspaces have not grown, so they stay
+    assert model.ops.allocations == allocations
+
+
+def build_map_model(shape, batch=64):
+    """Return a model that doubles each pixel."""
+    model = Model([Conv2D(1, 1, bias=False)], shape, build_model(1, batch).ops)
+    model.parameters.values[:] = 2
+    return model
+
+
+def build_map_task(shape, **options):
+    x, y = ((FieldSpec(name, shape),) for name in "xy")
+    spec = InputSpec("regression", x, TargetSpec(y, shape=shape), **options)
+    return Regression(Regression.Options(), spec)
+
+
+def build_loss(name, ops):
+    if name in LOSSES:
+        return LOSSES[name](ops)
+    torch = pytest.importorskip("torch")
+    from mpidl.nn.torch.loss import TorchLoss
+
+    return TorchLoss(ops, torch.nn.functional.mse_loss, name)
+
+
+@pytest.mark.parametrize("loss", ["mse", "relative_l2", "pytorch"])
+@pytest.mark.parametrize("size", [2, 3])
+def test_ranks_that_share_each_sample_give_the_whole_result(size, loss, rng, monkeypatch):
+    monkeypatch.setattr("mpidl.comm.activity.numbers_in_world", lambda _: list(range(size)))
+    x, y = rng.normal(size=(2, 19, 6, 5, 1)).astype("f4")
+    squares = (2 * x - y) ** 2
+    relative = np.sqrt(squares.sum((1, 2, 3)) / (y**2).sum((1, 2, 3))).mean()
+    expected = {"loss": squares.mean(), "rmse": squares.mean() ** 0.5, "samples": 19}
+    expected["relative_l2"] = relative
+    if loss == "relative_l2":
+        expected["loss"] = relative
+
+    def run(context):
+        model = build_map_model(x.shape[1:], [64, 5, 8][context.rank])
+        divided = divide_samples(model.layers, x.shape[1:], ThreadGroup(context))
+        division = SimpleNamespace(context=context, samples=replace(divided, layers=model.layers))
+        through = SimpleNamespace(forward=model.forward, output_shape=(6, 5, 1), division=division)
+        task = build_map_task(x.shape[1:])
+        inputs = Inputs(task, model, find_local_rows(task, RankSamples(model, division)))
+        local = np.split(np.array([x, y]), size, axis=2)[context.rank].copy()
+        arguments = model, build_loss(loss, model.ops), inputs, Samples(x=local[0], y=local[1])
+        record = evaluate(*arguments, context.alone(), through).record()
+        assert {name: record[name] for name in expected} == pytest.approx(expected, 1e-4)
+
+    on_ranks(size, run)
+
+
+def test_samples_of_varying_size_are_evaluated_whole(rng, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "maps").mkdir()
+    squares = []
+    for number, shape in enumerate([(6, 5), (3, 9), (7, 2), (4, 4), (9, 8)]):
+        x, y = rng.normal(size=(2, *shape, 1)).astype("f4")
+        squares.append(np.ravel(2 * x - y) ** 2)
+        with h5py.File(f"maps/{number}.h5", "w") as file:
+            file.update(x=x, y=y)
+    assert (
+        main(["index", "maps", "--sample-per=file", "--feature=x", "--label=y", "--out=data"]) == 0
+    )
+
+    def run(context, loss="mse"):
+        model = build_map_model((4, 4, 1))
+        inputs = Inputs(build_map_task((6, 5, 1), tiles=Tiles((4, 4), 0)), model)
+        with Reader("data") as reader:
+            arguments = model, build_loss(loss, model.ops), inputs, VolumeReader(reader)
+            result = evaluate(*arguments, context)
+        assert result.metrics["rmse"] ** 2 == pytest.approx(np.concatenate(squares).mean(), 1e-5)
+        return result.loss
+
+    assert on_ranks(3, run) == pytest.approx([np.mean(list(map(np.mean, squares)))] * 3, 1e-5)
+    monkeypatch.setattr(
+        Model, "always_collective", property(lambda _: True, lambda *_: None), False
+    )
+    weighted = on_ranks(1, partial(run, loss="pytorch"))
+    assert weighted == pytest.approx([np.concatenate(squares).mean()], 1e-5)
+    with raises(ConfigError, setting="data.tile"):
+        on_ranks(2, run)
+
+
+def test_a_loss_that_needs_all_targets_rejects_missing_ones(rng, tmp_path, context):
+    x = rng.normal(size=(9, 4)).astype("f4")
+    y, make_task, *_ = draw_values(rng, x)
+    with ShardWriter(tmp_path / "data", missing=True) as writer:
+        writer.append(x=x, y=y)
+    model = build_model(3)
+    loss = LOSSES["mse"](model.ops)
+    loss.leaves_out = False
+    with Reader(tmp_path / "data") as reader, raises(DataError, "'y'"):
+        evaluate(model, loss, Inputs(make_task(), model), reader, context)
+
+
+def test_a_rank_reads_with_its_own_cores(tmp_path, context, monkeypatch):
+    with ShardWriter(tmp_path / "data") as writer:
+        writer.append(x=[[1.0]])
+    counts = []
+    with Reader(tmp_path / "data") as reader:
+        arrays = reader.read([(0, 1)])
+        monkeypatch.setattr(reader, "read", lambda _, threads: counts.append(threads) or arrays)
+        monkeypatch.setattr(reader, "context", replace(context, threads=1001))
+        for given in (None, replace(context, threads=1002)):
+            CheckedReader(reader, {}, given).read(0, 1)
+    assert counts == [1001, 1002]

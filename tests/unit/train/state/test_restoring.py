@@ -3,33 +3,40 @@
 import errno
 import json
 import shutil
-from contextlib import chdir, closing, contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from mpidl import checkpoint as ckpt
+from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.checkpoint.file.reader import read_step
 from mpidl.checkpoint.restarts import read_attempts, read_restarts
 from mpidl.comm import phases
-from mpidl.config import build_config
-from mpidl.config.load import WRITER, override
+from mpidl.config.load import WRITER
 from mpidl.data import ShardWriter
+from mpidl.data.storage.folder import STATE
 from mpidl.errors import CheckpointError, ConfigError, DataError, MpidlError, NumericsError
+from mpidl.log import route_messages
 from mpidl.train.evaluator import Evaluator
 from mpidl.train.step.guard import ReplicaGuard
 from mpidl.train.timetable import Timetable
-from mpidl.train.trainer import Trainer
 from tests.support.raising import raises
+from tests.support.training.saved_run import (
+    FOLDER,
+    failing,
+    list_steps,
+    prepared,
+    read_meta,
+    train,
+    write_data,
+)
+from tests.support.training.saved_run import original as original
+from tests.support.training.saved_run import saved as saved
 from tests.support.training.trainer import Recorder
 
-BASE = (
-    "data.train=data data.validation=validation model.name=mlp model.hidden=[3] task.best=accuracy "
-    "train.output=run train.epochs=9 train.global_batch=8 checkpoint.mode=sync checkpoint.keep=9 "
-    "optim.lr=1e-6 optim.schedule=plateau optim.warmup_epochs=0"
-)
-FOLDER = Path("run/checkpoints")
 NET = """
 import torch
 
@@ -44,53 +51,6 @@ class Net(torch.nn.Module):
         self.calls += self.training
         return self.last(self.first(x)) * (1 + self.calls)
 """
-
-
-def write_data(name, seed, **options):
-    x = np.random.default_rng(seed).random((22, 3), "f4")
-    with ShardWriter(name, **options) as writer:
-        writer.append(x=x, y=x.argmax(axis=1))
-
-
-@contextmanager
-def prepared(settings="", observers=(), **how):
-    tree = {}
-    for text in f"{BASE} {settings}".split():
-        override(tree, text)
-    said = []
-    with closing(
-        Trainer(build_config(tree, "test"), say=said.append, observers=[*observers])
-    ) as trainer:
-        trainer.prepare(**how or {"auto_resume": True})
-        trainer.said = "\n".join(said)
-        yield trainer
-
-
-def train(settings, *observers, **how):
-    """Run a job, and return the arrays of its last checkpoint."""
-    with prepared(settings, observers, **how) as trainer:
-        return ckpt.read_checkpoint(Path(trainer.run().checkpoint)).buffers
-
-
-@pytest.fixture(scope="module")
-def original(tmp_path_factory):
-    """Return a run that was stopped at step 7, after equal accuracies at steps 3 and 6."""
-    with chdir(folder := tmp_path_factory.mktemp("restoring")):
-        for seed, name in enumerate(["data", "validation", "other"]):
-            write_data(name, seed, append=name == "data")
-        with prepared("data.order=uniform", [Recorder(stop_after=6)]) as trainer:
-            trainer.run()
-    return folder, trainer.position
-
-
-@pytest.fixture(autouse=True)
-def saved(original, tmp_path, monkeypatch):
-    monkeypatch.chdir(shutil.copytree(original[0], tmp_path / "copy"))
-    return original[1]
-
-
-def list_steps(folder=FOLDER):
-    return sorted(map(ckpt.step_in_name, ckpt.list_checkpoints(folder)))
 
 
 def test_changes_that_would_corrupt_the_run_are_refused():
@@ -122,6 +82,7 @@ def test_the_position_and_the_order_come_from_the_checkpoint(saved):
     meta = ckpt.read_checkpoint(ckpt.checkpoint_path(FOLDER, 7)).meta
     assert (meta.epoch, meta.epoch_step, len(meta.origins)) == (2, 1, 1)
     with prepared("train.epochs=3") as trainer:
+        assert "step-00000007.h5" in trainer.said
         at = trainer.position
         assert vars(at) | {"last": None} == vars(saved) | {"last": None} and at.stalled == 1
         assert at.last.record() == saved.last.record()
@@ -165,6 +126,9 @@ def test_model_selection_starts_again_only_for_other_scores(saved):
             at = trainer.position
             assert (at.best_score, at.stalled, at.evaluated) == expected
             assert (at.step, at.highest) == (7, at.best_score)
+            _, state = trainer.saver.restore()
+            assert ("rate.best" in state.names()) == ("other" not in change)
+            trainer.saver.proven()
 
 
 def test_the_newest_of_memory_and_files_is_resumed(tmp_path):
@@ -336,6 +300,8 @@ def test_a_module_keeps_its_frozen_weights_its_attributes_and_its_code(monkeypat
     assert frozen.samefile("link")
     copies = {path.read_text() for path in Path("run/code").rglob("*") if path.is_file()}
     assert {NET, Path("net.py").read_text()} <= copies
+    assert ["model.code" in each.environment for each in read_meta(6).origins] == [False, True]
+    assert read_meta(6).module_call
 
 
 @pytest.mark.parametrize(
@@ -385,3 +351,104 @@ def test_a_state_that_no_file_holds_is_saved_at_the_end_of_an_epoch_or_run():
             trainer.position.step = step  # as after a resume from memory
             assert timetable.needs_epoch_checkpoint == (step in (3, 6, 8))
             assert timetable.needs_provisional_checkpoint
+
+
+def test_a_snapshot_in_memory_knows_of_a_later_best_model_and_yields_to_a_file(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setenv("MPIDL_SAVED", str(tmp_path / "job.saved"))
+    settings = f"checkpoint.memory_steps=1 checkpoint.local={tmp_path}"
+    with prepared(settings) as trainer, pytest.raises(MemoryError):
+        trainer.parts.evaluator.run = failing(MemoryError())
+        trainer.run()
+    with prepared(settings) as trainer:
+        assert "from memory" in trainer.said and "memory" in (tmp_path / "job.progress").read_text()
+        saver = trainer.saver
+        stored = ckpt.read_best_score(FOLDER)
+        file = ckpt.checkpoint_path(FOLDER, 7)
+        for known, expected in [(None, stored), (-1.0, stored), (2.0, 2.0)]:
+            trainer.position.best_score = known
+            snapshots = [trainer.take_snapshot()]
+            assert saver.restore_snapshots(snapshots)[0].best_score == expected
+            assert saver.restore_snapshots(snapshots, file)[0].best_score == known
+        assert saver.restore(file)[0].step == 7
+        assert not list(tmp_path.glob("mpidl-state-*/*"))
+
+
+def test_checkpoints_of_other_releases_kernels_and_optimizers():
+    with prepared() as trainer:
+        snapshot = trainer.take_snapshot()
+        meta = snapshot.meta
+        datasets = set(snapshot.datasets)
+
+        def check(datasets=datasets, **changes):
+            trainer.saver.restorer.check(replace(meta, **changes), datasets, "file")
+
+        unknown, shorter = (replace(meta.origins[0], samples=count) for count in (UNSET, 21))
+        for origins in [(), (unknown,), (shorter, *meta.origins)]:
+            check(origins=origins)
+        with raises(ConfigError, setting="data.train", where="file"):
+            check(origins=(*meta.origins, shorter))
+        Path("data", STATE).unlink()  # without commits, the statistics identify the samples
+        check(origins=(shorter,))
+        with route_messages((said := []).append):
+            check(config=meta.config | {"data": {"train_args": {"unused": 1}}})
+        assert not said
+        of_pytorch = meta.parameters | {"torch1.weight": (0, [1])}
+        with raises(ConfigError, "with PyTorch's", setting="model.kernels"):
+            check(parameters=of_pytorch)
+        with raises(CheckpointError, "another model"):
+            check(parameters=of_pytorch, config=meta.config | {"model": {"name": "net.py:Net"}})
+        for differing in ("state", "moments"):
+            with raises(ConfigError, "configure_optimizers", setting="optim.name"):
+                check(datasets ^ {differing})
+
+
+def test_a_resume_reports_other_cpu_kernels_and_leaked_samples(monkeypatch, capsys):
+    write_data("leaked", 0, compression="gzip")
+    for step, level, validation in [(8, 3, "validation"), (9, 4, "leaked")]:
+        monkeypatch.setattr(
+            NumpyOps, "describe", lambda _, n=level: f"C kernels, level x86-64-v{n}"
+        )
+        with prepared(f"train.max_steps={step} data.validation={validation}") as trainer:
+            assert ("too good" in capsys.readouterr().err) == (validation == "leaked")
+            trainer.run()
+    assert "was x86-64-v3" in trainer.said
+    with prepared("train.max_steps=10 data.validation=leaked") as trainer:
+        assert "kernel level" not in trainer.said
+        trainer.run()
+    assert read_meta(10).origins == read_meta(9).origins and len(read_meta(9).origins) == 3
+
+
+def test_a_private_run_keeps_its_budget_and_its_order():
+    private = "privacy.clip=1 privacy.noise=1 privacy.sampling=shuffle train.max_steps=4"
+    train(f"{private} data.order=lanes", overwrite=True)
+    assert 0 < read_meta(3).privacy.epsilon < read_meta(4).privacy.epsilon
+    with raises(ConfigError, "priva"), prepared():
+        pass
+    with raises(ConfigError, setting="privacy.sampling"), prepared(f"{private} data.order=uniform"):
+        pass
+    with prepared(private) as trainer:
+        assert "not count" not in trainer.said
+        snapshot = trainer.take_snapshot()
+        public = replace(snapshot.meta, privacy=None)
+        with raises(ConfigError, "priva"):
+            trainer.saver.restorer.check(public, set(snapshot.datasets), "file")
+    earlier = ckpt.checkpoint_path(FOLDER, 3)
+    with prepared(f"{private} data.order=uniform", resume_from=earlier) as trainer:
+        assert "not count" in trainer.said
+
+
+def test_a_student_resumes_with_its_teacher_and_its_frozen_layers():
+    Path("run").rename("teacher")
+    settings = 'task.distill.run=teacher model.frozen=["dense1"]'
+    train(f"{settings} train.max_steps=1")
+    with prepared(settings) as trainer:
+        assert trainer.position.step == 1
+
+
+def test_a_job_saves_the_evaluated_state_that_it_has_taken_from_memory():
+    with prepared("train.max_steps=9", [recorder := Recorder()]) as trainer:
+        trainer.position.step = trainer.position.evaluated = 9
+        trainer.run()
+    assert list_steps() == [3, 6, 7, 9] and "evaluated 22" not in recorder.events
