@@ -14,7 +14,6 @@ from mpidl.config import Config
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes
 from mpidl.data.schema.field import Field, Statistics, is_cut
 from mpidl.errors import ConfigError
-from mpidl.models.custom import OwnModel
 from mpidl.task.rollout import frame_order, trajectory_axes
 from mpidl.task.spec import FieldSpec, InputSpec, as_grid
 from mpidl.usercode.code import is_code
@@ -95,6 +94,8 @@ def takes_channels_first(config: Config) -> bool:
     name = "series_channels_first"
     if getattr(config.model.options, name, False) is not True:
         return False
+    from mpidl.models.custom import OwnModel  # built-in models must not import its PyTorch parts
+
     model = config.model.chosen
     return isinstance(model, OwnModel) and not model.has_argument(name)
 
