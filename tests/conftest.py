@@ -114,10 +114,16 @@ def _protect_captured_stderr() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _forget_encrypted_inputs() -> None:
+def _forget_encrypted_inputs() -> Iterator[None]:
     """Keep the files that one test has decrypted from deciding how the next one's are written."""
-    if sealed := sys.modules.get("mpidl.storage.sealed"):
-        sealed._inputs.clear()
+
+    def forget() -> None:
+        if sealed := sys.modules.get("mpidl.storage.sealed"):
+            sealed._inputs.clear()
+
+    forget()
+    yield
+    forget()  # the next test's shared fixtures are set up before this fixture
 
 
 @pytest.fixture(autouse=True)

@@ -29,6 +29,8 @@ def dotted(node: ast.AST) -> str | None:
     if isinstance(node, ast.Attribute):
         if node.attr == "xp":
             return "cupy"
+        if node.attr == "setter":  # of the property `xp`
+            return None
         before = dotted(node.value)
         return f"{before}.{node.attr}" if before else None
     return None
