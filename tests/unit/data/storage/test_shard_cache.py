@@ -126,8 +126,11 @@ def test_a_reader_that_is_never_closed_leaks_no_descriptor(make_dataset):
 
 
 @pytest.mark.ci
-def test_descriptors_of_the_rest_of_the_process_reduce_the_cache(make_dataset):
+def test_descriptors_of_the_rest_of_the_process_reduce_the_cache(make_dataset, monkeypatch):
     folder, arrays = make_dataset(SAMPLES, shards=SHARDS)
+    # The readers of earlier tests must not give up descriptors during this test.
+    gc.collect()
+    monkeypatch.setattr(shard_cache, "_budget", shard_cache.DescriptorBudget())
     with descriptor_limit(free=40), ExitStack() as stack:
         for _ in range(40):
             stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
