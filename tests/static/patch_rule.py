@@ -18,7 +18,7 @@ PACKAGE = ROOT / "mpidl" / "patches"
 OTHER_LIBRARIES = {
     "standard library": "_replace _asdict _make _fields _getframe _current_frames _exit _actions "
     "_SubParsersAction _option_string_actions _value2member_map_ _inheriting _initializing _inst "
-    "_HelpAction _choices_actions _get_formatter _expand_help",
+    "_HelpAction _choices_actions _get_formatter _expand_help _reconstruct",
     "NumPy and CuPy": "_rand _bit_generator _c_contiguous",
     "dp_accounting": "_orders _rdp",
     "torchmetrics": "_reductions _update_count _computed _enable_compute_groups",

@@ -236,66 +236,67 @@ def test_a_shared_file_of_parts_or_batches_grows(seed, context):
     simulation.check(SET, 7)
 
 
-def test_mistakes_of_one_rank_keep_the_last_commit():
-    def run(context):
-        is_last = context.rank == 1
-        open_writer = partial(ShardWriter, SET, comm=context)
+def make_mistakes(context):
+    is_last = context.rank == 1
+    open_writer = partial(ShardWriter, SET, comm=context)
 
-        def slab(values=ONES, shift=0, shape=(4, 4)):
-            return FieldPart(values, 2 * context.rank + shift, shape)
+    def slab(values=ONES, shift=0, shape=(4, 4)):
+        return FieldPart(values, 2 * context.rank + shift, shape)
 
-        with raises(DataError, match="no samples"), open_writer():
+    with raises(DataError, match="no samples"), open_writer():
+        pass
+    with raises(DataError, column="x"), open_writer() as writer:
+        writer.append(x=ONES[:, context.rank :])
+    with open_writer() as writer:
+        for term, part in [
+            ("overlap", slab(shift=-1)),
+            ("gap", None),
+            ("does not fit", slab(shift=1)),
+            ("does not fit", slab(shift=-3)),
+            ("does not fit", FieldPart(ONES, slice(0, 4, 2), (4, 4))),
+            ("does not fit", FieldPart(ONES, slice(2, 3), (4, 4))),
+            ("float32", slab(ONES.astype("f4"))),
+            ("finite", slab(ONES * np.nan)),
+            ("must be equal", ONES),
+            ("numbers", "text"),
+        ]:
+            with raises(DataError, column="x", match=term):
+                writer.append_parts(x=part if is_last else slab())
+        writer.append_parts(x=slab())
+        writer.commit(rank=context.rank)
+        with raises(DataError, match="is writing|has it open"), open_writer(append=True):
             pass
-        with raises(DataError, column="x"), open_writer() as writer:
-            writer.append(x=ONES[:, context.rank :])
-        with open_writer() as writer:
-            for term, part in [
-                ("overlap", slab(shift=-1)),
-                ("gap", None),
-                ("does not fit", slab(shift=1)),
-                ("does not fit", slab(shift=-3)),
-                ("does not fit", FieldPart(ONES, slice(0, 4, 2), (4, 4))),
-                ("does not fit", FieldPart(ONES, slice(2, 3), (4, 4))),
-                ("float32", slab(ONES.astype("f4"))),
-                ("finite", slab(ONES * np.nan)),
-                ("must be equal", ONES),
-                ("numbers", "text"),
-            ]:
-                with raises(DataError, column="x", match=term):
-                    writer.append_parts(x=part if is_last else slab())
-            writer.append_parts(x=slab())
-            writer.commit(rank=context.rank)
-            with raises(DataError, match="is writing|has it open"), open_writer(append=True):
-                pass
-        with raises(DataError, match="not open"):
-            writer.append(x=ONES)
-        x = np.ones((1, 4, 4))
-        for term, mistake in [
-            ("the dataset", lambda: writer.append(x=x[:, context.rank :])),
-            ("first batch", lambda: [writer.append(x=x), writer.append(x=x.astype("f4"))]),
-            ("sample 1 holds", lambda: [writer.append(x=x), writer.append(x=x * np.nan)]),
-            ("same number", lambda: writer.append(x=x, y=[1, 2])),
-            ("same number", lambda: writer.append(x=1)),
-            ("as on rank 0", lambda: writer.describe(units={"x": str(context.rank)})),
-            ("equally often", lambda: is_last or writer.commit()),
-            ("cannot follow", lambda: [writer.append_parts(x=x[0]), writer.resume()]),
-            ("cannot follow", lambda: [writer.append(x=x), writer.describe()]),
-            ("ZeroDivision", lambda: [writer.append(x=x), writer.commit(step=1 / context.rank)]),
-        ]:
-            with raises(MpidlError, match=term), open_writer(append=True) as writer:
-                assert writer.resume() == {"rank": context.rank}
-                mistake()
-        for options in [
-            {},
-            {"append": True, "missing": is_last},
-            {"append": True, "shared": True},
-            {"append": True, "overwrite": True},
-            {"overwrite": True, "shared": True, "compression": "lzf"},
-        ]:
-            with raises(DataError), open_writer(**options):
-                pytest.fail(f"{options} was accepted")
+    with raises(DataError, match="not open"):
+        writer.append(x=ONES)
+    x = np.ones((1, 4, 4))
+    for term, mistake in [
+        ("the dataset", lambda: writer.append(x=x[:, context.rank :])),
+        ("first batch", lambda: [writer.append(x=x), writer.append(x=x.astype("f4"))]),
+        ("sample 1 holds", lambda: [writer.append(x=x), writer.append(x=x * np.nan)]),
+        ("same number", lambda: writer.append(x=x, y=[1, 2])),
+        ("same number", lambda: writer.append(x=1)),
+        ("as on rank 0", lambda: writer.describe(units={"x": str(context.rank)})),
+        ("equally often", lambda: is_last or writer.commit()),
+        ("cannot follow", lambda: [writer.append_parts(x=x[0]), writer.resume()]),
+        ("cannot follow", lambda: [writer.append(x=x), writer.describe()]),
+        ("ZeroDivision", lambda: [writer.append(x=x), writer.commit(step=1 / context.rank)]),
+    ]:
+        with raises(MpidlError, match=term), open_writer(append=True) as writer:
+            assert writer.resume() == {"rank": context.rank}
+            mistake()
+    for options in [
+        {},
+        {"append": True, "missing": is_last},
+        {"append": True, "shared": True},
+        {"append": True, "overwrite": True},
+        {"overwrite": True, "shared": True, "compression": "lzf"},
+    ]:
+        with raises(DataError), open_writer(**options):
+            pytest.fail(f"{options} was accepted")
 
-    on_ranks(2, run)
+
+def test_mistakes_of_one_rank_keep_the_last_commit():
+    on_ranks(2, make_mistakes)
     with ShardWriter(SET, append=True, missing=True) as writer:
         with raises(DataError, option="all_ranks"):
             writer.resume()
