@@ -4,6 +4,7 @@ pytest-xdist cannot start ranks, and each of its workers would import all test f
 """
 
 import math
+import shutil
 import signal
 import tempfile
 import time
@@ -98,6 +99,7 @@ def run_batches(session, items, count, deadline, environment):
                             return
                     if worker.has_ended:
                         workers.remove(worker)
+                        shutil.rmtree(worker.folder, ignore_errors=True)
                         if worker.pending:
                             queue.appendleft(list(worker.pending.values()))
                 time.sleep(0.1)

@@ -5,6 +5,7 @@ It shares a folder with the pytest that started it:
     tests.json   the ids of the batch
     N.jsonl      the events of rank N, one per line: a test has started, or has a report
     stop         if it exists, a worker without mpirun starts no further test
+    pytest-N     the temporary files of the tests on rank N
     log          the output of all processes
 """
 
@@ -32,6 +33,8 @@ class WorkerPlugin:
     def __init__(self, config, folder):
         self.config = config
         self.folder = folder
+        # Processes that share pytest's default folder can fail when they clean it at the same time.
+        config.option.basetemp = folder / f"pytest-{launcher.rank()}"
         # Opened now, because a test may replace `open` or make file calls fail.
         self.events = (folder / f"{launcher.rank()}.jsonl").open("w", buffering=1)
 
