@@ -1,5 +1,6 @@
 """The examples that run through the guide: a batch of 8 samples, a heated rod, and the plants."""
 
+import json
 import re
 
 import pytest
@@ -110,6 +111,14 @@ def test_large_models(terminal, passes, zero, tensor):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("plants")
+@shows(LARGE, "plan: 40")
+@checks(LARGE, command="runs/large-batch")
+def test_a_larger_batch_raises_the_learning_rate(terminal, command):
+    assert "learning rate 0.004," in terminal.run_pooled(command)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("plants")
 @shows(INFERENCE, "species_predicted", "['fir'", "[0 2]", '"outputs"')
 @checks(INFERENCE, predict="--join", load="mpidl.load", export="mpidl export")
 @checks(INFERENCE, runtime="onnxruntime", serve="mpidl serve", query="curl")
@@ -125,16 +134,29 @@ def test_using_a_model(terminal, predict, load, export, runtime, serve, query):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("plants")
-@shows(PROBLEMS, "best baseline", "1e-07", "report.html", "has not arrived", "waited in")
+@shows(PROBLEMS, "best baseline", "1e-07", "straggler", "has not arrived", "waited in")
 @checks(PROBLEMS, stuck="lr=1e-7", rates="mpidl runs", report="mpidl report")
-@checks(PROBLEMS, hang="--simulate", why="mpidl why")
+@checks(PROBLEMS, hang="hang:1", why="mpidl why")
 def test_troubleshooting(terminal, stuck, rates, report, hang, why):
     assert "warning" in terminal.run_pooled(stuck)
     terminal.run_pooled(rates)
-    terminal.run_pooled("mpirun -n 2 mpidl train run.toml")
-    terminal.run_pooled(report)
+    assert "* rank 1 on" in terminal.run(report)
     terminal.run(hang, status=LOST)
     assert "rank 1" in terminal.run_pooled(why)
+
+
+@pytest.mark.slow
+@shows(PROBLEMS, "possible target leakage", "early stopping", '"recall"')
+@checks(PROBLEMS, table="is_ill", leak="data/leaky", overfit="data/clinic", balance="balance=sqrt")
+def test_leakage_overfitting_and_a_rare_class(terminal, table, leak, overfit, balance):
+    terminal.python(table)
+    assert "accuracy 100.00 %" in terminal.run_pooled(leak)
+    output = terminal.run_pooled(overfit)
+    losses = [float(loss) for loss in re.findall(r"(?m)^epoch .* loss (\S+)$", output)]
+    assert losses[-1] > 1.5 * losses[1] and "leakage" not in output
+    output = terminal.run_pooled(balance)
+    plain, balanced = map(json.loads, re.findall(r'"recall": (\[.*?\])', output))
+    assert balanced[0] < plain[0] and balanced[1] > plain[1] + 0.2
 
 
 @pytest.mark.slow
