@@ -26,6 +26,7 @@ torch = pytest.importorskip("torch")
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch import State  # noqa: E402
 from mpidl.torch.resume import files, sources, writer  # noqa: E402
+from mpidl.torch.resume.verification import LoopVerification  # noqa: E402
 from mpidl.torch.values import split_tensors  # noqa: E402
 from tests.support.pytorch.loops import world  # noqa: E402, F401
 from tests.support.pytorch.restarts import restart  # noqa: E402, F401
@@ -105,6 +106,20 @@ def test_ranks_keep_their_variables_and_new_ranks_get_those_of_rank_0(tmp_path, 
     assert printed.count("resuming from") == 1 and "would have\n" in printed
     run_job(1, lambda rank: (state := State(tmp_path)).restore() and state.commit())
     assert run_job(1, run) == ["a0b0"]
+
+
+def test_each_rank_that_gets_its_own_state_back_verifies_the_restart(
+    tmp_path, run_job, monkeypatch
+):
+    def expect(verification, saved, rank, step):
+        verifying.append(rank)
+
+    run_job(2, lambda rank: State(tmp_path, value=rank).commit())
+    monkeypatch.setattr(LoopVerification, "expect", expect)
+    for size, expected in [(2, [0, 1]), (3, [0])]:
+        verifying = []
+        run_job(size, lambda rank: State(tmp_path, value=None).restore())
+        assert sorted(verifying) == expected
 
 
 def test_a_stop_request_of_one_rank_reaches_all(monkeypatch):

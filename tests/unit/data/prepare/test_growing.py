@@ -97,12 +97,13 @@ def test_an_invalid_description_is_named(option, value):
     assert not any(Path().iterdir())
 
 
-def test_leading_channels_and_discarded_samples_are_reported(capfd):
+def test_leading_channels_and_discarded_samples_are_reported(capfd, monkeypatch):
+    monkeypatch.setattr(spool, "SHARD_BYTES", 2 * STATE[:7].nbytes)  # some samples are in shards
     with pytest.raises(SystemExit), ShardWriter(SET) as writer:
         writer.append(x=STATE, y=STATE)
         sys.exit(0)
     messages = capfd.readouterr().err
-    assert messages.count("describe(axes=") == 1 and "20 uncommitted" in messages
+    assert messages.count("describe(axes=") == 1 and " 20 uncommitted" in messages
 
 
 @pytest.mark.ci

@@ -309,6 +309,39 @@ def test_mistakes_of_one_rank_keep_the_last_commit():
     assert writer.manifest.samples == 4 and writer.manifest.fields["x"].missing
 
 
+@pytest.mark.parametrize("missing", [False, True])
+def test_fields_that_follow_an_empty_commit_are_kept(missing):
+    with pytest.raises(SystemExit), ShardWriter(SET, append=True, missing=missing) as writer:
+        writer.commit(step=0)
+        writer.append(x=ONES)
+        writer.commit(step=1)
+        sys.exit(0)
+    with raises(DataError, column="x"), ShardWriter(SET, append=True) as writer:
+        writer.append(x=ONES[:, 1:])
+    assert read_dataset(SET)[0]["x"].tolist() == ONES.tolist()
+
+
+def test_a_later_job_rejects_missing_values_unless_it_allows_them():
+    with ShardWriter(SET, append=True) as writer:
+        writer.append(x=ONES)
+    with raises(DataError, match="finite"), ShardWriter(SET, append=True) as writer:
+        writer.append(x=ONES * np.nan)
+
+
+def test_an_error_that_other_ranks_have_agreed_on_reaches_all_writers():
+    def run(context):
+        with raises(MpidlError, match="diverged"), ShardWriter(SET, comm=context) as writer:
+            writer.append(x=ONES)
+            writer.commit()
+            if context.rank == 1:
+                raise MpidlError("the solver's team has diverged", agreed=True)
+            writer.append(x=ONES)
+            writer.commit()
+
+    on_ranks(2, run)
+    assert read_dataset(SET)[1].samples == 4
+
+
 @pytest.mark.parametrize("is_signed", [False, True])
 def test_a_journal_outlasts_short_writes_and_detects_any_damage(is_signed, rng, monkeypatch):
     write = os.pwrite

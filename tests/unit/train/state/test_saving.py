@@ -97,6 +97,16 @@ def test_only_an_error_of_all_ranks_waits_for_a_checkpoint(monkeypatch):
         assert not saver.is_current(Position(10))
 
 
+def test_a_save_returns_before_its_file_exists_only_in_the_asynchronous_mode():
+    for mode, written in [("sync", [1]), ("async", [])]:
+        with prepared(f"checkpoint.mode={mode}", overwrite=True) as trainer:
+            saver = trainer.saver
+            with saver.finishing_writes():
+                saver.save(Position(1), 3, saver.state())
+                assert list_steps() == written  # a background write waits for the next step
+            assert list_steps() == [1]
+
+
 def test_a_resume_links_the_best_model_if_a_crash_has_prevented_that(capsys):
     with prepared(overwrite=True) as trainer:
         saver = trainer.saver
