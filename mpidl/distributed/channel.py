@@ -56,9 +56,11 @@ class Reduction:
             separately, which includes invalid arguments.
         address: Memory address of `flat`; 0 if it cannot be fused.
         nbytes: Size of `flat` in bytes; 0 if it cannot be fused.
+        is_counted: Whether the ranks agree on a number of all-reduces before they run it. A small
+            array on a GPU is never fused, but a rank on a CPU would try to fuse its own array.
     """
 
-    __slots__ = ("address", "array", "buffer", "flat", "kind", "name", "nbytes", "op")
+    __slots__ = ("address", "array", "buffer", "flat", "is_counted", "kind", "name", "nbytes", "op")
 
     def __init__(self, array: Any, buffer: FlatBuffer, op: str, name: str) -> None:
         self.array = array
@@ -71,6 +73,9 @@ class Reduction:
         )
         self.address = _address(flat) if self.kind else 0
         self.nbytes = flat.nbytes if self.kind else 0
+        # Decided in the caller's thread: `is_device` queries the current GPU, which is GPU 0 in
+        # the worker thread.
+        self.is_counted = self.kind is not None or (is_device(flat) and _is_fusable(flat, op))
 
     def __call__(self, group: Group) -> Any:
         """Run the all-reduce without fusion."""
@@ -81,13 +86,6 @@ class Reduction:
         """Write the reduced values back to the caller's array and return it."""
         self.buffer.store()
         return self.array
-
-
-def _is_small_device_reduction(operation: Operation) -> bool:
-    """Return whether a rank on a CPU would try to fuse its side of an all-reduce on GPUs."""
-    if type(operation) is not Reduction or not is_device(operation.flat):
-        return False
-    return _is_fusable(operation.flat, operation.op)
 
 
 def _is_fusable(flat: Any, op: str) -> bool:
@@ -264,7 +262,7 @@ class Channel:
             head = waiting[0]
             if head is None:
                 return
-            if head._kind is None and not _is_small_device_reduction(head._operation):
+            if type(head._operation) is not Reduction or not head._operation.is_counted:
                 self._run_alone(head)
                 waiting.popleft()
                 continue

@@ -185,11 +185,13 @@ def world() -> Iterator[None]:
 
 
 @pytest.mark.ranks(1, 2)
-def test_asynchronous_operations(context: Any, cupy: Any, world: None) -> None:
+@pytest.mark.core(on="ranks1")  # without NCCL, a thread runs the operations
+@pytest.mark.parametrize("length", [5, 50_000])
+def test_asynchronous_operations(context, cupy, world, length):
     """They see what a stream of the caller's writes, and touch no other GPU."""
     stream = cupy.cuda.Stream(non_blocking=True)
     with only_gpu(context.rank + 1), stream:
-        array = cupy.zeros(50_000, np.float32)
+        array = cupy.zeros(length, np.float32)
         array += context.rank + 1
         summed = dist.all_reduce(array, async_op=True)
         assert summed.wait() is array
