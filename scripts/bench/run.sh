@@ -52,7 +52,7 @@ bench kernels-train 3600 python scripts/bench/kernels/architectures.py train
 bench kernels-infer 3600 python scripts/bench/kernels/architectures.py infer
 bench sparse 900 mpirun -n 2 python scripts/bench/collectives/sparse.py
 bench memory 3600 env PYTHONPATH=. python scripts/bench/memory.py
-bench shards 600 python scripts/bench/data/shards.py
+bench shards 900 python scripts/bench/data/shards.py
 bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
