@@ -80,6 +80,9 @@ class DataConfig(Section, frozen=True):
         aligned_axes: The dimensions that are aligned by their coordinates besides latitude,
             longitude and levels, such as ["station"]. The model stores them for `predict`. If
             unset, all are aligned, unless a field or a class seems to index their positions.
+        ignore_rare_gaps: Whether a forecast is valid one usual step later although some rows of a
+            regular training series are missing. Otherwise one long step in the training data dates
+            each forecast at the next row. Gaps that recur, such as nights, always do so.
         share_scales: Normalize a forecast's target like its past values in the inputs.
         named_axes: Arrange all fields by the names of their axes: channels and levels become the
             model's channels, each with its own statistics, and a field without them gets one
@@ -191,6 +194,7 @@ class DataConfig(Section, frozen=True):
     exact_levels: bool | None = None
     by_position: bool | None = None
     aligned_axes: tuple[str, ...] | None = None
+    ignore_rare_gaps: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

@@ -174,6 +174,16 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             has_note=False,
         ),
     ),
+    "0.11": (
+        Default(
+            "data.ignore_rare_gaps",
+            True,
+            "that forecast",
+            "keeps the usual lead time of forecasts if a few training rows are missing",
+            _has_stored_data,
+            has_note=False,
+        ),
+    ),
 }
 NEWEST = [*DEFAULTS][-1]
 

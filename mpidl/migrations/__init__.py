@@ -28,6 +28,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 7): 8,
     ("checkpoint", 8): 9,
     ("checkpoint", 9): 10,
+    ("checkpoint", 10): 11,
 }
 
 

@@ -32,7 +32,8 @@ from mpidl.usercode.code import is_code
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 10  # earlier ones: see mpidl.migrations
+VERSION = 11  # earlier ones: see mpidl.migrations
+HAND_BUILT_VERSION = 10
 GRIDS_VERSION = 9
 DEFAULTS_VERSION = 8
 NAMED_AXES_VERSION = 7
@@ -249,6 +250,13 @@ class UntrustedCheckpoint(SecurityError):
 _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
 _KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
 _KEYS_OF_10 = (("data", "aligned_axes"), ("train", "inspect_metrics"))
+_KEYS_OF_11 = (("data", "ignore_rare_gaps"),)
+
+
+def _needs_version_11(config: Mapping[str, Any]) -> bool:
+    if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_11):
+        return True
+    return config.get("defaults") not in (None, "0.8", "0.9", "0.10")
 
 
 def _needs_version_10(config: Mapping[str, Any]) -> bool:
@@ -258,7 +266,7 @@ def _needs_version_10(config: Mapping[str, Any]) -> bool:
         return True
     if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_10):
         return True
-    return config.get("defaults") not in (None, "0.8", "0.9")
+    return config.get("defaults") == "0.10"
 
 
 def _needs_version_9(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
@@ -290,11 +298,14 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
     Version 10 adds float64 runs, hand-built models, kept columns, series with their channels
     first, the defaults of 0.10, and `_KEYS_OF_10`.
+    Version 11 adds the defaults of 0.11, and `_KEYS_OF_11`.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
-    if _needs_version_10(config) or has_parts_of_0_10(plan):
+    if _needs_version_11(config):
         return VERSION
+    if _needs_version_10(config) or has_parts_of_0_10(plan):
+        return HAND_BUILT_VERSION
     if _needs_version_9(config, spec):
         return GRIDS_VERSION
     if _needs_version_8(config, spec):

@@ -20,7 +20,13 @@ from tests.jobs.pool import Pools
 from tests.paths import ROOT
 from tests.promise.generated.programs import draw_program
 
-COMMITS = {"0.6.0": "804e563e", "0.7.0": "43e04d2c", "0.8.0": "67113670", "0.9.0": "b47ed7de"}
+COMMITS = {
+    "0.6.0": "804e563e",
+    "0.7.0": "43e04d2c",
+    "0.8.0": "67113670",
+    "0.9.0": "b47ed7de",
+    "0.10.0": "ca45d587",
+}
 LAST_RELEASE = [*COMMITS][-1]
 CORRECTIONS = Path(__file__).with_name("corrections.toml")
 VERDICTS = "different", "corrected", "invalid"

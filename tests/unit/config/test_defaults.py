@@ -37,6 +37,7 @@ def test_the_entries_of_a_release_never_change():
             "data.share_scales = true",
         ],
         "0.9": ["checkpoint.every_minutes = 10.0", "data.exact_levels = true"],
+        "0.10": ["data.aligned_axes = []", "train.inspect_metrics = false"],
     }
     assert mpidl.__version__.startswith(f"{NEWEST}.")
     assert not any(each.is_set(configure()) for name in DEFAULTS for each in DEFAULTS[name])
