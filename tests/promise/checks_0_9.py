@@ -140,11 +140,13 @@ def resume_state(run):
     return result | {"names the edit": "0.3" in result["log"]}
 
 
-def run_copied_script(run):
+def run_copied_script(run, records=""):
     Path("venv/bin").mkdir(parents=True)
     Path("venv/bin/activate").touch()
     job = "MPIDL_VENV=venv SLURM_JOB_ID=42 SLURM_JOB_NUM_NODES=1 SLURM_NTASKS=1 MPIRUN=mpirun"
-    return run(f"env {job} bash programs/with_slurm.sh bash train.sbatch configs/job.toml")
+    return run(
+        f"env {job} bash programs/with_slurm.sh {records} bash train.sbatch configs/job.toml"
+    )
 
 
 CHECKS_OF_0_9 = [

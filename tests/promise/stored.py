@@ -42,7 +42,8 @@ def _relocate(folder: Path) -> None:
     for manifest in folder.glob("place/**/manifest.json"):
         tree = json.loads(manifest.read_text().replace(STORED_IN, str(folder)))
         for shard in tree["shards"]:
-            shard["file"] = str(folder / "place" / Path(shard["file"]).name)
+            if not Path(shard["file"]).is_relative_to(folder / "written"):
+                shard["file"] = str(folder / "place" / Path(shard["file"]).name)
             os.utime(shard["file"], ns=(shard["mtime_ns"],) * 2)
         manifest.write_text(json.dumps(tree))
     for name in ("script", "submitted"):
