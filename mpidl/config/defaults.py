@@ -186,6 +186,7 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
     ),
 }
 NEWEST = [*DEFAULTS][-1]
+BEFORE_0_10 = (None, "0.8", "0.9")
 
 
 def read_release(value: object, where: str) -> str:
@@ -206,7 +207,7 @@ def read_release(value: object, where: str) -> str:
 def asks_for_raw_targets(tree: Mapping[str, Any]) -> bool:
     """Return whether `task.normalize = false` applies to an unnamed task, as it does since 0.10."""
     task = tree.get("task")
-    if tree.get("defaults") in (None, "0.8", "0.9") or not isinstance(task, Mapping):
+    if tree.get("defaults") in BEFORE_0_10 or not isinstance(task, Mapping):
         return False
     return task.get("name", AUTO) == AUTO and task.get("normalize") is False
 

@@ -249,7 +249,10 @@ class Task(ABC):
 
     def with_transforms(self, transforms: InputTransforms) -> Task:
         """Return the same task with fitted transforms."""
-        task = type(self)(self.options, replace(self.spec, transforms=transforms))
+        return self._with_spec(replace(self.spec, transforms=transforms))
+
+    def _with_spec(self, spec: InputSpec) -> Task:
+        task = type(self)(self.options, spec)
         task.maximized = self.maximized
         return task
 

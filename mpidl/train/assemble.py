@@ -62,6 +62,7 @@ from mpidl.models.summary import say_remarks
 from mpidl.nn import FlatParameters, Model
 from mpidl.sync import AnyStrategy, RunInfo
 from mpidl.task import Task
+from mpidl.task.rounding import keep_saved_rounding
 from mpidl.task.spec import CUSTOM
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble_step import StepPieces, build_custom_step, build_standard_step
@@ -410,9 +411,13 @@ def _build_standard_model(
     # The buckets of a module are gathered on demand only if it is all that the model holds.
     sharding = nullcontext() if loss else shard_modules(config, context)
     with context.fail_together("setting up the model"), sharding:
-        return _match_task_and_model(
+        task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
+    if saved.statistics is not None:
+        fields = reader.manifest.fields
+        task = task._with_spec(keep_saved_rounding(task.spec, saved.statistics, fields))
+    return task, model
 
 
 def _connect_model(

@@ -31,6 +31,7 @@ from mpidl.modeling.matching import list_label_orders
 from mpidl.step import passes_per_rank
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
+from mpidl.task import InputSpec
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.assemble import Parts, assemble
 from mpidl.train.cost_notes import find_costs
@@ -44,6 +45,7 @@ from mpidl.train.state.former_release import (
     read_kept_settings,
     read_label_orders,
     read_other_grids,
+    read_other_rounding,
     read_other_transforms,
     read_resumed_transforms,
 )
@@ -74,6 +76,7 @@ class Assembler:
         self._saved_transforms: InputTransforms | None = None
         self._active_transforms: dict[str, int] | None = None  # of the run to resume, for "auto"
         self._label_orders: list[tuple[int, ...]] = []  # of the run to resume
+        self._statistics: InputSpec | None = None  # of the run to resume
         self._grids: StoredGrids | None = None  # of the run to resume
         self._has_built = False
         if may_resume:
@@ -93,7 +96,11 @@ class Assembler:
         if self._active_transforms is not None:
             config = settle_transforms(config, self._active_transforms, self._original)
         saved = SavedChoices(
-            self._saved_micro_batches, self._saved_transforms, self._label_orders, self._grids
+            self._saved_micro_batches,
+            self._saved_transforms,
+            self._label_orders,
+            self._grids,
+            self._statistics,
         )
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
@@ -122,7 +129,11 @@ class Assembler:
         is_corrected = parts.task.spec.has_permutations and self._original.data.named_axes is None
         if is_corrected and has_former_axes(self._original, self._context, file):
             self._has_former_axes = saved.defaults is None
-        transforms = read_other_transforms(self._original, parts.task.spec, self._context, file)
+        spec = parts.task.spec
+        fields = parts.data.train.manifest.fields
+        rounded = read_other_rounding(self._original, spec, fields, self._context, file)
+        self._statistics = rounded or self._statistics
+        transforms = read_other_transforms(self._original, rounded or spec, self._context, file)
         self._saved_transforms = transforms or self._saved_transforms
         self._active_transforms = read_resumed_transforms(self._original, self._context, file)
         has_others = self._active_transforms not in (None, parts.task.spec.fitted.settings)
@@ -133,7 +144,7 @@ class Assembler:
         if grids := read_other_grids(self._original, parts.task.spec, self._context, file):
             self._grids = grids
             is_outdated = True
-        return is_outdated or self._has_former_axes or bool(transforms) or has_others
+        return is_outdated or self._has_former_axes or bool(transforms or rounded) or has_others
 
     def revise_for_memory(self, parts: Parts) -> bool:
         """Split the batch after all, if the one micro-batch that was chosen is too large."""

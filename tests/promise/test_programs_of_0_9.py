@@ -106,6 +106,20 @@ def test_a_step_keeps_its_other_ways_to_read_a_table(modules, capfd):
     assert loss == pytest.approx(ROWS[:, 0].mean(), rel=1e-5)
 
 
+@pytest.mark.parametrize("defaults", ["", "--set defaults=0.10"])
+def test_a_step_takes_other_names_by_position_with_earlier_defaults(defaults, modules, capfd):
+    write_table("a.csv", "a,b,mass")
+    command("shard a.csv --label mass --out data")
+    train("job.py:Step", defaults)
+    write_table("b.csv", "p,q" if defaults else "b,q", ROWS[:, :2])
+    assert main(["predict", "run", "b.csv", "--format", "csv", "--out", "q.npz"])
+    assert "no column 'a'" in capfd.readouterr().err
+    if not defaults:
+        write_table("c.csv", "p,q", ROWS[:, :2])
+        np.testing.assert_equal(predict("c.csv --format csv")["got"], ROWS[:, :2])
+        assert "by position" in capfd.readouterr().err
+
+
 def test_an_earlier_step_takes_its_columns_from_the_unchanged_dataset(modules, monkeypatch, capfd):
     write_table("a.csv", "a,b,mass")
     command("shard a.csv --label mass --out data")

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
+from mpidl.config.defaults import BEFORE_0_10
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.formats.stored import describe_stored
@@ -261,7 +262,7 @@ class WorkChooser:
         """Open files like the training table, or return None if they must be read on their own.
 
         Files that lack the trained columns are read on their own if the user has named the
-        features, if they hold the batch's fields, or if the checkpoint is from 0.9.0 or earlier.
+        features, if they fit as they are, or if the checkpoint is from 0.9.0 or earlier.
         """
         from mpidl.inference.custom.as_trained import find_former_table, holds_table
 
@@ -281,18 +282,28 @@ class WorkChooser:
         except DataError as error:
             if context.size > 1 and not error.agreed:
                 raise
-            if is_former or options.get("features") or self._has_batch_fields(paths, table):
+            if is_former or options.get("features") or self._fits_as_it_is(paths, table):
                 return None
             raise
 
-    def _has_batch_fields(self, paths: Sequence[Path], trained: StepData) -> bool:
-        """Return whether files hold each input of the step as an array or a column of lists."""
+    def _fits_as_it_is(self, paths: Sequence[Path], trained: StepData) -> bool:
+        """Return whether files hold each input of the step as an array or a column of lists.
+
+        Before the defaults of 0.10, as many columns fit too, if none has a trained name.
+        """
         source = open_plainly(paths, {**self._settings.source, "context": self._context})
         if source is None:
             return False
         with self._context.fail_together("choosing the data"):
             names = {name for name, field in source.fields.items() if not field.columns}
-        return trained.select("feature").keys() <= names
+            features = trained.select("feature")
+            if self._predictor.config.defaults in BEFORE_0_10:
+                columns = {column for field in source.fields.values() for column in field.columns}
+                for name in features.keys() & source.fields.keys():
+                    has_count = source.fields[name].shape == features[name].shape
+                    if has_count and columns.isdisjoint(features[name].columns):
+                        names.add(name)
+        return features.keys() <= names
 
     def _open_table(self, paths: Sequence[Path], trained: StepData) -> ChunkWork:
         from mpidl.inference.custom.as_trained import open_table

@@ -20,6 +20,7 @@ from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.model_source import name_model
 from mpidl.nn import LOSSES, Layer, Loss, Model
 from mpidl.task import TASKS, FieldSpec, InputSpec
+from mpidl.task.rounding import differs_only_by_rounding
 from mpidl.usercode.allowed import find_code
 from mpidl.usercode.copies import write_copies
 from mpidl.usercode.execution import public_name
@@ -129,6 +130,8 @@ class ModelDescriber:
         specs = self._describe_fields(), read_input_spec(meta, file)
         ours, theirs = ((*spec.features, *spec.target.fields) for spec in specs)
         for field, saved in zip(ours, theirs, strict=False):
+            if field.name == saved.name and differs_only_by_rounding(field, saved):
+                continue
             for key in ("name", "mean", "std"):
                 if getattr(field, key) != getattr(saved, key):
                     return f"the field {field.name!r} has another {key} in the file's normalization"

@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from mpidl.comm.context import Context
 from mpidl.data.admission import readers_of
@@ -22,6 +23,8 @@ from mpidl.train.assemble import Parts
 from mpidl.usercode.module_call import ModuleCall
 
 BLOCK = 1 << 20  # windows whose times are unpacked at once
+RARE = 0.1  # the largest fraction of the steps that can be missing rows
+WHOLE_STEPS = 0.05  # relative tolerance, within which months have one length
 
 
 def record_module_call(parts: Parts) -> ModuleCall | None:
@@ -70,12 +73,35 @@ def _spans_long_steps(parts: Parts, ahead: int) -> bool | None:
         origins = find_origins(reader)
         if not (interval and origins and origins.times and origins.initial_times):
             return None
+        before_gaps = []  # the last input time of each window that spans a long step
         for start in range(0, len(reader), BLOCK):
             samples = np.arange(start, min(start + BLOCK, len(reader)))
-            leads = origins.times.take(samples) - origins.initial_times.take(samples)
-            if (leads > (ahead - 1 + SKIP) * interval).any():
+            initial = origins.initial_times.take(samples)
+            leads = origins.times.take(samples) - initial
+            is_long = leads > (ahead - 1 + SKIP) * interval
+            if is_long.any() and not parts.plan.config.data.ignore_rare_gaps:
                 return True
+            steps = leads[is_long] / interval
+            if not np.allclose(steps, np.rint(steps), rtol=WHOLE_STEPS):  # an adaptive time step
+                return True
+            before_gaps.append(initial[is_long] / interval)
+        if not _are_rare(np.concatenate(before_gaps), len(reader), ahead):
+            return True
     return False
+
+
+def _are_rare(times: NDArray[np.float64], windows: int, ahead: int) -> bool:
+    """Return whether long steps are few, and do not recur at equal distances as nights do.
+
+    Args:
+        times: The time of each window that spans a long step, in usual steps.
+    """
+    if len(times) > ahead * max(1, RARE * windows):
+        return False
+    distinct = np.unique(times)
+    starts = distinct[np.diff(distinct, prepend=-np.inf) > ahead]  # `ahead` windows span each gap
+    _, counts = np.unique(np.rint(np.diff(starts)), return_counts=True)
+    return bool(counts.max(initial=0) < max(2, len(starts) / 3))
 
 
 def log_grid_facts(spec: InputSpec, parts: Parts) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from mpidl.checkpoint import list_checkpoints
+from mpidl.checkpoint import Meta, list_checkpoints
 from mpidl.checkpoint.file.reader import open_checkpoint, read_meta
 from mpidl.checkpoint.retention import is_only_provisional
 from mpidl.config import Config, build_config
@@ -18,9 +18,17 @@ from mpidl.files.decoding import decode_json
 from mpidl.files.outages import retrying
 from mpidl.log import logger
 from mpidl.train.feed.data_sets import DataSets
-from mpidl.train.state.changes import ACCEPT, flatten_settings
+from mpidl.train.state.changes import flatten_settings
 from mpidl.usercode.code import is_code
 from mpidl.usercode.python_state import list_names
+
+DATASETS = ("data.train", "data.validation", "data.test")
+# The sections and settings that cannot change a weight before the first validation
+NEUTRAL = frozenset(
+    {"checkpoint", "stage", "data.driver", "data.verify", "sync.watchdog"}
+    | {"task.best", "task.maximize", "train.patience", "train.output", "train.log_every"}
+    | {"train.trace", "train.baselines", "train.inspect_metrics", "train.report_samples"}
+)
 
 
 @retrying
@@ -30,16 +38,24 @@ def corrects_failed_attempt(config: Config, data: DataSets) -> bool:
     if not is_only_provisional(folder):
         return False
     changes: list[str] = []
-    with suppress(FileNotFoundError, *UNDECODABLE):
-        changes += _list_changed_settings(config)
+    digests = {reader.place: reader.digest for reader in data.readers}
+    saved_digests: Mapping[str, str] = {}
     with suppress(CheckpointError):  # the resume reports it
-        changes += _list_changed_files(list_checkpoints(folder)[0], config, data)
+        checkpoint = list_checkpoints(folder)[0]
+        with open_checkpoint(checkpoint) as file:
+            meta = read_meta(file, checkpoint)
+        saved_digests = meta.origins[-1].data if meta.origins else {}
+        changes += _list_changed_files(meta, config, data)
+    with suppress(FileNotFoundError, *UNDECODABLE):
+        changes[:0] = _list_changed_settings(config, digests, saved_digests)
     if changes:
         logger.info(f"changed since the failed attempt: {list_names(changes)}")
     return bool(changes)
 
 
-def _list_changed_settings(config: Config) -> list[str]:
+def _list_changed_settings(
+    config: Config, digests: Mapping[str, str], saved_digests: Mapping[str, str]
+) -> list[str]:
     """Compare with config.json, which has the callbacks too, and the checksums of all code."""
     stored = decode_json(Path(config.train.output, "config.json").read_bytes(), dict[str, object])
     stored.pop("mpidl", None)
@@ -47,8 +63,19 @@ def _list_changed_settings(config: Config) -> list[str]:
     usual = flatten_settings(build_config({"data": {"train": "data"}}, "defaults").to_tree())
     before = usual | _without_code_folders(stored)
     now = usual | _without_code_folders(config.to_tree())
-    names = {*before, *now} - {ACCEPT, "train.output"}
+    names = {name for name in before | now if not {name, name.partition(".")[0]} & NEUTRAL}
+    for name in DATASETS:
+        if _as_digests(before.get(name), saved_digests) == _as_digests(now.get(name), digests):
+            names.discard(name)
     return sorted(name for name in names if before.get(name) != now.get(name))
+
+
+def _as_digests(value: object, digests: Mapping[str, str]) -> list[str]:
+    """Replace the paths in a setting by the digests of their datasets, if these are known."""
+    places = map(str, value if isinstance(value, list) else [value])
+    return [
+        digests.get(place) or digests.get(str(Path(place).absolute()), place) for place in places
+    ]
 
 
 def _without_code_folders(tree: Mapping[str, object]) -> dict[str, object]:
@@ -60,9 +87,7 @@ def _without_code_folders(tree: Mapping[str, object]) -> dict[str, object]:
     return settings
 
 
-def _list_changed_files(checkpoint: Path, config: Config, data: DataSets) -> Iterator[str]:
-    with open_checkpoint(checkpoint) as file:
-        meta = read_meta(file, checkpoint)
+def _list_changed_files(meta: Meta, config: Config, data: DataSets) -> Iterator[str]:
     if meta.origins and not config.data.custom_splits:
         digests = meta.origins[-1].data.values()
         yield from (reader.place for reader in data.readers if reader.digest not in digests)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,7 +19,7 @@ from mpidl.comm.context import Context
 from mpidl.config import Config, DataConfig
 from mpidl.config.defaults import read_release
 from mpidl.config.transforms import settle_transforms
-from mpidl.data import LaneSampler
+from mpidl.data import Field, LaneSampler
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
 from mpidl.data.schema.grid_comparison import compare_grids
 from mpidl.errors import CheckpointError, MpidlError
@@ -32,6 +32,7 @@ from mpidl.models.defaults import ADDED, as_option
 from mpidl.optim import LAMB, Optimizer, RunState
 from mpidl.options import Positive
 from mpidl.task import InputSpec
+from mpidl.task.rounding import keep_saved_rounding
 from mpidl.task.spec import Shape, one_hot_columns
 from mpidl.task.transforms import InputTransforms
 from mpidl.train.feed.batches import Feed
@@ -283,12 +284,14 @@ class SavedChoices:
         transforms: If given, they are not fitted again.
         label_orders: The result of `read_label_orders`.
         grids: If given, the training data are aligned with them.
+        statistics: If given, the fields that differ from these only by rounding take their values.
     """
 
     micro_batches: int = 0
     transforms: InputTransforms | None = None
     label_orders: Sequence[Shape] = ()
     grids: StoredGrids | None = None
+    statistics: InputSpec | None = None
 
 
 NEW_RUN = SavedChoices()
@@ -323,6 +326,28 @@ def read_resumed_transforms(
     if not config.automatic_transforms:
         return None
     return context.on_root(read, "looking for checkpoints", dict[str, int] | None)
+
+
+def read_other_rounding(
+    config: Config,
+    spec: InputSpec,
+    fields: Mapping[str, Field],
+    context: Context,
+    file: Path | None,
+) -> InputSpec | None:
+    """Return `spec` with the statistics of the run to resume, if their rounding differs.
+
+    Collective.
+    """
+
+    def read() -> InputSpec | None:
+        resumed = _read_resumed_spec(config, file)
+        if resumed is None:
+            return None
+        kept = keep_saved_rounding(spec, resumed, fields)
+        return None if kept == spec else kept
+
+    return context.on_root(read, "looking for checkpoints", InputSpec | None)
 
 
 def read_other_transforms(

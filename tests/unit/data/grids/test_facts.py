@@ -75,6 +75,26 @@ def test_the_time_of_a_forecast_before_a_long_step(trained, given, at_next_row, 
         assert out[name].values[last - 1] == pytest.approx(expected, abs=0.1), name
 
 
+@pytest.mark.ci("0.11-missing1-1")
+@pytest.mark.parametrize(
+    ("release", "missing", "lead"),
+    [
+        ("0.10", [30], 2),
+        ("0.11", [30], 1),
+        ("0.11", [9, 10, 31, 40], 1),
+        ("0.11", [15, 30, 45, 60], 2),
+    ],
+)
+def test_missing_training_rows_keep_the_lead_time(release, missing, lead, monkeypatch):
+    monkeypatch.setitem(STEPS, "gaps", np.diff(np.delete(np.arange(65.0), missing)))
+    save_series("gaps")
+    command(f"shard gaps.nc {FORECAST} --out data")
+    train("mlp", f'defaults = "{release}"; optim.lr = 1e-4', defaults=False)
+    time = save_series("hole")
+    last = np.diff(time).argmax()
+    assert predict("hole.nc").valid_time.values[last - 1] == time[last] + lead
+
+
 @pytest.mark.ci("shard a.nc-True")
 @pytest.mark.parametrize("is_coordinate", [True, False])
 @pytest.mark.parametrize("start", ["shard a.nc", "index a.nc", "shard a.h5", "index last.h5"])

@@ -1,5 +1,6 @@
 """After a crash in the first validation, --auto-resume gives the result of the current settings."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -69,6 +70,28 @@ def test_a_changed_setting_starts_a_new_run(change, crash):
 def test_the_same_settings_continue(settings, crash):
     crash(settings)
     check(settings, is_new=False)
+
+
+@pytest.mark.ci("data.train=copy checkpoint.keep=5")
+@pytest.mark.parametrize(
+    "change",
+    [
+        "data.train=copy checkpoint.keep=5",
+        "data.validation=copy",
+        "train.log_every=1 train.patience=3 data.verify=false checkpoint.every_steps=2",
+    ],
+)
+def test_a_change_that_keeps_the_weights_continues(change, crash):
+    crash()
+    shutil.copytree("data", "copy")
+    check(change, is_new=False)
+
+
+def test_swapped_datasets_start_a_new_run(crash):
+    np.savez("b", **{name: array[1:] for name, array in np.load("a.npz").items()})
+    assert not main(["shard", "b.npz", "--out", "other"])
+    crash("data.validation=other")
+    check("data.train=other", is_new=True)
 
 
 def test_changed_code_starts_a_new_run(crash):
