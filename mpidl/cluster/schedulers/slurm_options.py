@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from mpidl.errors import ConfigError
@@ -108,6 +108,7 @@ def submission_environment(given: Collection[str]) -> dict[str, str]:
     variables.pop("SLURM_ARRAY_TASK_ID", None)  # the script has it, as `parent_task`
     if job := variables.get("SLURM_JOB_ID"):
         names = [name for name in variables if re.fullmatch(INHERITED, name)]
+        names = [name for name in names if not _is_users_binding(name, variables)]
         if {"SLURM_JOB_GPUS", "SLURM_STEP_GPUS", "SLURM_GPUS_ON_NODE"} & set(names):
             names += _DEVICES
         if job in re.findall(r"\d+", Path(variables.get("TMPDIR", "")).name):  # ends with that job
@@ -120,6 +121,17 @@ def submission_environment(given: Collection[str]) -> dict[str, str]:
         if others := ",".join(entry for entry in resources if not gpus_of(entry)):
             variables["SBATCH_GRES"] = others
     return variables
+
+
+def _is_users_binding(name: str, variables: Mapping[str, str]) -> bool:
+    """Return whether a variable is a binding that SLURM cannot have set.
+
+    srun begins its own value with "quiet" or "verbose", and repeats that word in NAME_VERBOSE.
+    Nothing shows who has set SLURM_GPU_BIND or SLURM_CPU_FREQ_REQ.
+    """
+    if name not in ("SLURM_CPU_BIND", "SLURM_MEM_BIND"):
+        return False
+    return variables[name].partition(",")[0] != variables.get(f"{name}_VERBOSE")
 
 
 def gpus_of(gres: str) -> int:

@@ -49,11 +49,31 @@ def test_gpus_are_requested_once(options, variable, given, expected, monkeypatch
 
 def test_a_job_inherits_settings_but_no_description(monkeypatch):
     kept = {"SLURM_CONF", "SLURM_MPI_TYPE", "SLURM_CLUSTERS", "SBATCH_QOS", "PMIX_MCA_gds"}
-    names = ("JOB_ID", "JOB_GPUS", "CPU_BIND", "TRES_PER_TASK", "RESTART_COUNT", "MEM_PER_NODE")
+    names = ("JOB_ID", "JOB_GPUS", "GPU_BIND", "TRES_PER_TASK", "RESTART_COUNT", "MEM_PER_NODE")
     dropped = {"CUDA_VISIBLE_DEVICES", "TMPDIR", "PMIX_RANK", *(f"SLURM_{name}" for name in names)}
     for name in kept | dropped:
         monkeypatch.setenv(name, "80")
     assert submission_environment(()).keys() & (kept | dropped) == kept
+
+
+@pytest.mark.parametrize("name", ["SLURM_CPU_BIND", "SLURM_MEM_BIND"])
+@pytest.mark.parametrize(
+    ("value", "verbosity", "is_kept"),
+    [
+        ("none", None, True),
+        ("verbose,none", None, True),
+        ("none", "quiet", True),
+        ("quiet,mask_cpu:0x3", "quiet", False),
+        ("verbose", "verbose", False),
+    ],
+)
+def test_a_job_inherits_only_the_users_binding(name, value, verbosity, is_kept, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "80")
+    monkeypatch.setenv(name, value)
+    if verbosity:
+        monkeypatch.setenv(f"{name}_VERBOSE", verbosity)
+    kept = {key: text for key, text in submission_environment(()).items() if name in key}
+    assert kept == ({name: value} if is_kept else {})
 
 
 def test_every_later_command_addresses_the_chosen_cluster(tmp_path, monkeypatch):

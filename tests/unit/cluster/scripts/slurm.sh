@@ -387,6 +387,8 @@ replace_job() {
     [ -n "${!SBATCH_*}" ] || set --
     read -r cluster 2>/dev/null <"$script.cluster"
     for variable in $(compgen -e); do
+        # srun never sets a binding without its _VERBOSE, so this one is the user's.
+        [[ $variable =~ ^SLURM_(CPU|MEM)_BIND$ && ! -v ${variable}_VERBOSE ]] && continue
         if [[ $variable =~ ^($inherited)$ ]]; then unset "$variable"; fi
     done
     : 2>/dev/null >"$state.unconfirmed" # `mpidl jobs` then looks for a job whose ID is lost
