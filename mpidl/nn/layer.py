@@ -6,11 +6,13 @@ closure that computes gradients.
 
 from __future__ import annotations
 
+import inspect
 import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import zip_longest
+from reprlib import recursive_repr
 from types import MappingProxyType
 from typing import Any, TypeVar, cast
 
@@ -21,8 +23,9 @@ from mpidl.backend.contract.basic import Nonlinearity
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.log import logger
-from mpidl.nn.construction import record_attributes, record_calls
+from mpidl.nn.construction import construction_of, record_attributes, record_calls
 from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.printing import format_call
 from mpidl.nn.runtime import Runtime as Runtime
 from mpidl.nn.specs import ParameterSpec
 from mpidl.nn.specs import Shape as Shape
@@ -168,6 +171,17 @@ class Layer(ABC):
         self.runtime: Runtime
         self.ops: Ops
         self.parameters: FlatParameters
+
+    @recursive_repr()
+    def __repr__(self) -> str:
+        try:
+            return format_call(type(self), read_layer_arguments(self))
+        except Exception:  # the arguments are unknown, or the constructor has not finished
+            return f"{type(self).__name__}(...)"
+
+    def _renamed_arguments(self) -> dict[str, object]:
+        """Return the arguments of a built-in constructor that have no attribute of their name."""
+        return {}
 
     @abstractmethod
     def output_shape(self, shape: Shape) -> Shape:
@@ -371,6 +385,24 @@ def mark_custom_code(layer: Layer) -> None:
 def is_builtin(layer: Layer) -> bool:
     """Return whether a layer is mpidl's own, and neither a user's subclass nor model-parallel."""
     return type(layer).__module__.startswith("mpidl.nn.layers.")
+
+
+def read_layer_arguments(layer: Layer) -> dict[str, object]:
+    """Return the arguments of a layer's constructor, by name."""
+    signature = inspect.signature(type(layer))
+    if (call := construction_of(layer).call) is not None:
+        return dict(signature.bind(*call[0], **call[1]).arguments)
+    if type(layer).__init__.__module__.startswith("mpidl."):
+        renamed = layer._renamed_arguments()
+        return {
+            name: renamed[name]
+            if name in renamed
+            else getattr(layer, FLAG_ATTRIBUTES.get(name, name))
+            for name in signature.parameters
+        }
+    if signature.parameters and not hasattr(layer, "__dataclass_fields__"):
+        raise TypeError("the arguments of its constructor are unknown")
+    return {name: getattr(layer, name) for name in signature.parameters}
 
 
 def offer_addend(

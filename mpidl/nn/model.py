@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -32,6 +33,7 @@ from mpidl.nn.layer import (
 from mpidl.nn.layers.activation import Dropout
 from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
 from mpidl.nn.parameters import FlatParameters
+from mpidl.nn.printing import format_block
 from mpidl.nn.runtime import ActivationPool, Pass, Runtime
 from mpidl.nn.specs import Layout, ParameterSpec
 from mpidl.nn.ties import Ties, check_tied
@@ -265,6 +267,14 @@ class Model:
         self._is_whole = part is None
         can_skip = self._is_pure and self.defers_gradients
         self._gradient_modes = GradientModes(self.parameters, self.runtime, can_skip=can_skip)
+
+    def __repr__(self) -> str:
+        if "parameters" not in vars(self):  # a traceback shows a model whose constructor has failed
+            return super().__repr__()
+        count = sum(map(math.prod, self._parameter_shapes.values()))
+        sizes = f"{self.input_shape} -> {self.output_shape}, {count:,} {self.parameters.dtype}"
+        layers = (f"{layer.name}: {layer!r}" for layer in self.layers)
+        return format_block(f"<{type(self).__name__} {sizes} parameters", layers, ">")
 
     def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
         """Record the properties of the full model, of which this rank may hold a part."""

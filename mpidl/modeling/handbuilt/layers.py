@@ -7,7 +7,6 @@ such as a random projection that the constructor has drawn.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from itertools import zip_longest
 from textwrap import shorten
@@ -20,7 +19,7 @@ from mpidl.checkpoint.file.network import MAX_LAYERS, StoredLayer, StoredNetwork
 from mpidl.comm.transport import is_device
 from mpidl.modeling.handbuilt.values import decode_argument, encode_argument
 from mpidl.nn.construction import ATTRIBUTE, construction_of
-from mpidl.nn.layer import FLAG_ATTRIBUTES, is_builtin
+from mpidl.nn.layer import is_builtin, read_layer_arguments
 
 Values = dict[str, object]
 # The attributes that a model or a container sets
@@ -30,54 +29,6 @@ MANAGED = frozenset(
     | {"feeds_dense", "rectifies", "relu_gradient_is_fused", "applies_relu_gradient"}
     | {"_has_custom_code"}
 )
-
-
-def _read_renamed(layer: nn.Layer) -> Values:
-    """Return the arguments of a built-in constructor that have no attribute of their name."""
-    names = [name for name, _ in layer.children()]
-    parts = [part for _, part in layer.children()]
-    match layer:
-        case nn.Dense():
-            activation = "relu" if layer.has_relu else layer.activation
-            return {"relu": False, "activation": activation, "init": None}
-        case nn.Conv1D() | nn.Conv2D() | nn.Conv3D():
-            windows = {"kernel": layer.kernel_size, "stride": layer.strides, "pad": layer.pads}
-            return {**windows, "pad_mode": layer._ghosts.modes if layer._ghosts else "zeros"}
-        case nn.Activation():
-            return {"name": layer.function}
-        case nn.SelfAttention():
-            return {"dropout": layer.rate}
-        case nn.PerField():
-            branches = [[inner for _, inner in part.children()] for part in parts]
-            return {
-                "fields": dict(zip(names, layer.input_shapes(()), strict=True)),
-                "branches": dict(zip(names, branches, strict=True)),
-            }
-        case nn.Sequential() | nn.Concat():
-            return {"layers": parts, "parts": parts, "names": names}
-        case nn.Residual() | nn.Recompute():
-            return {"shortcut": None, **dict(layer.children())}
-        case nn.LayerGraph():
-            pairs = zip(parts, layer.nodes, strict=True)
-            return {"nodes": [nn.Node._make((part, *node[1:])) for part, node in pairs]}
-    return {}
-
-
-def _read_arguments(layer: nn.Layer) -> Values:
-    signature = inspect.signature(type(layer))
-    if (call := construction_of(layer).call) is not None:
-        return dict(signature.bind(*call[0], **call[1]).arguments)
-    if type(layer).__init__.__module__.startswith("mpidl."):
-        renamed = _read_renamed(layer)
-        return {
-            name: renamed[name]
-            if name in renamed
-            else getattr(layer, FLAG_ATTRIBUTES.get(name, name))
-            for name in signature.parameters
-        }
-    if signature.parameters and not hasattr(layer, "__dataclass_fields__"):
-        raise TypeError("the arguments of its constructor are unknown")
-    return {name: getattr(layer, name) for name in signature.parameters}
 
 
 def _reject_layer(layer: nn.Layer) -> int:
@@ -117,7 +68,7 @@ def _describe_layer(layer: nn.Layer, index_of: Callable[[nn.Layer], int]) -> Sto
             stored.attributes["ramp"] = encode_argument(tuple(layer.ramp), index_of)
         elif isinstance(layer, nn.Embedding) and not layer.takes_ids:
             stored.attributes["takes_ids"] = False
-        for name, value in _read_arguments(layer).items():
+        for name, value in read_layer_arguments(layer).items():
             stored.arguments[name] = encode_argument(value, index_of)
     except Exception as error:  # a user's object may raise anything, and a checkpoint must not fail
         return replace(stored, problem=str(error) or type(error).__name__)

@@ -41,6 +41,9 @@ class Activation(ShapePreserving):
         self.function = name
         self.feeds_dense = False
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        return {"name": self.function}
+
     @property
     def fusable_function(self) -> Nonlinearity:  # type: ignore[override]
         return Nonlinearity(self.function)

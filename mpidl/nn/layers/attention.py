@@ -144,6 +144,9 @@ class SelfAttention(Layer):
         self.recordable = type(self).recordable and not dropout
         self.attention = Attention()
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        return {"dropout": self.rate}
+
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) != 2 or shape[1] % self.heads:
             raise self.shape_error(

@@ -176,6 +176,10 @@ class Sequential(Composite):
         super().__init__(layers, names)
         fuse(layers)
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        parts = [part for _, part in self.children()]
+        return {"layers": parts, "names": [name for name, _ in self.children()]}
+
     def input_shapes(self, shape: Shape) -> list[Shape]:
         shapes = [shape]
         for name, part in self.parts[:-1]:
@@ -237,6 +241,9 @@ class Residual(Composite):
             super().__init__([as_layer(body), as_layer(shortcut)], ["body", "shortcut"])
         self.has_relu = relu
         self.ramp: Nonlinearity | None = None
+
+    def _renamed_arguments(self) -> dict[str, object]:
+        return {"shortcut": None, **dict(self.children())}
 
     @property
     def fusable_function(self) -> Nonlinearity | None:  # type: ignore[override]
@@ -361,6 +368,10 @@ class Concat(Composite):
 
     kind = "concat"
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        parts = [part for _, part in self.children()]
+        return {"parts": parts, "names": [name for name, _ in self.children()]}
+
     def output_shape(self, shape: Shape) -> Shape:
         return self._joined_shape(
             [self._part_shape(name, part, shape) for name, part in self.parts]
@@ -459,6 +470,9 @@ class Recompute(Composite):
     def __init__(self, body: Layer | Sequence[Layer]) -> None:
         super().__init__([as_layer(body)], ["body"])
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        return dict(self.children())
+
     def output_shape(self, shape: Shape) -> Shape:
         return self._part_shape("body", self.parts[0][1], shape)
 
@@ -523,6 +537,11 @@ class PerField(Concat):
         self.field_dtypes = {name: "int64" for name, takes_ids in pairs if takes_ids}
         for layer in chain.from_iterable(inner):
             layer.takes_ids = False  # the model's input row is floating point
+
+    def _renamed_arguments(self) -> dict[str, object]:
+        branches = {name: [inner for _, inner in part.children()] for name, part in self.children()}
+        fields = dict(zip(branches, self.input_shapes(()), strict=True))
+        return {"fields": fields, "branches": branches}
 
     def input_shapes(self, shape: Shape) -> list[Shape]:
         return self._shapes

@@ -280,6 +280,10 @@ class _Conv(Layer, base=True):
         elif set(modes) != {"zeros"} and any(same) and not any(self.pads):
             logger.warning(f"{type(self).__name__}: pad_mode has no effect with pad={pad}")
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        windows = {"kernel": self.kernel_size, "stride": self.strides, "pad": self.pads}
+        return {**windows, "pad_mode": self._ghosts.modes if self._ghosts else "zeros"}
+
     def _per_axis(self, value: Sizes) -> tuple[int, ...]:
         sizes = (value,) * self.dimensions if isinstance(value, int) else tuple(value)
         if len(sizes) != self.dimensions:

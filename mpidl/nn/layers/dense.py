@@ -88,6 +88,10 @@ class Dense(Layer):
         self.activation = None if self.has_relu else activation
         self.feeds_dense = self.rectifies = False
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        activation = "relu" if self.has_relu else self.activation
+        return {"relu": False, "activation": activation, "init": None}
+
     def output_shape(self, shape: Shape) -> Shape:
         if len(shape) in (0, 3):  # an image was most likely meant to be flattened
             raise self.shape_error(

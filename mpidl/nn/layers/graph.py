@@ -257,6 +257,10 @@ class LayerGraph(Composite):
                     "inputs",
                 )
 
+    def _renamed_arguments(self) -> dict[str, object]:
+        pairs = zip(self.children(), self.nodes, strict=True)
+        return {"nodes": [Node._make((part, *node[1:])) for (_, part), node in pairs]}
+
     def _shapes(self, shape: Shape) -> tuple[list[Shape], list[Shape]]:
         """Return the sample shapes within the graph, as two lists.
 
