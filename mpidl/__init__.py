@@ -30,7 +30,10 @@ from typing import TYPE_CHECKING, Any
 from mpidl.installed import reduce_path_lookups as _reduce_path_lookups
 
 if TYPE_CHECKING:  # the same names as in _PUBLIC, for type checkers and editors
+    from mpidl import collectives as collectives
+    from mpidl import data as data
     from mpidl import distributed as distributed
+    from mpidl import errors as errors
     from mpidl import fleet as fleet
     from mpidl import nn as nn
     from mpidl import optim as optim
@@ -96,9 +99,12 @@ _PUBLIC = {
     "TrainingStep": "mpidl.train.step.engine",
     "best_interval": "mpidl.checkpoint",
     "build_onnx": "mpidl.inference.export.onnx_file",
+    "collectives": "",
     "create_ops": "mpidl.backend",
+    "data": "",
     "describe_onnx": "mpidl.inference.export.onnx_file",
     "distributed": "",
+    "errors": "",
     "fit": "mpidl.api.run",
     "fleet": "",
     "init": "mpidl.comm.context",

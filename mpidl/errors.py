@@ -145,6 +145,10 @@ class CheckpointError(MpidlError):
     """A checkpoint cannot be written, found or trusted."""
 
 
+class RunLockError(CheckpointError):
+    """Another job holds the lock of a run directory, or has taken it over."""
+
+
 class NumericsError(MpidlError):
     """A loss, gradient or parameter is not finite."""
 

@@ -21,7 +21,10 @@ ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "docs" / "reference" / "api"
 # File name -> title and packages. The last page also takes all packages that are not listed.
 PAGES = {
-    "training": ("Training and prediction", ("", "config", "step", "storage", "generation")),
+    "training": (
+        "Training and prediction",
+        ("", "errors", "config", "step", "storage", "generation"),
+    ),
     "torch": ("PyTorch loops", ("torch", "torch.elastic")),
     "distributed": ("Collectives and custom loops", ("distributed", "fleet", "collectives")),
     "nn": ("Layers, losses and models", ("nn", "models", "testing")),

@@ -56,7 +56,7 @@ def train(model: Model, reader: Reader, context: mpidl.Context, steps: int) -> N
     sampler = LaneSampler(
         len(reader), GLOBAL_BATCH, context.rank, context.size, window=window, order="blocks"
     )
-    loader = Loader(reader, sampler, context=context)
+    loader = Loader(reader, sampler, comm=context)
     batches = (batch for epoch in itertools.count() for batch in loader.epoch(epoch))
 
     for step, batch in enumerate(itertools.islice(batches, steps)):
@@ -114,9 +114,9 @@ def main() -> None:
         print(f"{context.size} rank(s), {ops.name} kernels, {driver} driver")
 
     # Each dataset is one HDF5 file, which all ranks open together.
-    with Reader(f"{args.data}/train", context=context, driver=driver) as reader:
+    with Reader(f"{args.data}/train", comm=context, driver=driver) as reader:
         train(model, reader, context, args.steps)
-    with Reader(f"{args.data}/test", context=context, driver=driver) as reader:
+    with Reader(f"{args.data}/test", comm=context, driver=driver) as reader:
         accuracy = evaluate(model, reader, context)
     if context.is_root:
         print(f"validation accuracy {100 * accuracy:.2f} %")

@@ -36,7 +36,7 @@ def save_model(
     normalization: Normalization | None = None,
     *,
     loss: Loss | None = None,
-    comm: MPITypes.Comm | None = None,
+    comm: MPITypes.Comm | Context | None = None,
 ) -> Path:
     """Save a model of mpidl's layers as a checkpoint, for `load_model` and all commands.
 

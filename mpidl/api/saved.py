@@ -17,9 +17,9 @@ from mpidl.api.settings import Tree, essential, merge_settings, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
-from mpidl.errors import CheckpointError, ConfigError
+from mpidl.errors import CheckpointError, ConfigError, RunLockError
 from mpidl.files import partial_path, publish, sharedfs, write_file
-from mpidl.files.lock import POLL_SECONDS, RunLockError, acquire_lock
+from mpidl.files.lock import POLL_SECONDS, acquire_lock
 from mpidl.observe.metrics import read_metrics
 from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import is_sealed, signature_path

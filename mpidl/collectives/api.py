@@ -44,6 +44,7 @@ from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, 
 from mpidl.collectives.shared import FAST
 from mpidl.comm import journal, mpi, transport
 from mpidl.comm.activity import ANY_PEER, CollectiveCall
+from mpidl.comm.context import Context, get_communicator
 from mpidl.comm.journal import latest, signature
 from mpidl.comm.protected import unencrypted_comm
 from mpidl.comm.transport import array_module, host_view, is_device, on_its_gpu
@@ -53,10 +54,12 @@ from mpidl.errors import CollectiveError
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
 
+Ranks: TypeAlias = "MPITypes.Comm | Context | Group"
+
 
 @with_former_arguments
 @on_its_gpu
-def send(buffer: Any, dest: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -> None:
+def send(buffer: Any, dest: int, *, comm: Ranks, tag: int = 0) -> None:
     """Send an array to another rank. Returns when the buffer can be reused.
 
     Args:
@@ -74,7 +77,7 @@ def send(buffer: Any, dest: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -
 
 
 @on_its_gpu
-def recv(buffer: Any, source: int, *, comm: MPITypes.Comm | Group, tag: int = 0) -> None:
+def recv(buffer: Any, source: int, *, comm: Ranks, tag: int = 0) -> None:
     """Receive an array from another rank.
 
     Args:
@@ -142,10 +145,10 @@ class Window:
     """
 
     def __init__(
-        self, comm: MPITypes.Comm, count: int, dtype: DTypeLike, *, shared: bool = False
+        self, comm: MPITypes.Comm | Context, count: int, dtype: DTypeLike, *, shared: bool = False
     ) -> None:
         MPI = mpi.initialize()
-        comm = unencrypted_comm(comm, "one-sided access to memory", ENCRYPTED)
+        comm = unencrypted_comm(get_communicator(comm), "one-sided access to memory", ENCRYPTED)
         self.comm = comm
         self.dtype = np.dtype(dtype)
         allocate = MPI.Win.Allocate_shared if shared else MPI.Win.Allocate
@@ -239,8 +242,6 @@ try:
 except ImportError:  # built without Python.h
     _fast_all_reduce = None
 
-Ranks: TypeAlias = "MPITypes.Comm | Group"
-
 SHORT_GATHER = 64 << 10  # bytes below which "auto" takes bruck
 _SLOW: tuple[dict[int, int], int, bytes] = ({}, 0, b"")
 
@@ -260,7 +261,7 @@ def all_reduce(
         buffer: C-contiguous, writable array of any shape in host or device memory, with the same
             size and dtype on every rank. Any real or complex dtype works; float16 and bfloat16 are
             accumulated in float32.
-        comm: An mpi4py communicator or a `Group`.
+        comm: An mpi4py communicator, a `Context` or a `Group`.
         op: "sum", "mean", "product", "min" or "max".
         algorithm: "auto" or a name in `ALL_REDUCE`. For device arrays, "auto" uses NCCL if no two
             ranks share a GPU.
@@ -278,7 +279,7 @@ def all_reduce(
         >>> from mpidl.collectives import all_reduce
         >>> context = mpidl.init()
         >>> values = np.full(3, context.rank + 1.0)
-        >>> all_reduce(values, comm=context.comm)
+        >>> all_reduce(values, comm=context)
         >>> values  # [3., 3., 3.] on two ranks
         array([1., 1., 1.])
     """
@@ -408,7 +409,7 @@ def reduce_scatter(buffer: Any, *, comm: Ranks, op: str = "sum", name: str = "")
 
     Args:
         buffer: (n,) array, modified in place. Undefined afterwards outside this rank's block.
-        comm: An mpi4py communicator or a `Group`.
+        comm: An mpi4py communicator, a `Context` or a `Group`.
         op: "sum", "mean", "product", "min" or "max".
         name: Name of the buffer in error messages.
 
@@ -505,7 +506,7 @@ def run_rounds(
         rounds: This rank's rounds, consumed lazily. The next round is requested while a large
             message is in flight, so work done in a generator overlaps with communication.
         buffer: (n,) array.
-        comm: An mpi4py communicator or a `Group`.
+        comm: An mpi4py communicator, a `Context` or a `Group`.
         what: Name of the operation in watchdog messages.
         name: Name of the buffer in error messages.
     """

@@ -18,6 +18,7 @@ from mpidl.collectives.schedule import Algorithm, Exchange, Round
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import losses, mpi, objects, watchdog
 from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue, activities, watched
+from mpidl.comm.context import Context, get_communicator
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
@@ -155,8 +156,9 @@ class Group(Activity):
         cleanups: Functions that `free` calls first, in reverse order, such as `Window.free`.
     """
 
-    def __init__(self, comm: MPITypes.Comm, *, name: str = "world") -> None:
+    def __init__(self, comm: MPITypes.Comm | Context, *, name: str = "world") -> None:
         mpi.initialize()
+        comm = get_communicator(comm)
         super().__init__(comm, name)
         self.rings: dict[tuple[object, ...], Callable[[np.ndarray], None] | None] = {}
         # For `repeat_tensor_sum`, by device and dtype
@@ -363,8 +365,8 @@ def _kind_of(array: Any) -> str:
     return str(array.device.type) if type(array) is TensorArray else "cupy"
 
 
-def get_group(comm: MPITypes.Comm | Group) -> Group:
-    """Return the `Group` of an mpi4py communicator. A `Group` is returned unchanged.
+def get_group(comm: MPITypes.Comm | Context | Group) -> Group:
+    """Return the `Group` of a communicator or a `Context`. A `Group` is returned unchanged.
 
     The first call for a communicator creates its group, and is collective.
 
@@ -378,12 +380,13 @@ def get_group(comm: MPITypes.Comm | Group) -> Group:
         return known
     if isinstance(comm, Group):
         return comm
+    given = comm
+    comm = get_communicator(given)
     MPI = mpi.load()
     if not isinstance(comm, (MPI.Intracomm, Protected)) or comm == MPI.COMM_NULL:
         raise CollectiveError(
             f"a collective needs a communicator, got {type(comm).__name__}",
-            remedy="pass a Group or an mpi4py communicator "
-            "(mpidl.comm.context.init().comm has all ranks)",
+            remedy="pass an mpi4py communicator, a Group, or the result of mpidl.init()",
         )
     mpi.require_running()
     if _keyval is None:
@@ -393,5 +396,5 @@ def get_group(comm: MPITypes.Comm | Group) -> Group:
         group = Group(comm)
         group.is_direct = True
         comm.Set_attr(_keyval, group)
-    _latest = (comm, group)
+    _latest = (given, group)
     return group

@@ -32,7 +32,7 @@ from mpidl.comm.binding import Cores
 from mpidl.comm.mpi import ABORT_LIMIT, ends_process, set_limit
 from mpidl.comm.nodes import handshake
 from mpidl.comm.objects import ErrorRecord
-from mpidl.comm.protected import CHANNELS
+from mpidl.comm.protected import CHANNELS, is_protected
 from mpidl.comm.rendezvous import barrier_at_start
 from mpidl.compat import with_former_names
 from mpidl.environment import CHANNEL, SECURITY
@@ -171,7 +171,7 @@ class Context:
     def select(self, color: int) -> Context:
         """Split the ranks by `color`, and return the context of this rank's subset. Collective."""
         comm: Any = self.comm.Split(color, self.rank)
-        return replace(self, comm=comm, rank=comm.Get_rank(), size=comm.Get_size())
+        return _with_communicator(self, comm)
 
     def alone(self) -> Context:
         """Return a context that contains only this rank. Not collective."""
@@ -282,7 +282,7 @@ def current() -> Context | None:
 
 
 def init(
-    comm: MPITypes.Comm | None = None,
+    comm: MPITypes.Comm | Context | None = None,
     *,
     timeout: float | None = None,
     patience: float | None = None,
@@ -297,7 +297,8 @@ def init(
     program may call `MPI.Finalize` itself.
 
     Args:
-        comm: Communicator to use instead of COMM_WORLD, to run on a subset of ranks. It is cloned.
+        comm: The communicator or `Context` to use instead of COMM_WORLD, to run on a subset of
+            the ranks. It is cloned.
         timeout: Seconds after which ranks that have not called `init` are reported. The job is
             aborted after ten times as long. 0 disables the timeout. Defaults to MPIDL_WATCHDOG or
             300.
@@ -315,11 +316,49 @@ def init(
     if _context is not None and comm is None:
         _warn_if_kept(_context)
         return _context
-    return _offer_default(_open_context(comm, patience if timeout is None else timeout))
+    given = None if comm is None else get_communicator(comm)
+    return _offer_default(_open_context(given, patience if timeout is None else timeout))
+
+
+def get_communicator(ranks: MPITypes.Comm | Context) -> MPITypes.Comm:
+    """Return the communicator of a `comm=` argument, in either of its forms."""
+    return ranks.comm if isinstance(ranks, Context) else ranks
+
+
+def resolve_ranks(
+    comm: MPITypes.Comm | Context | None,
+    context: Context | None = None,
+    *,
+    is_collective: bool = True,
+) -> Context | None:
+    """Return the context of a call's `comm=`, or of its older argument `context=`.
+
+    The default ranks do not change, and repeated calls create no further communicator.
+
+    Args:
+        is_collective: If False, do not communicate. For a communicator, only the rank, the size
+            and the threads of the result are then valid.
+    """
+    if comm is not None and context is not None:
+        what = "comm and context cannot both be given"
+        raise ConfigError(what, option="comm", remedy="pass only comm")
+    if comm is None and not hasattr(context, "Get_rank"):
+        return context
+    ranks = context if comm is None else comm
+    if ranks is None or isinstance(ranks, Context):
+        return ranks
+    mpi.require_running()
+    if is_collective:
+        return _find_context(ranks, None)
+    return _with_communicator(single_rank(), _check_usable(ranks))
+
+
+def _with_communicator(context: Context, comm: MPITypes.Intracomm) -> Context:
+    return replace(context, comm=comm, rank=comm.Get_rank(), size=comm.Get_size())
 
 
 def join_ranks(
-    comm: MPITypes.Comm | None, timeout: float | None = None, *, is_world: bool = False
+    comm: MPITypes.Comm | Context | None, timeout: float | None = None, *, is_world: bool = False
 ) -> Context:
     """Do as `init`, but share one context among all calls for the same ranks. Collective.
 
@@ -331,7 +370,7 @@ def join_ranks(
     if comm is None:
         context = init(timeout=timeout)
     else:
-        context = _offer_default(_find_context(comm, timeout))
+        context = _offer_default(_find_context(get_communicator(comm), timeout))
     if is_world:
         _is_released = False
     return context
@@ -342,11 +381,12 @@ def using_ranks(ranks: MPITypes.Comm | Context | None) -> Iterator[Context]:
     """Make `ranks` the default within a `with` block, and yield their context. Collective."""
     global _context
     mpi.require_running()
-    if ranks is None:
+    context = resolve_ranks(ranks)
+    if context is None:
         yield init()
         return
     before = _context
-    _context = ranks if isinstance(ranks, Context) else _find_context(ranks, None)
+    _context = context
     try:
         yield _context
     finally:
@@ -399,6 +439,8 @@ def _warn_if_kept(context: Context) -> None:
 
 def _find_context(comm: MPITypes.Comm, timeout: float | None) -> Context:
     """Return the shared context of the ranks of `comm`, so that a loop cannot use up MPI's."""
+    if is_protected(comm):
+        return _open_context(comm, timeout)
     limit = set_limit(timeout)
     MPI = mpi.initialize(limit)
     comm = _check_usable(comm)
@@ -412,6 +454,10 @@ def _find_context(comm: MPITypes.Comm, timeout: float | None) -> Context:
 
 def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
     global _latest
+    if is_protected(comm):  # it comes from a context that is already open
+        known = [each for each in (_context, _latest, *_joined.values()) if each is not None]
+        owner = max(known, key=lambda each: (each.comm is comm, each.channel != "off"))
+        return _with_communicator(owner, _check_usable(comm))
     hold_environment()
     context = _make_context(comm, timeout)
     if CHANNEL.value != CHANNEL.default:
@@ -526,15 +572,15 @@ def _make_context(comm: MPITypes.Comm | None, timeout: float | None = None) -> C
 def _check_usable(comm: object) -> MPITypes.Intracomm:
     """Return `comm`; raise ConfigError unless it is an intracommunicator with this rank."""
     MPI = mpi.load()
-    if isinstance(comm, MPI.Intracomm) and comm != MPI.COMM_NULL:
+    if is_protected(comm) or (isinstance(comm, MPI.Intracomm) and comm != MPI.COMM_NULL):
         return cast("MPITypes.Intracomm", comm)
     none = isinstance(comm, MPI.Comm) and comm == MPI.COMM_NULL
     raise ConfigError(
         "this rank is not in the communicator" if none else f"{comm!r} is not an MPI communicator",
-        where="init(comm)",
-        remedy="call init only on the ranks that take part"
+        option="comm",
+        remedy="make this call only on the ranks that take part"
         if none
-        else "pass an mpi4py communicator, such as COMM_WORLD.Split(color)",
+        else "pass an mpi4py communicator, such as COMM_WORLD.Split(color), or a Context",
     )
 
 

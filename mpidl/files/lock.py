@@ -25,7 +25,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mpidl.environment import job_id, restart_count
-from mpidl.errors import UNDECODABLE, CheckpointError, as_unicode
+from mpidl.errors import UNDECODABLE, RunLockError, as_unicode
 from mpidl.files import sharedfs
 from mpidl.files.decoding import decode_json
 from mpidl.log import logger
@@ -188,10 +188,6 @@ MAX_BYTES = 1 << 16
 _locks: WeakValueDictionary[Path, LockFile] = WeakValueDictionary()
 _acquire_mutex = threading.RLock()
 _known_stale: dict[Path, bytes] = {}  # so that a check followed by an acquisition waits only once
-
-
-class RunLockError(CheckpointError):
-    """Another job holds the lock of a run directory, or has taken it over."""
 
 
 class LockFile:

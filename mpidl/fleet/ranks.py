@@ -87,9 +87,9 @@ def _note_on_first_rank(text: str) -> None:
 
 
 def init(
-    strategy: str | DistributedStrategy | MPITypes.Comm | None = "allreduce",
+    strategy: str | DistributedStrategy | MPITypes.Comm | Context | None = "allreduce",
     *,
-    comm: MPITypes.Comm | None = None,
+    comm: MPITypes.Comm | Context | None = None,
     is_collective: bool = True,
     **options: Any,
 ) -> None:

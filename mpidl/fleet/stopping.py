@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, cast
 
 from mpidl.comm import launcher, mpi, objects
-from mpidl.comm.context import Context, current
+from mpidl.comm.context import Context, current, get_communicator
 from mpidl.comm.signals import StopRequest
 from mpidl.errors import ConfigError
 from mpidl.log import logger
@@ -120,7 +120,7 @@ def should_stop(*, after: float | None = None, comm: MPITypes.Comm | Context | N
 
 def _stop_together(ranks: MPITypes.Comm | Context) -> bool:
     mpi.require_running()
-    comm = ranks.comm if isinstance(ranks, Context) else ranks
+    comm = get_communicator(ranks)
     if not (comm and hasattr(comm, "Allreduce")):
         what = f"must be an mpi4py communicator that contains this rank, got {comm!r}"
         raise ConfigError(what, option="comm", remedy="for PETSc, pass comm.tompi4py()")

@@ -12,6 +12,7 @@ from mpidl.optim.optimizer import (
     mean_over_parts,
 )
 from mpidl.optim.schedules import LearningRate, OneCycle, Plateau, Schedule
+from mpidl.optim.sparse import Adagrad, SparseAdam
 from mpidl.registry import Registry
 
 OPTIMIZERS: Registry[type[Optimizer]] = Registry(
@@ -36,6 +37,7 @@ __all__ = [
     "LBFGS",
     "OPTIMIZERS",
     "SGD",
+    "Adagrad",
     "Adam",
     "AdamW",
     "LearningRate",
@@ -47,6 +49,7 @@ __all__ = [
     "Plateau",
     "RunState",
     "Schedule",
+    "SparseAdam",
     "Stateful",
     "clip_by_global_norm",
     "mean_over_parts",

@@ -26,9 +26,9 @@ from mpidl.checkpoint.retention import checkpoint_path, retain, step_in_name
 from mpidl.checkpoint.snapshot.pieces import Dataset, Snapshot, select
 from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root, largest
-from mpidl.errors import CheckpointError, MpidlError, SecurityError, outage_code
+from mpidl.errors import CheckpointError, MpidlError, RunLockError, SecurityError, outage_code
 from mpidl.files import partial_path, publish, sharedfs
-from mpidl.files.lock import RunLockError, verify_lock
+from mpidl.files.lock import verify_lock
 from mpidl.files.outages import (
     Backoff,
     retrying,

@@ -13,7 +13,8 @@ from mpidl.checkpoint.loops import check_folder_identity, keep_unrestored
 from mpidl.checkpoint.restarts import note_resumable
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_shared
-from mpidl.files.lock import LockFile, RunLockError, acquire_lock, check_unlocked
+from mpidl.errors import RunLockError
+from mpidl.files.lock import LockFile, acquire_lock, check_unlocked
 from mpidl.files.outages import (
     retrying,
 )

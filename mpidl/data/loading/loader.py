@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context
+from mpidl.comm.context import Context, resolve_ranks
 from mpidl.comm.journal import Span
 from mpidl.compat import with_former_names
 from mpidl.data.loading.read_ahead import count_read_threads
@@ -32,6 +32,8 @@ from mpidl.errors import DataError
 from mpidl.log import logger
 
 if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
+
     from mpidl.data.frames import FrameChoice
 
 AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows
@@ -122,7 +124,9 @@ class Loader:
     Args:
         reader: The open dataset.
         sampler: Defines the order of the samples and this rank's part of each batch.
-        context: The MPI context; needed for prefetching if the reader uses MPI.
+        comm: An mpi4py communicator or a `Context`; needed for prefetching if the reader uses MPI.
+            Creating a loader is not collective.
+        context: Older name of `comm`.
         keep: Cache the data in memory if they fit into one window.
 
     Example:
@@ -146,9 +150,11 @@ class Loader:
         reader: Reader | Mixture,
         sampler: LaneSampler,
         *,
+        comm: MPITypes.Comm | Context | None = None,
         context: Context | None = None,
         keep: bool = True,
     ) -> None:
+        context = resolve_ranks(comm, context, is_collective=False)
         self.reader = reader
         self.sampler = sampler
         self.frames: FrameChoice | None = None  # lets samples that are not cached be read in part

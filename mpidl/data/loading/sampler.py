@@ -13,12 +13,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from mpidl.comm.context import Context, resolve_ranks
 from mpidl.compat import with_former_names
 from mpidl.data.loading.drawing import (
     Drawing,
@@ -30,9 +31,12 @@ from mpidl.data.loading.drawing import (
 from mpidl.data.loading.permutations import BlockLayout
 from mpidl.data.schema.ranges import Indices, expand_ranges, merge_ranges
 from mpidl.data.storage import native
-from mpidl.errors import DataError
+from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, SettingName
 from mpidl.step import passes_per_rank
+
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
 
 EVALUATION_BATCHES = 64  # small datasets are split into this many batches, to occupy more ranks
 SMALLEST_BATCH = 16  # lower limit for that split
@@ -110,6 +114,7 @@ class LaneSampler:
             dataset. "blocks": random blocks from the whole dataset, the same in each epoch.
             "uniform": a part of a new permutation of all samples in each epoch.
         drop_last: Omit the last batch of an epoch if it is incomplete.
+        comm: An mpi4py communicator or a `Context`, which sets `rank` and `size`. It is not kept.
 
     Raises:
         DataError: `global_batch` exceeds `samples` or is less than `size`, or `pairs` is set with a
@@ -128,8 +133,18 @@ class LaneSampler:
     borders: tuple[int, ...] | None = None
     order: Order = "lanes"
     drop_last: bool = False
+    comm: MPITypes.Comm | Context | None = field(default=None, kw_only=True, repr=False)
+
+    def _take_ranks(self, ranks: Context) -> None:
+        if (self.rank, self.size) not in ((0, 1), (ranks.rank, ranks.size)):
+            what = f"comm has rank {ranks.rank} of {ranks.size}, not {self.rank} of {self.size}"
+            raise ConfigError(what, option="comm", remedy="pass either comm, or rank and size")
+        # A sampler stays a plain value, which can be compared, hashed and pickled.
+        vars(self).update(rank=ranks.rank, size=ranks.size, comm=None)
 
     def __post_init__(self) -> None:
+        if ranks := resolve_ranks(self.comm, is_collective=False):
+            self._take_ranks(ranks)
         if self.samples < self.global_batch:
             raise DataError(
                 f"{self.samples} samples are too few for a global batch of {self.global_batch}",

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.storage.described.origins_file import ORIGINS
-from mpidl.errors import DataError
+from mpidl.errors import DataError, RunLockError
 from mpidl.files.folders import (
     complete_replacement,
     list_temporary,
     name_unfinished,
     replace_folder,
 )
-from mpidl.files.lock import LOCK_NAME, RunLockError, check_unlocked
+from mpidl.files.lock import LOCK_NAME, check_unlocked
 from mpidl.files.outages import retrying
 from mpidl.storage import SIGNATURE
 

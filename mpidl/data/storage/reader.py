@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from mpidl.comm.context import Context, together
+from mpidl.comm.context import Context, resolve_ranks, together
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.data.schema.description import SampleTable
 from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
@@ -43,6 +43,8 @@ from mpidl.log import logger
 from mpidl.storage import MAGIC, Access, current_operation, site_security
 
 if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
+
     from mpidl.data.storage.described.slices import SliceReader
 
 DRIVERS = ("auto", "posix", "mpio", "mpio-collective")
@@ -52,7 +54,7 @@ MAX_EAGER_FILES, SAMPLED_FILES = 32, 8  # per rank; of more files, only a sample
 
 
 class Reader:
-    """An open dataset, sharded or indexed in place. Collective if `context` is given.
+    """An open dataset, sharded or indexed in place. Collective if `comm` is given.
 
     Several threads may read at once, except with the driver "mpio-collective". Call `select` and
     `divide` before they start. Open files are kept in an LRU cache. With the driver "posix", a
@@ -60,7 +62,9 @@ class Reader:
 
     Args:
         folder: Folder that contains manifest.json.
-        context: The ranks that open the dataset together; None for this process only.
+        comm: The ranks that open the dataset together, as an mpi4py communicator or a `Context`;
+            None for this process only.
+        context: Older name of `comm`.
         driver: "posix" (each rank opens the files it needs), "mpio" (all ranks open the shared file
             together and read independently), "mpio-collective" (all ranks must call `read` equally
             often), or "auto" (posix).
@@ -105,6 +109,7 @@ class Reader:
         self,
         folder: Path | str,
         *,
+        comm: MPITypes.Comm | Context | None = None,
         context: Context | None = None,
         driver: str = "auto",
         verify: bool = True,
@@ -114,7 +119,7 @@ class Reader:
     ) -> None:
         self.folder = Path(folder)
         self.copy = find_copy(self.folder)
-        self.context = context
+        self.context = context = resolve_ranks(comm, context)
         self._cache = ShardCache()
         self._cache.owners.add(self)
         self._shared_file: ShardFile | None = None  # not cached: closing it is collective

@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from mpidl.comm.context import Context
-from mpidl.errors import DataError
+from mpidl.errors import DataError, RunLockError
 from mpidl.files import writing
-from mpidl.files.lock import LockFile, RunLockError, acquire_lock
+from mpidl.files.lock import LockFile, acquire_lock
 
 
 @contextmanager

@@ -22,9 +22,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from mpidl.compat import differences
-from mpidl.errors import ConfigError
+from mpidl.errors import ConfigError, RunLockError
 from mpidl.files import sharedfs
-from mpidl.files.lock import LockFile, RunLockError, acquire_lock, check_unlocked
+from mpidl.files.lock import LockFile, acquire_lock, check_unlocked
 from mpidl.launch import identity
 from mpidl.launch.files.contents import holds_optimizer
 from mpidl.launch.files.patterns import (

@@ -11,9 +11,9 @@ import pytest
 
 from mpidl.checkpoint.file.writer import PendingBlocks
 from mpidl.comm import codec
-from mpidl.errors import CheckpointError, SecurityError
+from mpidl.errors import CheckpointError, RunLockError, SecurityError
 from mpidl.files import outages
-from mpidl.files.lock import LOCK_NAME, RunLockError
+from mpidl.files.lock import LOCK_NAME
 from mpidl.fleet.stopping import stops
 from mpidl.optim import RunState
 from mpidl.storage import Operation
