@@ -20,6 +20,7 @@ from mpidl.config.sync import recommend_recipe
 from mpidl.distributed.paddle import is_paddle_object
 from mpidl.errors import ConfigError, MpidlError, NumericsError
 from mpidl.fleet import ranks
+from mpidl.fleet.pytorch import reject_pytorch
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
@@ -231,6 +232,7 @@ class DistributedOptimizer:
         clip_norm: float = 0.0,
         normalization: Normalization | None = None,
     ) -> None:
+        reject_pytorch(optimizer, model)
         model.ops._use_device()
         self._settings = ranks.chosen()
         self.context = ranks.members()
@@ -612,6 +614,7 @@ def distributed_optimizer(
         is_positional = type(model).__name__ == "DistributedStrategy"  # Paddle's or mpidl's
         ranks.register_paddle_optimizer(optimizer, model if is_positional else strategy)
         return optimizer
+    reject_pytorch(optimizer)
     if model is None or isinstance(model, ranks.DistributedStrategy) or strategy is not None:
         raise TypeError("an mpidl optimizer needs its model; pass the strategy to fleet.init")
     return DistributedOptimizer(

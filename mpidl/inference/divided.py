@@ -177,7 +177,10 @@ class GroupPart:
                 if self.division.stages.rank == 0:
                     local[name] = self._scatter(name, shape, dtype, arrays)
                 continue
-            whole = np.empty(shape, dtype) if arrays is None else np.ascontiguousarray(arrays[name])
+            if arrays is None:
+                whole = np.empty(shape, dtype)
+            else:  # a broadcast rejects read-only arrays, such as those of a mapped file
+                whole = np.require(arrays[name], requirements="CWE")
             broadcast(whole.reshape(-1).view(np.uint8), comm=replica, name=name)
             local[name] = whole
         return local

@@ -369,7 +369,7 @@ class Messages:
 
 def _fits(key: tuple[int, int], source: int, tag: int) -> bool:
     """Return whether `key`, a (source, tag) pair, matches the arguments, where -1 is a wildcard."""
-    return source in (-1, key[0]) and tag in (-1, key[1])
+    return source in (-1, mpi.load().ANY_SOURCE, key[0]) and tag in (-1, key[1])
 
 
 def _too_long(source: int, length: int, expected: int) -> CollectiveError:

@@ -15,6 +15,7 @@ from mpidl.sync.asynchronous.mirror import HostMirror
 from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Transfer, run_local
 from mpidl.sync.asynchronous.strategy import AsynchronousStrategy, Update
 from mpidl.sync.asynchronous.tickets import UPDATES, Tickets
+from mpidl.sync.conflicts import ActiveFeatures
 from mpidl.sync.strategy import RunInfo, StepScalars
 from mpidl.sync.topology import Graph
 
@@ -47,6 +48,10 @@ class AsyncGossip(AsynchronousStrategy):
 
     options: Options
 
+    @classmethod
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {"remote_windows": False}  # see `MessageMemory`
+
     def __init__(
         self,
         parameters: FlatParameters,
@@ -56,7 +61,7 @@ class AsyncGossip(AsynchronousStrategy):
     ) -> None:
         super().__init__(parameters, context, options, run)
         self.graph = Graph(self.options.graph, context.size, self.run.seed)
-        self._engine = ProgressEngine(context, self.group)
+        self._engine = ProgressEngine(context, self.group, exposes_memory=True)
         self._memory = open_parameter_memory(self._engine, parameters.length, parameters.dtype)
         self._tickets = Tickets(self._engine, everywhere=True)
         self._averaging: RunningTransfer[None] | None = None

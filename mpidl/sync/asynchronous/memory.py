@@ -1,7 +1,8 @@
 """Arrays that other ranks read and add to, without waiting for the owner's computation.
 
 Within a node, they are MPI windows. Between nodes, an MPI window may progress only during its
-owner's MPI calls, so the owner's progress engine answers messages instead.
+owner's MPI calls, so the owner's progress engine answers messages instead. It does so on one node
+too if messages are encrypted, because a window would bypass the encryption.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from mpidl.collectives.api import ENCRYPTED, Window
+from mpidl.collectives.api import Window
 from mpidl.collectives.schedule import segments
 from mpidl.comm import mpi
-from mpidl.comm.protected import clone, unencrypted_comm
+from mpidl.comm.protected import clone
+from mpidl.errors import SecurityError
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 
 if TYPE_CHECKING:
@@ -168,9 +170,17 @@ def open_parameter_memory(
     """Allocate `length` zeros on this rank, which all ranks can access. Collective.
 
     Raises:
-        SecurityError: Messages are encrypted. This must not depend on the number of nodes.
+        SecurityError: On all ranks, if messages are encrypted and the engine has no thread.
     """
-    comm = unencrypted_comm(engine.group.comm, "one-sided access to memory", ENCRYPTED)
     if engine.is_threaded:
         return MessageMemory(engine, length, dtype)
-    return WindowMemory(engine, comm, length, dtype)
+    if engine.group.protected:
+        raise SecurityError(
+            "this strategy needs a thread to answer encrypted messages, but MPI does not provide "
+            "MPI_THREAD_MULTIPLE, and its windows would send the parameters unencrypted",
+            setting="security.channel",
+            remedy='set sync.strategy = "parameter_server" or "gossip", or use an MPI library with '
+            "thread support",
+            agreed=True,
+        )
+    return WindowMemory(engine, engine.group.comm, length, dtype)

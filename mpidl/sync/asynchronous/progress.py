@@ -90,6 +90,8 @@ class ProgressEngine:
 
     Args:
         overlap: Use a thread even on a single node.
+        exposes_memory: Whether ranks access each other's parameters. With encrypted messages, that
+            needs a thread even on a single node.
 
     Attributes:
         is_threaded: If False, transfers advance only in `start` and in waits.
@@ -97,13 +99,14 @@ class ProgressEngine:
         cleanups: Called when the group is freed, after the thread has ended.
     """
 
-    def __init__(self, context: Context, group: Group, *, overlap: bool = False) -> None:
+    def __init__(self, context: Context, group: Group, *, overlap: bool = False, exposes_memory: bool = False) -> None:
         self.group = group
-        is_wanted = overlap or group.node_count > 1
+        is_required = exposes_memory and group.protected  # `open_parameter_memory` enforces it
+        is_wanted = is_required or overlap or group.node_count > 1
         self.is_threaded = is_wanted and all(
             context.allgather_object(context.threads_allowed, bool)
         )
-        if is_wanted and not self.is_threaded and context.is_root:
+        if is_wanted and not (self.is_threaded or is_required) and context.is_root:
             _report_missing_threads()
         self._is_crowded = context.local_size > 2 * (os.cpu_count() or 1)
         self.services: list[Callable[[], Transfer[None]]] = []

@@ -19,12 +19,13 @@ from mpidl.config import SyncConfig
 from mpidl.config.sync import recommend_recipe
 from mpidl.distributed.groups import resolve_group
 from mpidl.errors import ConfigError
+from mpidl.fleet.pytorch import PYTORCH_ROUTES
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
 from mpidl.nn import FlatParameters
 from mpidl.nn.torch.batch_norm import NormReduction
 from mpidl.optim import RunState
-from mpidl.sync import AllReduce, StepScalars, SynchronousStrategy
+from mpidl.sync import AllReduce, AsynchronousStrategy, StepScalars, SynchronousStrategy
 from mpidl.torch.batches.weights import batch_weights
 from mpidl.torch.gradients import guard
 from mpidl.torch.gradients.adam_steps import ADAMS
@@ -36,6 +37,23 @@ from mpidl.torch.ranks import ProcessSet, context_of, group_of
 from mpidl.torch.values import copy_optimizer_state, copy_parameters
 
 STRATEGIES = ("allreduce", "local_sgd", "gossip")
+
+
+def _check_strategy(settings: SyncConfig) -> None:
+    """Reject a strategy that cannot work with PyTorch's optimizers."""
+    if settings.strategy in STRATEGIES:
+        return
+    reason = "needs one of mpidl's optimizers"
+    if issubclass(settings.chosen, AsynchronousStrategy):
+        reason = "is asynchronous: it must assign the steps to the ranks, and apply their updates"
+    elif settings.strategy == "zero":
+        reason = "shards the optimizer's state"
+    raise ConfigError(
+        f"a PyTorch optimizer cannot be used with {settings.strategy}, which {reason}",
+        where="mpidl.torch",
+        remedy=PYTORCH_ROUTES,
+        agreed=True,
+    )
 
 
 class GradientExchange(ABC):
@@ -70,14 +88,7 @@ class GradientExchange(ABC):
         names: dict[int, str] | None = None,
         average: bool = True,
     ) -> None:
-        if settings.strategy not in STRATEGIES:
-            raise ConfigError(
-                f"{settings.strategy} partitions the model, which PyTorch's optimizers cannot do",
-                where="mpidl.torch",
-                remedy="train the module with mpidl train (docs/reference/pytorch.md), or use "
-                "allreduce, local_sgd or gossip",
-                agreed=True,
-            )
+        _check_strategy(settings)
         self.settings, self.process_set, self.average = settings, process_set, average
         self.context = context_of(process_set)
         self.tracked = TrackedParameters(self, module, names or {})

@@ -4,19 +4,18 @@ attack."""
 from __future__ import annotations
 
 import hashlib
+import json
 import os
-import socket
-import threading
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import h5py
 import pytest
 
 from tests.jobs.helpers import Job, finish, has_line, require, start
+from tests.paths import ROOT
 from tests.support.hosts import Hosts
+from tests.support.security.capture import Capture
 from tests.support.security.job_site import (
     CHANNEL,
     job_site,  # noqa: F401
@@ -81,40 +80,6 @@ def test_a_run_without_a_certificate_does_not_begin(run_folder: Path) -> None:
 
 
 # --- what is on the wire ---
-class Capture:
-    """All packets of the loopback interface while it runs."""
-
-    def __init__(self) -> None:
-        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.ntohs(3))
-        self._socket.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)  # SO_RCVBUFFORCE
-        self._socket.bind(("lo", 0))
-        self._socket.settimeout(0.2)
-        self._over = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-        self.packets: list[bytes] = []
-
-    def _run(self) -> None:
-        while not self._over.is_set():
-            try:
-                self.packets.append(self._socket.recv(1 << 17))
-            except TimeoutError:
-                continue
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        self._thread.start()
-        try:
-            yield
-        finally:
-            time.sleep(0.3)
-            self._over.set()
-            self._thread.join()
-            self._socket.close()
-
-    def has(self, what: bytes) -> bool:
-        return any(what in packet for packet in self.packets)
-
-
 TRAFFIC = f"""
 import os, numpy as np
 import mpidl.distributed as dist
@@ -290,11 +255,35 @@ def test_torch_distributed_over_encrypted_messages(keys: dict[str, str]) -> None
     assert ended.status == 0, ended.err
 
 
-@pytest.mark.parametrize("strategy", ["hogwild", "parameter_server"])
+ASYNCHRONOUS = {
+    "hogwild": "average_every=2",
+    "parameter_server": "overlap=true",
+    "one_sided_server": "staleness=4",
+    "async_gossip": "graph=random",
+}
+
+
+@pytest.mark.parametrize("channel", ["off", "nodes"])
+def test_a_link_shows_parameters_only_without_encryption(
+    tmp_path_factory: pytest.TempPathFactory, keys: dict[str, str], channel: str
+) -> None:
+    command = "python", "-m", "tests.jobs.security.link_program", *ASYNCHRONOUS
+    with Hosts(tmp_path_factory.getbasetemp(), 2) as hosts:
+        job = hosts.run(3, *command, MPIDL_CHANNEL=channel, PYTHONPATH=str(ROOT), **keys)
+    assert job.status == 0, job.err
+    print(job.out)
+    captures = [json.loads(line) for line in job.out.splitlines()]
+    assert len(captures) == 3 * len(ASYNCHRONOUS)
+    for capture in captures:
+        assert capture["bytes"] > 16_000, capture
+        assert (capture["runs"] > 0) == (channel == "off"), capture
+
+
+@pytest.mark.parametrize("strategy", ASYNCHRONOUS)
 def test_asynchronous_strategies_between_hosts(
     tmp_path_factory: pytest.TempPathFactory, run_folder: Path, keys: dict[str, str], strategy: str
 ) -> None:
-    option = "average_every=2" if strategy == "hogwild" else "overlap=true"
+    option = ASYNCHRONOUS[strategy]
     sets = "--set", f"sync.strategy={strategy}", "--set", f"sync.{option}"
     command = "mpidl", "train", str(run_folder / "run.toml"), "--json", *sets
     with Hosts(tmp_path_factory.getbasetemp(), 2) as hosts:

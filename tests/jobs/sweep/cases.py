@@ -249,7 +249,6 @@ def expect_conflicts(case):
     facts = {
         "asynchronous": is_asynchronous,
         "windows": strategy in ("async_gossip", "hogwild", "one_sided"),
-        "remote_windows": strategy in ("async_gossip", "one_sided"),
         "shared_windows": strategy == "hogwild",
         "equal_shares": not is_gradient_sum,
         "altered_sums": strategy not in ("allreduce", "zero1") or "compression" in case,

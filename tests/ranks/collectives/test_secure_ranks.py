@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -351,9 +352,37 @@ def test_parameter_servers(secure: Context, staleness: Any) -> None:
     np.testing.assert_allclose(parameters.values[:5000], -0.1 * rounds, rtol=1e-5)
 
 
+@pytest.mark.ci
+@pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (AsyncGossip, {}),
+        (OneSidedParameterServer, {}),
+        (OneSidedParameterServer, {"staleness": 1, "overlap": True}),
+    ],
+)
+def test_one_sided_strategies_apply_each_gradient_once(
+    secure: Context, kind: Any, options: dict[str, Any]
+) -> None:
+    parameters = flat_of(700)
+    strategy = kind(parameters, secure, kind.Options(**options))
+    strategy.optimizer = SGD(strategy.shard, parameters.ops, momentum=0.0)
+    strategy.start()
+    gradients = np.random.default_rng(0).normal(size=(secure.size, parameters.length))
+    done = sum(work(strategy, gradients[secure.rank], 12) for _ in range(2))
+    strategy.synchronize()
+    counts = secure.allgather_object(done, int)
+    assert sum(counts) == 24
+    expected = -0.1 / strategy.workers * (counts @ gradients)
+    np.testing.assert_allclose(parameters.values, expected, atol=1e-5)
+
+
 # --- what cannot be encrypted ---
 @pytest.mark.parametrize("kind", [Hogwild, AsyncGossip, OneSidedParameterServer])
 def test_strategies_in_each_others_memory_are_refused(secure: Context, kind: Any) -> None:
+    if kind is not Hogwild and secure.is_root:  # the others use windows only without threads
+        secure = replace(secure, thread_level=mpi.load().THREAD_FUNNELED)
     with pytest.raises(SecurityError, match="unencrypted") as caught:
         kind(flat_of(20), secure, kind.Options())
     assert "sync.strategy" in caught.value.remedy

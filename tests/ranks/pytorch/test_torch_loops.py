@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from mpidl import fleet
 from mpidl.errors import CollectiveError, ConfigError
 
 torch = pytest.importorskip("torch")
@@ -300,6 +301,9 @@ def test_a_loop_goes_on_to_the_bit(shared_folder: Path) -> None:
     ("act", "said"),
     [
         (lambda o: hvd.DistributedOptimizer(o, strategy="zero"), "mpidl train"),
+        (lambda o: hvd.DistributedOptimizer(o, strategy="hogwild"), "(?s)asynchronous.*from_torch"),
+        (lambda o: fleet.distributed_optimizer(o), "from_torch"),
+        (lambda o: fleet.DistributedOptimizer(o, make()), "from_torch"),
         (lambda o: hvd.DistributedOptimizer(o, strategy="local"), "local_sgd"),
         (
             lambda o: hvd.DistributedOptimizer(o, backward_passes_per_step=0),

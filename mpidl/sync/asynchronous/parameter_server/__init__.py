@@ -104,7 +104,7 @@ class ServerStrategy(AsynchronousStrategy):
         self.ranges = [block_range(index, servers, parameters.length) for index in range(servers)]
         self.serves = context.rank >= self.workers
         self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
-        self._engine = ProgressEngine(context, self.group, overlap=self.options.overlap)
+        self._engine = ProgressEngine(context, self.group, overlap=self.options.overlap, exposes_memory=self.uses_windows)
         self._overlaps = self.options.overlap and self._engine.is_threaded
         self._corrections.overlap = self._overlaps
 
@@ -319,6 +319,10 @@ class OneSidedParameterServer(ServerStrategy):
         staleness: Positive | Literal["unbounded"] = "unbounded"  # type: ignore[assignment]
 
     options: Options
+
+    @classmethod
+    def _features(cls, options: Any) -> ActiveFeatures:
+        return super()._features(options) | {"remote_windows": False}  # see `MessageMemory`
 
     def __init__(
         self,
