@@ -111,6 +111,11 @@ def load_for_loop(
     verify = DataAccess.of_site().file
     with route_messages(logger.notice if context.is_root else None):
         if is_file:
-            return source, load_snapshot(source, context, verify)
-        check_folder_identity(source, context, will_train=False)
-        return load_newest(source, context, verify, streamed=streamed)
+            loaded = source, load_snapshot(source, context, verify)
+        else:
+            check_folder_identity(source, context, will_train=False)
+            loaded = load_newest(source, context, verify, streamed=streamed)
+    context.on_root(
+        lambda: current_operation().record("checkpoint.loaded", loaded[0]), "writing the audit log"
+    )
+    return loaded

@@ -1,4 +1,4 @@
-"""Verify, show or export audit logs, or trace the origin of a checkpoint.
+"""Verify, show or export audit logs, or trace the origin of a checkpoint or a prediction.
 
 Exit status of `verify`: 1 if a line was altered, removed, reordered or forged, or if a log has no
 signed end (--unfinished accepts the logs of running or killed jobs).
@@ -124,7 +124,10 @@ def _trace(args: AuditCommand, logs: Logs) -> JsonObject:
         )
     if not args.json:
         for link in links:
-            print("  " * link.depth + _line(link.record))
+            record = link.record
+            if record.action == "log.opened":  # its details list other logs
+                record = msgspec.structs.replace(record, details={})
+            print("  " * link.depth + _line(record))
     history = [{"depth": link.depth} | _to_dicts([link.record])[0] for link in links]
     return {"digest": digest, "history": history}
 

@@ -27,7 +27,7 @@ from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.cli.look import printable
 from mpidl.cli.model_flags import ModelFlags
 from mpidl.comm.context import Context, init
-from mpidl.errors import STOPPED, ConfigError
+from mpidl.errors import STOPPED, ConfigError, DataError
 from mpidl.inference.outputs import OUTPUTS
 from mpidl.inference.results.output import IDS, SUFFIXES, TABLE
 from mpidl.log import logger, print_messages
@@ -171,7 +171,14 @@ def _watch(args: PredictCommand, folder: Path, job: PredictionJob) -> dict[str, 
     with context.fail_together("opening the folder"):
         if context.is_root:
             inbox = Inbox(folder, out, pattern=args.pattern, settle=args.settle)
-    watch = Watch(job, inbox, out, args.suffix)
+
+    def record(source: Path, result: Path) -> None:
+        try:
+            args.audit.add_file("predict.scored", result, input=str(source.absolute()))
+        except DataError:  # a consumer may have taken the result already
+            args.audit.add("predict.scored", object=result.absolute(), input=str(source.absolute()))
+
+    watch = Watch(job, inbox, out, args.suffix, record)
     with StopRequest.installed(signal.SIGINT) as stop, print_messages(enabled=context.is_root):
         logger.status(f"watching {folder}; end with SIGTERM or a file {folder / 'STOP'}")
         with JobMonitor(None, context).running():

@@ -41,11 +41,20 @@ class DataAccess(Access):
             SecurityError: The signature is missing or does not cover the dataset.
             DataError: The manifest cannot be read.
         """
-        statement = self.signed_statement(Path(folder))
-        if statement is None:
-            return ""
-        signed = statement.digests
-        manifest, digest = check_signed(Path(folder), _read_stored(folder), signed)
+        try:
+            statement = self.signed_statement(Path(folder))
+            if statement is None:
+                return ""
+            signed = statement.digests
+            manifest, digest = check_signed(Path(folder), _read_stored(folder), signed)
+        except SecurityError as error:
+            if original in ("", str(folder)):
+                raise
+            # The original is what has to be signed.
+            where = error.where.replace(str(folder), original)
+            raise error.replace(
+                where=where, file=error.file.replace(str(folder), original)
+            ) from error
         from mpidl.data.storage.described.origins_file import ORIGINS, verify_origins
 
         origins = Path(original or folder, ORIGINS)

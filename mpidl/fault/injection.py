@@ -144,7 +144,7 @@ def _refuse(what: str, word: str, remedy: str = REMEDY) -> ConfigError:
 MARKS = "simulated-faults{}.txt"  # a file per rank in the run folder lists the triggered faults
 DISK_CALLS = ("posix_fallocate", "pwrite", "pwritev")
 HOUR = 3600.0
-STEP_BEGINS = "read"
+STEP_BEGINS = ("read", "update")  # a parameter server reads no batch
 LOUD = "SIMULATED FAULT"
 
 
@@ -234,8 +234,8 @@ class Injector:
 
     def _phase_entered(self, phase: str, step: int) -> None:
         for fault in list(self.waiting):
-            place = STEP_BEGINS if fault.place == "step" else fault.place
-            if place == phase and (step >= fault.step or phase == "setup"):
+            places = STEP_BEGINS if fault.place == "step" else (fault.place,)
+            if phase in places and (step >= fault.step or phase == "setup"):
                 self._trigger(fault)
 
     def _message_sent(self, collective: str) -> None:

@@ -142,10 +142,15 @@ class AuditedCommand:
 
     def add_written(self, action: str, path: Path) -> None:
         """Record that a file or a dataset was written. In a folder of splits, record each split."""
-        parts = sorted(manifest.parent for manifest in path.glob("*/manifest.json"))
-        whole = not parts or (path / "manifest.json").is_file()
-        for dataset in [path] if whole else parts:
+        for dataset in list_split_folders(path) or [path]:
             self.add_data(dataset, action)
+
+
+def list_split_folders(path: Path) -> list[Path]:
+    """Return the datasets in a folder of splits; none if `path` is a file or a dataset itself."""
+    if (path / "manifest.json").is_file():
+        return []
+    return sorted(manifest.parent for manifest in path.glob("*/manifest.json"))
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from mpidl.log import logger
 from mpidl.modeling.build import note_synchronized_batch_norm
 from mpidl.modeling.matching import list_label_orders
 from mpidl.step import passes_per_rank
+from mpidl.sync import AsynchronousStrategy
 from mpidl.sync.conflicts import find_conflicts
 from mpidl.sync.strategy import describe_strategy
 from mpidl.task import InputSpec
@@ -104,6 +105,8 @@ class Assembler:
         )
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
+        if self._original.defaults and isinstance(parts.strategy, AsynchronousStrategy):
+            parts.strategy._corrections.warns = False  # 0.5.0 cannot have run these settings
         if not self._has_built:
             note_synchronized_batch_norm(config.model, parts.model, parts.strategy)
         self._has_built = True

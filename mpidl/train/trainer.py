@@ -333,6 +333,7 @@ class Trainer:
             self.saver.files.saved,
             self.parts.private,
             self.parts.strategy.quarantined,
+            self.parts.data.sources,
         )
         judges = [each for each in self.observers if isinstance(each, OutcomeObserver)]
         try:

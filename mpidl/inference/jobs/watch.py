@@ -190,10 +190,19 @@ class Watch:
         inbox: The watched folder on rank 0; None on other ranks.
         out: Folder of the results.
         suffix: Suffix of the results.
+        on_scored: Called on rank 0 with the paths of each input and of its finished result.
     """
 
-    def __init__(self, job: PredictionJob, inbox: Inbox | None, out: Path, suffix: str) -> None:
+    def __init__(
+        self,
+        job: PredictionJob,
+        inbox: Inbox | None,
+        out: Path,
+        suffix: str,
+        on_scored: Callable[[Path, Path], None] = lambda source, result: None,
+    ) -> None:
         self.job = job
+        self._on_scored = on_scored
         self.context: Context = job.context
         self.done = self.failed = 0
         self._inbox = inbox
@@ -241,6 +250,7 @@ class Watch:
             return None
         if result.complete:
             self.done += 1
+            self.context.on_root(lambda: self._on_scored(file.path, out), f"recording {out}")
             self._record(file, "done", out=out.name, samples=result.samples)
             logger.status(f"{file.path.name}: {result.samples:,} samples, {out.name}")
         return result

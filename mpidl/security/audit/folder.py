@@ -14,6 +14,8 @@ from mpidl.security.audit.chain import HEADS, LOG, LogFinding, Record, ScannedLo
 from mpidl.security.signing.trusted import TrustedSigners
 
 MAX_LOGS = 100_000
+INPUTS = ("data.opened", "checkpoint.loaded", "model.loaded")
+FREQUENT = ("checkpoint.saved", "data.read", "predict.scored")  # omitted from a job in a trace
 
 
 @dataclass
@@ -109,36 +111,71 @@ class HistoryEvent:
 def trace_history(records: list[Record], digest: str) -> list[HistoryEvent]:
     """Return the provenance of a file or dataset, which is identified by its hexadecimal SHA-256.
 
-    The search finds the audit records with this digest, then the runs that wrote those records, and
-    then the files that the runs opened, loaded and wrote. It is repeated for each checkpoint that a
-    run loaded. An event's depth grows with each step back in this chain.
+    The search finds the audit records with this digest, then the jobs that wrote those records, and
+    then the files that the jobs opened, loaded and wrote. It continues at the job that wrote each
+    dataset, checkpoint or model among these inputs. An event's depth grows with each step back in
+    this chain, and it follows the event that has led to it.
     """
-    by_event = {record.event: record for record in records}
-    by_digest: dict[str, list[Record]] = {}
-    by_related: dict[str, list[Record]] = {}
-    for record in records:
-        by_digest.setdefault(record.digest, []).append(record)
-        by_related.setdefault(record.related, []).append(record)
+    links = _RecordLinks(records)
     history: list[HistoryEvent] = []
     seen: set[str] = set()
-
-    def take(record: Record, depth: int) -> bool:
+    # Depth first, and without recursion, because a run may have resumed a thousand times
+    waiting = [(0, record, True) for record in reversed(links.with_digest(digest))]
+    while waiting:
+        depth, record, leads_to_job = waiting.pop()
         if record.event in seen:
-            return False
+            continue
         seen.add(record.event)
         history.append(HistoryEvent(depth, record))
-        return True
-
-    waiting = [(digest, 0)] if digest else []
-    while waiting:
-        wanted, depth = waiting.pop()
-        for record in by_digest.get(wanted, []):
-            start = by_event.get(record.related)
-            if not take(record, depth) or start is None or not take(start, depth + 1):
-                continue
-            for beside in by_related[start.event]:
-                if beside.action in ("checkpoint.saved", "data.read"):
-                    continue
-                if take(beside, depth + 2) and beside.action == "checkpoint.loaded":
-                    waiting.append((beside.digest, depth + 3))
+        if not leads_to_job:
+            waiting += [(depth + 1, origin, True) for origin in reversed(links.origins(record))]
+        elif (start := links.start_of(record)) is not None and start.event not in seen:
+            waiting += [(depth + 2, event, False) for event in reversed(links.beside(record))]
+            waiting.append((depth + 1, start, False))
     return history
+
+
+class _RecordLinks:
+    """Finds the audit records that belong to one file or to one job.
+
+    The records of a command or a run refer to its start. A custom loop has no such record, so the
+    opening of its log stands for it.
+    """
+
+    def __init__(self, records: list[Record]) -> None:
+        self._by_event = {record.event: record for record in records}
+        self._by_digest: dict[str, list[Record]] = {}
+        self._jobs: dict[str, list[Record]] = {}  # by the event of the start
+        self._starts: dict[str, str] = {}
+        for record in records:
+            if record.digest:
+                self._by_digest.setdefault(record.digest, []).append(record)
+        opened: dict[str, str] = {}  # by log
+        for record in sorted(records, key=lambda record: record.number):
+            if record.action == "log.opened":
+                opened[record.log] = record.event
+            elif record.related or record.action in (*INPUTS, "checkpoint.saved"):
+                start = self._starts[record.event] = record.related or opened.get(record.log, "")
+                self._jobs.setdefault(start, []).append(record)
+
+    def with_digest(self, digest: str) -> list[Record]:
+        return self._by_digest.get(digest, [])
+
+    def start_of(self, record: Record) -> Record | None:
+        return self._by_event.get(self._starts.get(record.event, ""))
+
+    def beside(self, record: Record) -> list[Record]:
+        """Return the other events of a record's job; of a custom loop, only the earlier ones."""
+        job = self._jobs[self._starts[record.event]]
+        if not record.related:
+            job = [event for event in job if event.number < record.number]
+        return [event for event in job if event.action not in FREQUENT]
+
+    def origins(self, record: Record) -> list[Record]:
+        """Return the records that show where an input came from."""
+        if record.action not in INPUTS:
+            return []
+        same = self.with_digest(record.digest)
+        if record.action == "checkpoint.loaded":
+            return same
+        return [other for other in same if other.action.endswith((".saved", ".written", ".scored"))]

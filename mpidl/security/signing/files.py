@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,9 +36,38 @@ def sign(path: Path, signer: Signer, signature: Path | None = None) -> Path:
         SecurityError: The folder is empty, or contains links or special files.
     """
     target = signature or signature_path(path)
-    payload = statement.describe(path, signature=target)
-    write_file(target, signer.sign(payload, IN_TOTO).encode() + b"\n")
+    _write_signature(path, signer, target)
     return target
+
+
+def sign_with_subfolders(folder: Path, subfolders: Sequence[Path], signer: Signer) -> Path:
+    """Sign some subfolders and then the whole folder, reading each file once.
+
+    Returns:
+        The path of the folder's signature, which also covers the signatures of the subfolders.
+    """
+    target = signature_path(folder)
+    digests = statement.parse(statement.describe(folder, signature=target), str(folder)).digests
+    for subfolder in subfolders:
+        inner = {}
+        for name, digest in digests.items():
+            parent, _, rest = name.partition("/")
+            if parent == subfolder.name and rest.partition("/")[0] not in statement.GIT:
+                inner[rest] = digest
+        signature = signature_path(subfolder)
+        written = _write_signature(subfolder, signer, signature, inner)
+        digests[f"{subfolder.name}/{signature.name}"] = hashlib.sha256(written).hexdigest()
+    _write_signature(folder, signer, target, digests)
+    return target
+
+
+def _write_signature(
+    path: Path, signer: Signer, target: Path, digests: Mapping[str, str] | None = None
+) -> bytes:
+    payload = statement.describe(path, signature=target, digests=digests)
+    content = signer.sign(payload, IN_TOTO).encode() + b"\n"
+    write_file(target, content)
+    return content
 
 
 def read_signature(path: Path, trusted: TrustedSigners, signature: Path | None = None) -> Verified:

@@ -109,7 +109,8 @@ def describe(
     if digests is None:
         resources = measure(path, how)
     else:
-        resources = tuple(Resource(name, "sha256", digests[name]) for name in sorted(digests))
+        names = sorted(digests, key=lambda name: name.split("/"))  # as in `measure`
+        resources = tuple(Resource(name, "sha256", digests[name]) for name in names)
     if not resources:
         raise SecurityError("there is no file to sign", file=path, remedy="check the path")
     subject = SignedSubject(path.resolve().name, {"sha256": _root_digest(resources)})

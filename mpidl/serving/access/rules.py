@@ -8,11 +8,13 @@ seconds as an argument, and bound their memory by forgetting the least recently 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from mpidl.extras import load_extra
+from mpidl.serving.protocol.errors import Forbidden
 from mpidl.serving.settings import SecuritySettings
 
 if TYPE_CHECKING:
@@ -182,6 +184,16 @@ class OpenAccess:
 def sees(access: AccessRules, subject: Subject | None, name: str) -> bool:
     """Return whether a client may see that a model exists: if it may use or load the model."""
     return access.may(subject, "infer", name) or access.may(subject, "load", name)
+
+
+def visible_models(access: AccessRules, subject: Subject | None, names: Iterable[str]) -> list[str]:
+    """Return the distinct models that a client may see. If all are hidden, record the refusal."""
+    served = list(dict.fromkeys(names))
+    visible = [name for name in served if sees(access, subject, name)]
+    if served and not visible:
+        with suppress(Forbidden):  # its message would reveal the name
+            access.require(subject, "infer", served[0])
+    return visible
 
 
 @dataclass(frozen=True)

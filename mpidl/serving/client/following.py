@@ -260,8 +260,11 @@ def choose_model(models: list[str], name: str | None) -> str:
     """Return `name`, or else the server's only model. Raises ConfigError if that is ambiguous."""
     if name is not None:
         return name
-    if len(models) != 1:
-        what = "the server has no models" if not models else "the server has several models"
-        remedy = f"choose one with --model: {', '.join(models[:20])}"
+    if not models:
+        what = "the server has no models that are ready and that this client may use"
+        remedy = "check the server's output, and this client's grants in the site's policy"
         raise ConfigError(what, option="--model", remedy=remedy)
+    if len(models) > 1:
+        remedy = f"choose one with --model: {', '.join(models[:20])}"
+        raise ConfigError("the server has several models", option="--model", remedy=remedy)
     return models[0]

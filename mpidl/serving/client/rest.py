@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from mpidl.errors import UNDECODABLE, ConfigError, PlatformError
 from mpidl.files.decoding import decode_json
 from mpidl.serving.access.tls import Login, VerifiedConnection
-from mpidl.serving.protocol.endpoint import INSTANCE
+from mpidl.serving.protocol.endpoint import INSTANCE, NEEDS_MODEL
 from mpidl.serving.protocol.errors import TIMED_OUT, ServingError
 from mpidl.serving.protocol.tensors import (
     MAX_AXES,
@@ -213,8 +213,8 @@ class Client:
         return self._send("GET", "/v2/health/ready", None, {})[0] == http.client.OK
 
     def models(self) -> list[str]:
-        """Return the names of the models that are ready."""
-        text, _ = self._ask("POST", "/v2/repository/index", b'{"ready": true}')
+        """Return the names of the models that are ready; raise LoginError if all are denied."""
+        text, _ = self._ask("POST", "/v2/repository/index", b'{"ready": true}', {NEEDS_MODEL: "1"})
         return list(dict.fromkeys(model.name for model in self._decode(text, list[_Listed])))
 
     def tensors(

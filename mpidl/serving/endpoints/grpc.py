@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from mpidl.errors import wrap
 from mpidl.extras import load_extra
-from mpidl.serving.access.rules import AccessRules, Peer, sees
+from mpidl.serving.access.rules import AccessRules, Peer, sees, visible_models
 from mpidl.serving.endpoints.json_body import (
     check_input_count,
     check_parameters,
@@ -293,7 +293,9 @@ class Service:
                     return await self.model_infer(request, raw)
                 message = await method(request)
             if subject is not None and name == "RepositoryIndex":
-                keep = [m for m in message.models if sees(self.server.access, subject, m.name)]
+                names = [model.name for model in message.models]
+                visible = set(visible_models(self.server.access, subject, names))
+                keep = [model for model in message.models if model.name in visible]
                 del message.models[:]
                 message.models.extend(keep)
             encoded: bytes = message.SerializeToString()

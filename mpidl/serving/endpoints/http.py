@@ -11,7 +11,7 @@ import msgspec
 
 from mpidl.errors import wrap
 from mpidl.files.decoding import decode_json
-from mpidl.serving.access.rules import sees
+from mpidl.serving.access.rules import visible_models
 from mpidl.serving.endpoints.generate import (
     collect_text,
     format_events,
@@ -41,8 +41,9 @@ from mpidl.serving.endpoints.openai_api import (
 )
 from mpidl.serving.models.repository import Version
 from mpidl.serving.page import HEADERS, read_page_file
-from mpidl.serving.protocol.endpoint import INSTANCE
+from mpidl.serving.protocol.endpoint import INSTANCE, NEEDS_MODEL
 from mpidl.serving.protocol.errors import (
+    Forbidden,
     InvalidRequest,
     NotFound,
     ServingError,
@@ -156,8 +157,14 @@ class Application:
                 return await self._run(name, "", what, scope, receive, reservation)
             case ["v2", "repository", "index"]:
                 body = await reservation.read(scope, receive)
-                models = self.server.repository.index(ready=_options(body).get("ready") is True)
-                return _json([model for model in models if sees(access, subject, model["name"])])
+                models = [*self.server.repository.index(ready=_options(body).get("ready") is True)]
+                visible = set(visible_models(access, subject, [model["name"] for model in models]))
+                if models and not visible and get_header(scope, NEEDS_MODEL.encode()):
+                    raise Forbidden(
+                        f"access denied: {subject} may not use any model of this server",
+                        remedy="ask the administrator of the site to grant the right 'infer'",
+                    )
+                return _json([model for model in models if model["name"] in visible])
             case ["v2", "repository", "models", name, ("load" | "unload") as what]:
                 body = await reservation.read(scope, receive)
                 if _options(body).get("parameters") not in (None, {}) and what == "load":

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.serving.access.rules import sees
+from mpidl.serving.access.rules import visible_models
 from mpidl.serving.endpoints.generate import TextPiece, format_event, write
 from mpidl.serving.endpoints.http_access import EVENTS, Answer
 from mpidl.serving.endpoints.openai_requests import (
@@ -72,8 +72,8 @@ def describe_models(server: Server, subject: Subject | None, name: str = "") -> 
 
 
 def _list_models(server: Server, subject: Subject | None) -> list[str]:
-    names = dict.fromkeys(version.model for version in server.repository.versions())
-    return [name for name in names if sees(server.access, subject, name)]
+    names = [version.model for version in server.repository.versions()]
+    return visible_models(server.access, subject, names)
 
 
 def _find_model(server: Server, subject: Subject | None, given: str) -> Version:

@@ -26,6 +26,8 @@ FILE = "endpoint.json"
 MODELS = "models.json"  # lists the served models in the folder of `--channel`
 MAX_BYTES = 1 << 16
 INSTANCE = "mpidl-instance"  # the HTTP header and gRPC metadata key with a server's instance id
+# With this HTTP header, a client that may use no model gets an error instead of an empty index.
+NEEDS_MODEL = "mpidl-needs-model"
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 EVERYWHERE = ("0.0.0.0", "::")
 # These values are printed in shell commands, so they must not contain shell metacharacters

@@ -99,7 +99,9 @@ class ProgressEngine:
         cleanups: Called when the group is freed, after the thread has ended.
     """
 
-    def __init__(self, context: Context, group: Group, *, overlap: bool = False, exposes_memory: bool = False) -> None:
+    def __init__(
+        self, context: Context, group: Group, *, overlap: bool = False, exposes_memory: bool = False
+    ) -> None:
         self.group = group
         is_required = exposes_memory and group.protected  # `open_parameter_memory` enforces it
         is_wanted = is_required or overlap or group.node_count > 1

@@ -225,6 +225,23 @@ class DataSets:
         """Return the readers of the training datasets, then of the held-out datasets."""
         return (*readers_of(self.train), *self.held_out.values())
 
+    @property
+    def sources(self) -> tuple[str, ...]:
+        """Return the original folder or URL of each of `readers`.
+
+        A copy's own description may name another folder, since equal datasets share one copy.
+        """
+        if self._staging is None:
+            return tuple(str(reader.folder.absolute()) for reader in self.readers)
+        places = (*self.config.folders, *(self.config.held_out[split] for split in self.held_out))
+        sources = []
+        for reader, place in zip(self.readers, places, strict=True):
+            if reader.copy is None:
+                sources.append(str(reader.folder.absolute()))
+            else:
+                sources.append(place if is_remote(place) else str(Path(place).absolute()))
+        return tuple(sources)
+
     def wait_checked(self) -> None:
         """Wait until the checksums of node-local copies have been verified.
 

@@ -53,6 +53,7 @@ class AuditObserver(Observer):
         self._journal = journal
         self._context = context
         self._readers: Sequence[Reader] = ()
+        self._sources: Sequence[str] = ()
         self._logged_files: list[int] = []  # number of files recorded so far, per reader
         self._quarantined: Sequence[int] = ()
         self._logged_ranks = 0  # number of quarantined ranks recorded so far
@@ -79,16 +80,18 @@ class AuditObserver(Observer):
     def run_started(self, start: RunStart) -> None:
         """Record the datasets and the checkpoint that the run resumes from."""
         self._readers, self._logged_files = start.readers, [0] * len(start.readers)
+        self._sources = start.sources
         self._quarantined = start.quarantined
         if not self._context.is_root:
             return
-        for reader in start.readers:
-            self._add(
-                "data.opened",
-                object=reader.folder.absolute(),
-                digest=reader.digest,
-                details={"samples": len(reader), "files": len(reader.manifest.shards)},
-            )
+        for reader, source in zip(start.readers, start.sources, strict=True):
+            details: dict[str, int | str] = {
+                "samples": len(reader),
+                "files": len(reader.manifest.shards),
+            }
+            if (folder := str(reader.folder.absolute())) != source:
+                details["copy"] = folder
+            self._add("data.opened", object=source, digest=reader.digest, details=details)
         if start.resumed is not None and start.step:
             self._add_file("checkpoint.loaded", start.resumed, details={"step": start.step})
         self._journal.sign_head()
@@ -117,8 +120,10 @@ class AuditObserver(Observer):
     def saved(self, record: SavedRecord) -> None:
         """Record the checkpoint, and the data files read since the previous checkpoint."""
         news = [
-            (str(reader.folder.absolute()), reader.files_read[logged:])
-            for reader, logged in zip(self._readers, self._logged_files, strict=True)
+            (source, reader.files_read[logged:])
+            for source, reader, logged in zip(
+                self._sources, self._readers, self._logged_files, strict=True
+            )
         ]
         self._logged_files = [
             logged + len(files) for logged, (_, files) in zip(self._logged_files, news, strict=True)

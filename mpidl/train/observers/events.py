@@ -49,6 +49,7 @@ class RunStart:
         resumed: The checkpoint that the job resumes from, if any.
         privacy: The differential privacy mechanism, if any.
         quarantined: Ranks that the strategy has excluded. The list grows during the run.
+        sources: The folder or URL of each of `readers`; for a staged copy, of its original.
     """
 
     step: int
@@ -59,6 +60,7 @@ class RunStart:
     resumed: Path | None = None
     privacy: PrivateSteps | None = None
     quarantined: Sequence[int] = ()
+    sources: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

@@ -31,8 +31,10 @@ class SimulatedFaults(Observer):
     def __init__(self, injector: Injector) -> None:
         self.injector = injector
         self._slow = SlowRank(1.0)
+        self._has_computed = False
 
     def pass_started(self) -> None:
+        self._has_computed = True
         self._slow.pass_started()
 
     def pass_finished(self, own: StepScalars) -> None:
@@ -46,6 +48,9 @@ class SimulatedFaults(Observer):
         """Report the simulated faults that were scheduled for after the end of the run."""
         for fault in self.injector.waiting:
             logger.notice(f"{fault.text} did not happen: the run has ended before", LOUD)
+        if not self._has_computed and (self.injector.poisoned or self.injector.slower > 1):
+            what = f"slow and nan had no effect on rank {self.injector.rank}"
+            logger.notice(f"{what}, which ran no forward pass: choose a worker", LOUD)
 
     def close(self) -> None:
         self.injector.close()

@@ -102,6 +102,20 @@ def ranks_at_work(job: int, out: Path) -> list[int]:
     return [pid for pid in children_of(job) if b"predict" in _command(pid)]
 
 
+@pytest.mark.slow("pipeline=2")
+@pytest.mark.parametrize("parallel", ["tensor=2", "pipeline=2"])
+def test_a_divided_model_reads_a_mapped_file(trained: Path, tmp_path: Path, parallel: str) -> None:
+    np.save(tmp_path / "x.npy", next(iter(blobs(9, 3).values())))
+    results = []
+    for options in ([], ["--parallel", parallel]):
+        out = tmp_path / f"{len(options)}.npz"
+        words = str(trained / "run"), str(tmp_path / "x.npy"), "--out", str(out)
+        job = mpidl(2, "predict", *words, *options)
+        assert job.status == 0, job.err
+        results.append(np.load(out)["probability"])
+    np.testing.assert_allclose(*results, atol=1e-5)
+
+
 @pytest.mark.slow
 def test_ranks_that_have_a_model_together_stop_together(trained: Path, tmp_path: Path) -> None:
     out = tmp_path / "p.h5"

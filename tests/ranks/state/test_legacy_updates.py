@@ -54,3 +54,19 @@ def test_the_variable_selects_the_update_rule(context, folder, monkeypatch, capf
     assert capfd.readouterr().err.count("MPIDL_COMPAT") == (
         context.is_root and release in ("", "0.4.0")
     )
+
+
+def test_settings_with_defaults_are_not_warned(context, folder, capfd):
+    tree = {
+        "defaults": "0.10",
+        "data": {"train": f"{folder}/train"},
+        "model": {"name": "mlp", "hidden": [8]},
+        "optim": {"name": "adam"},
+        "sync": {"strategy": "hogwild"},
+        "train": {"epochs": 1, "global_batch": 12, "output": f"{folder}/defaults"},
+    }
+    trainer = mpidl.Trainer(build_config(tree, "test"), context, observers=[])
+    trainer.prepare()
+    trainer.run()
+    trainer.close()
+    assert "MPIDL_COMPAT" not in capfd.readouterr().err

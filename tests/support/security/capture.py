@@ -39,5 +39,3 @@ class Capture:
 
     def has(self, what: bytes) -> bool:
         return any(what in packet for packet in self.packets)
-
-

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 import numpy as np
@@ -11,6 +11,7 @@ import numpy as np
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
 from mpidl.collectives.schedule import block_range
+from mpidl.comm import phases
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.errors import ConfigError
@@ -104,9 +105,26 @@ class ServerStrategy(AsynchronousStrategy):
         self.ranges = [block_range(index, servers, parameters.length) for index in range(servers)]
         self.serves = context.rank >= self.workers
         self.own = self.ranges[context.rank - self.workers] if self.serves else (0, 0)
-        self._engine = ProgressEngine(context, self.group, overlap=self.options.overlap, exposes_memory=self.uses_windows)
+        self._engine = ProgressEngine(
+            context, self.group, overlap=self.options.overlap, exposes_memory=self.uses_windows
+        )
         self._overlaps = self.options.overlap and self._engine.is_threaded
         self._corrections.overlap = self._overlaps
+
+    def _follow_steps(self) -> Callable[[int], None]:
+        """Return a function that advances a server's phase, given the gradients of this epoch.
+
+        A server runs no step, so the flight recorder and simulated faults would otherwise stay at
+        the step in whose phase "reduce" a run has begun to serve.
+        """
+        phase, first = phases.current()
+
+        def advance(gradients: int) -> None:
+            if phase == "reduce" and gradients:
+                phases.enter("update", first + (gradients - 1) // self.workers)
+                phases.enter("reduce")
+
+        return advance
 
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return True only directly after `synchronize`."""
@@ -210,7 +228,7 @@ class ParameterServer(ServerStrategy):
             if self.server.rows is not None:
                 self.server.rows.attach(self.optimizer)
                 dense = narrow_optimizer(self.optimizer, self.server.shard, 0)
-            self.server.serve(dense)
+            self.server.serve(dense, self._follow_steps())
             self.optimizer.count = dense.count
 
     def next_step(self) -> int | None:
@@ -364,9 +382,11 @@ class OneSidedParameterServer(ServerStrategy):
     def serve(self) -> None:
         """Answer the workers' accesses until all workers have finished."""
         is_serving = self.serves
+        advance = self._follow_steps()
         while is_serving:  # each update restarts the watchdog's timeout
             waiting = await_update(self.tickets)
             is_serving = self._engine.run(waiting, "updates from the workers")
+            advance(min(self.tickets.taken(), self.tickets.budget))
 
     def end_epoch(self) -> None:
         self._is_claimed = False

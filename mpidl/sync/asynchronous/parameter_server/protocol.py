@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -202,8 +202,15 @@ class ShardServer:
         self._taken = 0
         self.clocks.restart(range(self.workers))
 
-    def serve(self, optimizer: Optimizer) -> None:
-        """Handle requests until all workers have finished the epoch."""
+    def serve(
+        self, optimizer: Optimizer, on_push: Callable[[int], None] = lambda count: None
+    ) -> None:
+        """Handle requests until all workers have finished the epoch.
+
+        Args:
+            on_push: Called for each gradient, with the number that have arrived in this epoch.
+        """
+        pushes = 0
         MPI = mpi.load()
         status = MPI.Status()
         left = set(range(self.workers))
@@ -222,6 +229,8 @@ class ShardServer:
                 self.rows.answer(worker, message.head[:3])
                 continue
             if message.kind is RequestKind.PUSH:
+                pushes += 1
+                on_push(pushes)
                 if self.rows is not None:
                     self.rows.receive(worker, message.lr)
                 self._use(worker, message)

@@ -304,6 +304,14 @@ def test_the_index_lists_what_one_may_use(site: Site, tmp_path: Path) -> None:
             secured.clock.now += 2
             _, body = await made.post("/v2/repository/index", authorization=text)
             assert json.loads(body) == []
+            status, body = await made.post(
+                "/v2/repository/index", authorization=text, mpidl_needs_model="1"
+            )
+            assert status == 403 and b"token:lab" in body
+            _, body = await made.post("/v1/models", method="GET", authorization=text)
+            assert json.loads(body)["data"] == []
+            refusals = [(event, fields["subject"]) for event, fields in secured.records]
+            assert refusals == [("access.denied", "token:lab of service:portal")] * 3
         finally:
             made.dispatcher.close()
 
