@@ -7,6 +7,7 @@ key.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -35,12 +36,15 @@ class RewrapCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Change the recipients, splitting the files over the ranks. Collective."""
-        from mpidl.cli.sealed_paths import each_file
+        from mpidl.cli.sealed_paths import each_file, require_finished_datasets
         from mpidl.security.sealing.files import encrypt_anew, rewrap
         from mpidl.storage.sealed import is_sealed, signature_path
 
         if not (self.add or self.remove or self.new_key):
             raise ConfigError("no change was requested", remedy="give --add, --remove or --new-key")
+        if self.remove or self.new_key:
+            check = partial(require_finished_datasets, self.paths, accepts_sealed=False)
+            init().on_root(check, "looking for files")
         if self.remove:
             _check_removed(self.paths, self.remove)
         change = encrypt_anew if self.new_key else rewrap

@@ -6,10 +6,12 @@ dataset's manifest stay valid because they cover the plaintext. Signature files 
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
+from mpidl.log import logger
 
 
 class SealCommand(Command, frozen=True):
@@ -31,13 +33,17 @@ class SealCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Encrypt the files, splitting them over the ranks. Collective."""
-        from mpidl.cli.sealed_paths import each_file
+        from mpidl.cli.sealed_paths import each_file, require_finished_datasets
+        from mpidl.comm.context import init
         from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file
         from mpidl.security.sealing.keys import envelope_for
         from mpidl.storage.sealed import SUFFIX, is_sealed
 
         envelope = envelope_for(self.recipients)
+        if self.out is None:
+            check = partial(require_finished_datasets, self.paths, accepts_sealed=True)
+            init().on_root(check, "looking for files")
 
         def seal(path: Path, target: Path) -> bool:
             if is_sealed(path) and path == target:
@@ -51,4 +57,15 @@ class SealCommand(Command, frozen=True):
 
         done = each_file("sealing", self.paths, self.out, seal, quiet=self.json)
         sealed = [str(path) for path, changed in done if changed]
+        if self.out is None:
+            init().on_root(self._warn_of_plaintext, "looking for files")
         return {"sealed": sealed, "unchanged": len(done) - len(sealed)}
+
+    def _warn_of_plaintext(self) -> None:
+        from mpidl.cli.sealed_paths import list_skipped_plaintext
+
+        if files := list_skipped_plaintext(self.paths):
+            logger.warning(
+                f"{len(files):,} hidden, linked or unfinished file(s) stay in plaintext, such as "
+                f"{', '.join(files[:3])}\n  what to do: delete them, or name them in this command"
+            )

@@ -8,9 +8,13 @@ from pathlib import Path
 
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
+from mpidl.data.schema.manifest import STATE, WORK, report_unpublished
 from mpidl.errors import DataError, MpidlError
+from mpidl.files.folders import list_temporary
+from mpidl.files.lock import LOCK_NAME, check_unlocked
 from mpidl.security.sealing.files import JOURNAL
 from mpidl.storage import current_operation
+from mpidl.storage.sealed import SUFFIX, is_sealed
 
 Done = bool | str | tuple[str, ...]  # result of processing one file
 
@@ -77,15 +81,63 @@ def _files(paths: Sequence[Path], out: Path | None) -> Iterator[tuple[Path, Path
     for path in (*paths, *_frozen_to_copy(paths, out)):
         if path.is_dir():
             for file in sorted(path.rglob("*")):
-                below = file.relative_to(path)
-                hidden = any(part.startswith(".") for part in below.parts)
-                unfinished = file.suffix in (JOURNAL, ".partial")
-                if file.is_file() and not (file.is_symlink() or hidden or unfinished):
-                    yield file, below
+                if file.name == WORK:
+                    report_unpublished(file.parent)
+                if file.is_file() and not _is_skipped(file, path):
+                    yield file, file.relative_to(path)
         elif path.is_file():
             yield path, Path(path.name)
         else:
             raise DataError("the file does not exist", file=path, remedy="check the path")
+
+
+def _is_skipped(file: Path, folder: Path) -> bool:
+    is_hidden = any(part.startswith(".") for part in file.relative_to(folder).parts)
+    return is_hidden or file.is_symlink() or file.suffix in (JOURNAL, ".partial")
+
+
+def _holds_plaintext(file: Path) -> bool:
+    if file.suffix in (JOURNAL, SUFFIX) or file.name.startswith(LOCK_NAME):
+        return False
+    return file.is_file() and file.stat().st_size > 0 and not is_sealed(file)
+
+
+def require_finished_datasets(paths: Sequence[Path], *, accepts_sealed: bool) -> None:
+    """Reject datasets with unpublished files, whose recipients only their writer can change.
+
+    Args:
+        accepts_sealed: Accept a dataset whose writer has encrypted all of these files.
+    """
+    for work in (work for path in paths for work in path.rglob(WORK) if work.is_dir()):
+        from mpidl.data.schema.unpublished import advise_publishing
+        from mpidl.data.storage.folder import explaining_lock
+
+        folder = work.parent
+        files = [*work.iterdir(), *folder.glob("*.partial")]
+        if accepts_sealed:
+            files = list(filter(_holds_plaintext, files))
+        if files:
+            report_unpublished(folder)
+            state = "in plaintext" if accepts_sealed else "readable as before"
+            raise DataError(
+                f"the dataset is unfinished, and its files in {WORK} would stay {state}",
+                file=folder,
+                remedy=f"{advise_publishing(folder)}; then repeat this command",
+            )
+        if not (accepts_sealed and is_sealed(folder / STATE)):
+            with explaining_lock():
+                check_unlocked(folder)  # a running writer would add such files
+
+
+def list_skipped_plaintext(paths: Sequence[Path]) -> list[str]:
+    """Return the unencrypted files that `each_file` skips, and those of temporary folders."""
+    files: list[Path] = []
+    for path in filter(Path.is_dir, paths):
+        files += [file for file in path.rglob("*") if _is_skipped(file, path)]
+        for suffix in (".partial", ".old", ".kept"):
+            for folder in list_temporary(path.resolve(), suffix):
+                files += folder.rglob("*")
+    return sorted(str(file) for file in files if _holds_plaintext(file))
 
 
 def _frozen_to_copy(paths: Sequence[Path], out: Path | None) -> list[Path]:

@@ -35,8 +35,10 @@ class SignCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         signer = site_security().choose(self.identity).load_signer()
+        from mpidl.data.schema.manifest import report_unpublished
         from mpidl.security.signing.files import sign, sign_with_subfolders
 
+        report_unpublished(self.path)
         if splits := self._choose_splits():
             written = sign_with_subfolders(self.path, splits, signer)
         else:

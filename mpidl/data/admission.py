@@ -10,7 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context, together
-from mpidl.data.schema.manifest import FORMAT, MAX_MANIFEST_BYTES, NAME, Manifest
+from mpidl.data.schema.manifest import (
+    FORMAT,
+    MAX_MANIFEST_BYTES,
+    NAME,
+    Manifest,
+    report_unpublished,
+)
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.data.storage.shard_checks import verify_shard
@@ -118,6 +124,7 @@ def verify_originals(folder: Path, signed: Collection[str]) -> None:
     for path in paths:
         if path.name != NAME:
             continue
+        report_unpublished(path.parent)
         if is_sealed(path):
             if path.parent in with_shards:  # it has no originals, so no key is needed
                 continue

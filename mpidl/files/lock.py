@@ -226,6 +226,11 @@ class LockFile:
         self._refresh()
         threading.Thread(target=self._beat, name="mpidl-lock", daemon=True).start()
 
+    @property
+    def token(self) -> str:
+        """The identifier of this acquisition in the lock file."""
+        return self._holder.token
+
     def _beat(self) -> None:
         while not self._lost_to and not self._stop.acquire(timeout=HEARTBEAT_SECONDS):
             self._refresh()
@@ -511,7 +516,8 @@ def _describe(holder: LockHolder | None) -> str:
 
 
 def _encode(holder: LockHolder) -> bytes:
-    return msgspec.json.encode(holder) + b"\n"
+    # The padding keeps the last byte, which `mpidl.files.heartbeat` changes, out of the JSON.
+    return msgspec.json.encode(holder) + b" " * 16 + b"\n"
 
 
 def _read(path: Path, attempts: int = 5) -> bytes | None:

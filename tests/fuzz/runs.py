@@ -166,13 +166,10 @@ def _run_record(folder: Path) -> Target:
     return Target([seed], by_file(folder / NAME, read_run_record))
 
 
-@target("record of a writer", "mpidl.data.prepare.growing.records")
+@target("record of a writer", "mpidl.data.schema.writer_record")
 def _writer_record(folder: Path) -> Target:
-    from mpidl.data.prepare.growing.records import (
-        WriterState,
-        load_writer_record,
-        save_writer_record,
-    )
+    from mpidl.data.prepare.growing.records import WriterState, save_writer_record
+    from mpidl.data.schema.writer_record import load_writer_record
 
     path = folder / "writer.bin"
     save_writer_record(path, WriterState(3, values=(b"a",)), None)

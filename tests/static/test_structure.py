@@ -26,6 +26,7 @@ BACK_REFERENCES = [
     ("cli.key_actions", "cli.keys"),  # the types of the actions' arguments
     ("comm.nodes.handshake", "comm.context"),  # the type of the context that calls it
     ("config.defaults", "config.load"),  # the type of the configuration that it completes
+    ("data.schema.manifest", "data.schema.unpublished"),  # only for a dataset that is unfinished
     ("config.features", "config.load"),  # the type of the configuration that calls it
     ("data.loading.drawing", "data.loading.sampler"),  # the type of the sampler that owns it
     ("serving.access.rules", "serving.access.secured"),  # an implementation that needs cryptography

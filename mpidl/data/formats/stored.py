@@ -24,7 +24,7 @@ from mpidl.data.formats.roles import (
 from mpidl.data.schema.description import FieldSlice, SampleBlocks
 from mpidl.data.schema.field import Field, FieldMetadata, is_cut
 from mpidl.data.schema.grid import NO_GRIDS
-from mpidl.data.schema.manifest import FORMAT, NAME
+from mpidl.data.schema.manifest import FORMAT, NAME, report_unpublished
 from mpidl.data.schema.plan import OPEN, Role, SeriesPlan
 from mpidl.data.sources.channels import Channels, channels_last
 from mpidl.data.sources.grids.aligning import align_and_pick
@@ -43,6 +43,7 @@ def holds_dataset(path: Path) -> bool:
     with suppress(OSError), (path / NAME).open("rb") as file:
         head = file.read(256)
         return head.startswith(MAGIC) or FORMAT.encode() in head
+    report_unpublished(path)  # its writer may have been killed before the first manifest
     return False
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal, Self, overload
 
 from msgspec import structs
 
-from mpidl.comm import codec, mpi
+from mpidl.comm import mpi
 from mpidl.comm.context import Context, using_ranks
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.comm.objects import largest, smallest
@@ -29,13 +29,19 @@ from mpidl.data.prepare.growing.fields import (
 from mpidl.data.prepare.growing.meeting import LEAVING, WriterRanks
 from mpidl.data.prepare.growing.parts import DecomposedSample
 from mpidl.data.prepare.growing.recipients import WriterRecipients
-from mpidl.data.prepare.growing.records import RankValues, SampleSchema
+from mpidl.data.prepare.growing.records import SampleSchema
+from mpidl.data.prepare.growing.states import NEXT_PHASES, RankStatus, WriterPhase
 from mpidl.data.prepare.growing.store import GrowingDataset
-from mpidl.data.prepare.growing.values import ProgramValues, choose_values, gather_values
+from mpidl.data.prepare.growing.values import (
+    ProgramValues,
+    broadcast_values,
+    gather_values,
+    scatter_values,
+)
 from mpidl.data.prepare.writer import WriteOptions
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import NAME, Manifest
-from mpidl.errors import DataError, MpidlError
+from mpidl.errors import DataError, MpidlError, outage_code
 from mpidl.files import sharedfs
 from mpidl.files.outages import running_job
 from mpidl.log import logger
@@ -102,10 +108,12 @@ class ShardWriter:
         self._declared = FieldDeclaration(names, bool(missing))
         self._options = WriteOptions(1, shared, compression, overwrite)
         self._appends = append
-        self._is_open = False
+        self._phase = WriterPhase.CLOSED
 
     def __enter__(self) -> Self:
         """Check the options, and create or open the dataset. Collective."""
+        if self._phase is not WriterPhase.CLOSED:
+            raise DataError("the writer is already open", file=self._folder, remedy="end its block")
         with using_ranks(self._comm) as context:
             self._check_options(context)
             confirm_shared(context, self._folder.resolve().parent)
@@ -113,19 +121,21 @@ class ShardWriter:
             self._context = context = context.select(0)
         self._operation = current_operation()
         self._ranks = WriterRanks(context, self._folder)
-        self._dataset = dataset = GrowingDataset(self._folder.resolve(), context, self._options)
+        self._dataset = dataset = GrowingDataset(
+            self._folder.resolve(), self._ranks, self._options, appends=self._appends
+        )
         self._recipients = WriterRecipients(dataset, context, is_shared=self._options.shared)
         self._schema: SampleSchema | None = None  # once this rank has seen a sample
         self._failure: Exception | None = None  # after which samples are lost, even if it is caught
         self._samples = 0  # that this rank has appended, or has had a part of
         self._unpublished = 0  # samples of `append`
         self._in_turn = 0  # samples of `append_parts` since rank 0 began its turn
-        self._has_parts = False
-        self._follows_commit = False
+        self._decomposed = 0  # samples of `append_parts`
         self._resources = ExitStack()
         self._resources.enter_context(running_job(lambda: False))
         self._resources.callback(dataset.ledger.unlock)
-        self._is_open = True
+        self._resources.callback(self._ranks.stalls.close)
+        self._advance(WriterPhase.OPENING)
         with self._closing_on_error():
             if self._appends:
                 self._recipients.begin(dataset.open())
@@ -135,7 +145,12 @@ class ShardWriter:
             else:
                 self._recipients.begin(None)
                 dataset.create()
+        self._advance(WriterPhase.READY)
         return self
+
+    def _advance(self, phase: WriterPhase) -> None:
+        assert phase in NEXT_PHASES[self._phase], f"{phase} cannot follow {self._phase}"
+        self._phase = phase
 
     def _check_options(self, context: Context) -> None:
         options = self._options
@@ -223,14 +238,13 @@ class ShardWriter:
             if not self._appends:
                 what = "only a writer that appends can resume"
                 raise DataError(what, option="append", remedy="pass append=True to ShardWriter")
-        stored = self._context.bcast_object(self._dataset.ledger.values, RankValues)
+        stored = self._dataset.ledger.values
         values: ProgramValues | list[ProgramValues]
         if all_ranks:
-            values = [codec.decode(entry or stored[0]) for entry in stored]
+            values = broadcast_values(stored, self._context)
         else:
-            values = choose_values(stored, self._context)
+            values = scatter_values(stored, self._context)
         self._dataset.resume()
-        self._follows_commit = True
         return values
 
     def _require_unused(self, method: str) -> None:
@@ -294,7 +308,7 @@ class ShardWriter:
             schema = self._check_fields(parts.empty)
             parts.check_values(schema, self._samples)
         self._accept(schema)
-        with self._closing_on_error():
+        with self._closing_on_error(), self._ranks.watch_call("append_parts"):
             self._recipients.follow_together()
             owner = self._choose_owner(schema)
             boxes = parts.stream(schema, owner)
@@ -309,14 +323,14 @@ class ShardWriter:
                 self._dataset.spool.journal.samples += 1
         self._samples += 1
         self._in_turn += 1
-        self._has_parts = True
+        self._decomposed += 1
 
     def _choose_owner(self, schema: SampleSchema) -> int:
         """Return the rank that stores the next sample. Each in turn takes enough for one shard."""
         if self._options.shared:
             return 0
         if self._in_turn == _fill_count(schema) * self._context.size:
-            with self._context.fail_together(f"writing {self._folder}"):
+            with self._ranks.working():
                 self._dataset.spool.finish_shard(schema)  # on all ranks at once
             self._dataset.spool.turn += 1
             self._in_turn = 0
@@ -338,15 +352,16 @@ class ShardWriter:
             what = "a shared file cannot grow, so it has no commits"
             raise DataError(what, option="shared", remedy="omit shared=True", agreed=True)
         stored = gather_values(named, self._context)
-        with self._closing_on_error():
+        with self._closing_on_error(), self._ranks.watch_call("commit"):
             self._agree_on_fields()
             self._recipients.follow_together()
             filled = max(self._unpublished, self._in_turn // self._context.size)
             is_full = self._schema is not None and filled >= _fill_count(self._schema)
+            self._advance(WriterPhase.COMMITTING)
             if self._dataset.commit(stored, is_full=is_full):
                 self._unpublished = 0
                 self._in_turn = 0
-        self._follows_commit = True
+        self._advance(WriterPhase.READY)
 
     def _check_fields(self, arrays: Arrays) -> SampleSchema:
         """Return the schema, after checking that a batch has its fields."""
@@ -385,7 +400,7 @@ class ShardWriter:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Publish the samples; if any rank has failed, only the committed ones. Collective."""
-        if not self._is_open:  # an error in a collective call has closed it
+        if self._phase is WriterPhase.CLOSED:  # an error in a collective call has closed it
             if error is None and self._failure is not None:
                 raise self._failure
             return
@@ -393,7 +408,7 @@ class ShardWriter:
             self._failure = _as_failure(error)
         try:
             self._begin(LEAVING)
-            with self._closing_on_error():
+            with self._closing_on_error(), self._ranks.watch_call(LEAVING):
                 self._finish()
         except Exception:
             if isinstance(error, Exception | None):  # an exit or Ctrl-C continues as it is
@@ -404,18 +419,19 @@ class ShardWriter:
     def _finish(self) -> None:
         dataset = self._dataset
         self._agree_on_fields()
-        if dataset.schema is None and not dataset.is_durable:
+        if dataset.schema is None and not dataset.history.is_durable:
             remedy = "call append on at least one rank"
             raise DataError("there are no samples", file=self._folder, remedy=remedy, agreed=True)
         if largest(self._context.comm, dataset.spool.uncommitted):
             self._recipients.follow_together()
-        manifest = dataset.finish(follows_commit=self._follows_commit, has_parts=self._has_parts)
+        self._advance(WriterPhase.FINISHING)
+        manifest = dataset.finish(has_parts=self._decomposed > 0)
         sharedfs.refresh(self._folder / NAME)
         if manifest is not None:
             self.manifest = manifest
 
     def _require_open(self) -> None:
-        if not self._is_open:
+        if self._phase is WriterPhase.CLOSED:
             remedy = "call its methods within `with ShardWriter(folder) as writer:`"
             raise DataError("the writer is not open", file=self._folder, remedy=remedy)
 
@@ -438,7 +454,8 @@ class ShardWriter:
             except BaseException as error:
                 self._failure = _as_failure(error)
                 # An error of the program itself may be agreed among other ranks than these.
-                is_together = getattr(error, "agreed", False) and not self._ranks.is_alone
+                is_agreed = getattr(error, "agreed", False)
+                is_together = is_agreed and self._ranks.status is not RankStatus.ALONE
                 try:
                     self._abandon(error, is_together=is_together)
                 finally:
@@ -451,7 +468,9 @@ class ShardWriter:
         lost = dataset.spool.uncommitted
         if is_together:
             lost = sum(context.allgather_object(lost, int))
-        kept = dataset.abandon(is_together=is_together)
+        kept = dataset.abandon(self._phase, is_together=is_together)
+        if self._phase is WriterPhase.OPENING and not outage_code(error):
+            kept = ""  # the next writer would fail in the same way
         if is_together:
             kept = context.bcast_object(kept, str)
         if kept and isinstance(error, MpidlError):
@@ -461,14 +480,16 @@ class ShardWriter:
         if kept:
             logger.notice(kept)
         elif lost:
-            rest = "the commits are kept" if dataset.is_durable else "writer.commit() keeps samples"
+            rest = "writer.commit() keeps samples"
+            if dataset.history.is_durable:
+                rest = "the commits are kept"
             logger.warning(
                 f"{lost:,} uncommitted sample(s) of {self._folder} are discarded, because the "
                 f"writer's block has not ended normally; {rest}"
             )
 
     def _close(self, *, is_together: bool) -> None:
-        self._is_open = False
+        self._advance(WriterPhase.CLOSED)
         self._resources.close()
         if is_together:
             self._context.barrier()  # the lock is free, and the files are as they will stay

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 
 import mpidl
+from mpidl.comm import launcher
 from mpidl.data.schema.description import FEW_BLOCKS, SampleTable
 from mpidl.data.schema.field import MAX_CHANNELS, Count, Field, Statistics, plain_name
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
@@ -33,6 +35,9 @@ if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
 NAME = "manifest.json"
+STATE = "writer.bin"  # what a `ShardWriter` needs to continue the dataset
+WORK = ".writing"  # a folder with its unpublished files
+COMMIT = "commit.bin"  # in that folder
 FORMAT = "mpidl-shards"
 VERSION = 10  # earlier ones: see mpidl.migrations
 GRIDS_VERSION = 9  # written for grids, and for statistics by level
@@ -301,7 +306,17 @@ def load_manifest(folder: Path | str) -> Manifest:
         DataError: The file is missing or invalid.
     """
     path = Path(folder) / NAME
+    if not launcher.rank():
+        report_unpublished(path.parent)
     return parse_manifest(decrypt_manifest(read_stored_manifest(folder), path), path)
+
+
+def report_unpublished(folder: Path) -> None:
+    """Warn once if a `ShardWriter` has committed samples that the folder's manifest lacks."""
+    if os.path.lexists(folder / WORK / COMMIT):
+        from mpidl.data.schema.unpublished import warn_of_unpublished
+
+        warn_of_unpublished(folder)
 
 
 def decrypt_manifest(stored: bytes, path: Path) -> bytes:
@@ -559,6 +574,8 @@ def _missing_manifest_remedy(folder: Path) -> str:
     if folder.is_file():
         path = shlex.quote(str(folder))
         return f"'mpidl shard {path} --out FOLDER' creates a dataset from raw files"
+    if (folder / STATE).is_file():
+        return "a ShardWriter with append=True writes it, if the dataset has committed samples"
     if parts := sorted(str(path.parent) for path in folder.glob(f"*/{NAME}")):
         return f"specify one of its splits: {', '.join(parts[:5])}"
     return meant(folder) or "make a dataset with 'mpidl shard', or fix the path"

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from mpidl.data.schema.manifest import NAME
+from mpidl.data.schema.manifest import NAME, STATE, WORK
 from mpidl.data.storage.described.origins_file import ORIGINS
 from mpidl.errors import DataError, RunLockError
 from mpidl.files.folders import (
@@ -21,8 +21,6 @@ from mpidl.files.lock import LOCK_NAME, check_unlocked
 from mpidl.files.outages import retrying
 from mpidl.storage import SIGNATURE
 
-STATE = "writer.bin"  # what a `ShardWriter` needs to continue the dataset
-WORK = ".writing"  # a folder with its journals
 ABANDONED = 24 * 3600.0  # seconds without a change after which a temporary folder is deleted
 _SHARD = re.compile(r"shard-\d{5,}\.h5|index-\d{5,}\.bin")
 open_folders: set[Path] = set()  # of this process's writers, which a lock file does not exclude

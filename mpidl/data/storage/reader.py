@@ -22,6 +22,7 @@ from mpidl.data.schema.manifest import (
     NAME,
     Manifest,
     read_stored_manifest,
+    report_unpublished,
 )
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges, list_indices
@@ -170,6 +171,7 @@ class Reader:
     def _read_manifest(self) -> bytes:
         if self.copy is None and self.folder.exists():  # staging has checked a copy's original
             current_operation().authorize_data(self.folder)
+            report_unpublished(self.folder)
         return read_stored_manifest(self.folder)
 
     def _read_for_all(self) -> tuple[str, bytes]:
@@ -643,7 +645,7 @@ class Reader:
         if self._verifies_blocks:
             checksums = self.folder / index_file_name(index) if self.manifest.in_place else path
         staged = None if self.copy is None else arriving(path)
-        return ShardFile(
+        file = ShardFile(
             path,
             shard,
             self._view.stored,
@@ -652,6 +654,9 @@ class Reader:
             trusts_crcs=self._trusts_crcs,
             arriving=staged,
         )
+        if self.copy is None:
+            file.check_not_replaced()
+        return file
 
     @property
     def _is_collective(self) -> bool:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from mpidl.data.schema.description import FieldSlice
 from mpidl.data.schema.field import WHOLE, Field, Part
-from mpidl.data.schema.manifest import Shard
+from mpidl.data.schema.manifest import NAME, Shard, load_manifest
 from mpidl.data.schema.ragged import Ragged
 from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
@@ -99,6 +99,7 @@ class ShardMemory:
         arrays: The located HDF5 datasets, by file, HDF5 path and `is_sample`.
         lock: Protects changes to `arrays`.
         latency: Whether the files are slow to answer.
+        listed: The shards of the folder's latest manifest by name, under that manifest's stamp.
     """
 
     def __init__(self) -> None:
@@ -107,6 +108,7 @@ class ShardMemory:
         self.arrays: OrderedDict[tuple[str, str, bool], StoredArray] = OrderedDict()
         self.lock = Lock()
         self.latency = LatencyGauge()
+        self.listed: dict[Stamp, dict[str, Shard]] = {}
         self._bytes = 0
         # Beyond `MAX_OBJECTS`, a contiguous array is one integer: its address and its form.
         self._contiguous: dict[str, dict[str, int]] = {}
@@ -229,6 +231,26 @@ class ShardFile:
         self._verifier = VerifiedBytes(
             self._file, index.size, tree, shard.index.offset, index.root, bounds, self._crcs
         )
+
+    def check_not_replaced(self) -> None:
+        """Close the file and raise DataError if it belongs to a dataset that has replaced ours."""
+        shard = self.shard
+        has_same_index = bool(self._headers) or not shard.index
+        if shard.mtime_ns is not None or (has_same_index and self._file.size == shard.bytes):
+            return
+        # Without verification, a file may differ because another program has rewritten it.
+        folder = self.path.parent
+        try:
+            stamp = Stamp.of(folder / NAME)
+            if (listed := self._memory.listed.get(stamp)) is None:
+                listed = {entry.file: entry for entry in load_manifest(folder).shards}
+                self._memory.listed = {stamp: listed}
+        except FileNotFoundError:
+            return
+        if listed.get(shard.file) != shard:
+            self.close()
+            what = "the dataset was replaced while it was in use"
+            raise DataError(what, file=self.path, remedy="open the dataset again")
 
     def verify_metadata(self) -> None:
         """Verify the blocks that HDF5 parses to open the fields, as it does with MPI-IO."""

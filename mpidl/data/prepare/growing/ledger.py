@@ -11,36 +11,37 @@ import re
 import secrets
 import shutil
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from mpidl.data.prepare.fields import absent_classes, complete_fields, merge_tallies
+from mpidl.data.prepare.fields import absent_classes, complete_fields
 from mpidl.data.prepare.growing.records import (
     CommitRecord,
     RankValues,
     SampleSchema,
     Stretch,
-    Tallies,
     WriterState,
-    load_writer_record,
     save_writer_record,
 )
+from mpidl.data.prepare.growing.tallies import join_tallies
 from mpidl.data.prepare.writer import name_shard
 from mpidl.data.schema.manifest import (
+    COMMIT,
     NAME,
+    STATE,
+    WORK,
     Layout,
     Manifest,
     new_manifest,
     save_manifest,
     with_described_version,
 )
+from mpidl.data.schema.writer_record import RECORD_REMEDY, load_published, load_writer_record
 from mpidl.data.storage.described.origins_file import ORIGINS
 from mpidl.data.storage.folder import (
-    STATE,
-    WORK,
     explaining_lock,
     list_foreign,
     open_folders,
@@ -51,6 +52,7 @@ from mpidl.data.storage.verification import check_shard_size
 from mpidl.errors import DataError
 from mpidl.files import sharedfs, sync, writing
 from mpidl.files.folders import complete_replacement, move
+from mpidl.files.heartbeat import beating_without_gil
 from mpidl.files.lock import LOCK_NAME, LockFile, acquire_lock
 from mpidl.files.outages import retry_io, retrying
 from mpidl.log import logger, route_messages
@@ -61,27 +63,31 @@ from mpidl.storage.signatures import sign_listed
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
-COMMIT = "commit.bin"  # in the folder of the journals
-
 
 class DatasetLedger:
     """The state of a dataset, and the commit that is not yet part of it.
 
     Attributes:
         folder: Where the dataset is now, which may be a temporary folder.
-        is_saved: Whether `state` is in its file.
-        manifest: The last manifest that this job has written.
+        manifest: The manifest that readers see, if it is known.
+        publications: How many commits this job has published.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.state = WriterState()
         self.commit: CommitRecord | None = None
-        self.is_saved = False
         self.manifest: Manifest | None = None
+        self.publications = 0
+        self._saved: WriterState | None = None  # the content of its file
         self._lock: LockFile | None = None
-        self._drops_tail = False
-        self._digests: dict[str, str] = {}  # of encrypted shards, as they are stored
+        self._heartbeat = ExitStack()
+        self._digests: dict[str, str] = {}  # of the signed shards, as they are stored
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the dataset has a state file."""
+        return self._saved is not None
 
     @retrying
     def lock(self) -> None:
@@ -91,10 +97,12 @@ class DatasetLedger:
         with explaining_lock(), writing(self.folder):
             self._lock = acquire_lock(self.folder, secrets.token_hex(8))
         open_folders.add(self.folder)
+        self._heartbeat.enter_context(beating_without_gil(self._lock))
 
     def unlock(self) -> None:
         """Release the lock, if this process has it."""
         if self._lock is not None:
+            self._heartbeat.close()
             self._lock.release()
             open_folders.discard(self.folder)
         self._lock = None
@@ -111,14 +119,10 @@ class DatasetLedger:
         if sharedfs.exists(folder / STATE):
             current_operation().authorize_data(folder)
             current_operation().access.check_sealed(folder / STATE)
-            self.state = load_writer_record(folder / STATE, WriterState) or self.state
-            self.is_saved = True
-            for shard in self.state.shards:
-                check_shard_size(folder / shard.file, shard)
-            commit = load_writer_record(folder / WORK / COMMIT, CommitRecord)
-            if commit is not None and commit.generation == self.state.generation:
-                self.commit = commit
+            self._load_records()
             return read_protection(folder / STATE)
+        if sharedfs.exists(folder / WORK / COMMIT):
+            logger.warning(f"{folder / STATE} is missing, so unpublished commits cannot be kept")
         if sharedfs.exists(folder / NAME):
             with Reader(folder) as reader:
                 self.state = _adopt(reader.manifest, folder)
@@ -128,38 +132,98 @@ class DatasetLedger:
             raise DataError(what, file=folder, remedy="name a new folder, or one split of it")
         return None
 
+    def _load_records(self) -> None:
+        folder = self.folder
+        state = load_writer_record(folder / STATE, WriterState) or self.state
+        commit = load_writer_record(folder / WORK / COMMIT, CommitRecord)
+        self.manifest = load_published(folder)
+        published = {shard.file for shard in self.manifest.shards} if self.manifest else set()
+        unknown = published - {shard.file for shard in state.shards} - set(state.dropped)
+        if unknown or (commit is not None and commit.generation > state.generation):
+            what = f"is older than the dataset: it does not know {min(unknown, default=COMMIT)}"
+            raise DataError(what, file=folder / STATE, remedy=RECORD_REMEDY)
+        self.state = self._saved = state
+        if commit is not None and commit.generation == state.generation:
+            self.commit = commit
+        present = {path.name for path in folder.iterdir()}
+        for shard in state.shards:
+            if shard.file in present:
+                check_shard_size(folder / shard.file, shard)
+        if missing := [shard.file for shard in state.shards if shard.file not in present]:
+            logger.warning(
+                f"{len(missing):,} published shard(s) of {folder} are missing, such as "
+                f"{missing[0]}; the writer continues without them\n  what to do: restore them "
+                "before the dataset is read, or pass the remaining files to 'mpidl index'"
+            )
+
+    @retrying
+    def prepare_recovery(self, groups: Sequence[Sequence[Stretch]]) -> None:
+        """Delete the files that the commit does not list, and the commit if it lacks a file.
+
+        Args:
+            groups: The stretches of each shard that the commit will become.
+        """
+        work = self.folder / WORK
+        self._verify_lock()
+        present = {path.name for path in work.iterdir()} if sharedfs.exists(work) else set()
+        listed = {stretch.file for group in groups for stretch in group}
+        for name in present - listed - {COMMIT}:
+            with suppress(OSError):  # see `remove_work`
+                (work / name).unlink()
+        for number, group in enumerate(groups, self.state.next_shard):
+            if group[0].shard and sharedfs.exists(self.folder / name_shard(number)):
+                present.add(group[0].file)  # a killed publication has moved it
+        if lost := listed - present:
+            (work / COMMIT).unlink(missing_ok=True)
+            self.commit = None
+            count = sum(stretch.samples for group in groups for stretch in group)
+            logger.warning(
+                f"{work / min(lost)} is missing, so {count:,} committed sample(s) are lost; the "
+                "writer continues from the last published commit, with its values"
+            )
+        if self.commit is None:
+            self._skip_unlisted_shards()
+
+    def _skip_unlisted_shards(self) -> None:
+        """Give new shards higher numbers than all files, which a lost manifest may have listed."""
+        matches = (re.fullmatch(r"shard-(\d+)\.h5", path.name) for path in self.folder.iterdir())
+        last = max((int(match[1]) for match in matches if match), default=-1)
+        if last >= self.state.next_shard:
+            self.state = replace(self.state, next_shard=last + 1)
+            logger.warning(
+                f"{self.folder} has shards that its records do not list, such as "
+                f"{name_shard(last)}; they are kept, but are not part of the dataset"
+            )
+
     @property
     def values(self) -> RankValues:
         """The program's values of the last commit."""
         return (self.commit or self.state).values
 
-    def drop_tail(self) -> None:
-        """Let the next commit replace the samples that have followed the last commit."""
-        if self.state.before_tail is not None and not self._drops_tail:
-            self._drops_tail = True
-            count = sum(shard.samples for shard in self.state.shards[self.state.before_tail[0] :])
+    def report_resuming(self) -> None:
+        """Log how the samples of a resumed program relate to those that are stored."""
+        state = self.state
+        kept = len(state.shards) if state.before_tail is None else state.before_tail[0]
+        if tail := sum(shard.samples for shard in state.shards[kept:]):
             logger.notice(
-                f"the last {count:,} sample(s) of {self.folder} have followed its last commit, so "
+                f"the last {tail:,} sample(s) of {self.folder} have followed its last commit, so "
                 "the resumed program replaces them; a commit at the end of the block avoids this"
+            )
+        if kept and not self.values:
+            count = sum(shard.samples for shard in state.shards[:kept])
+            logger.warning(
+                f"{self.folder} has {count:,} sample(s) but no commit, so resume() returns nothing"
+                f"\n  what to do: if {STATE} was lost, do not let the program start from the "
+                "beginning, which would store these samples again"
             )
 
     def record(
-        self,
-        stretches: Sequence[Stretch],
-        values: RankValues | None,
-        schema: SampleSchema | None,
-        key: SealingKey | None,
-        *,
-        is_tail: bool,
+        self, commit: CommitRecord, schema: SampleSchema | None, key: SealingKey | None
     ) -> None:
-        """Commit synced samples. If `values` is None, the previous values stay."""
+        """Commit synced samples."""
         self._verify_lock()
-        if not self.is_saved or schema != self.state.schema:
+        if self.state is not self._saved or schema != self.state.schema:
             self._save(replace(self.state, schema=schema), key)
-        values = self.values if values is None else values
-        commit = CommitRecord(
-            self.state.generation, tuple(stretches), values, is_tail, self._drops_tail
-        )
         save_writer_record(self.folder / WORK / COMMIT, commit, key)
         self.commit = commit
 
@@ -167,8 +231,7 @@ class DatasetLedger:
         if not self.is_saved:
             retry_io(lambda: sync(self.folder.parent))  # the folder itself may be new
         save_writer_record(self.folder / STATE, state, key)
-        self.state = state
-        self.is_saved = True
+        self.state = self._saved = state
 
     def publish(self, shards: Sequence[Stretch], key: SealingKey | None) -> None:
         """Make the commit a part of the state, given its samples as shards."""
@@ -188,7 +251,7 @@ class DatasetLedger:
         numbers = range(state.next_shard, state.next_shard + len(shards))
         self._save(self.add_shards(state, shards, numbers), key)
         self.commit = None
-        self._drops_tail = False
+        self.publications += 1
 
     def add_shards(
         self, state: WriterState, stretches: Sequence[Stretch], numbers: Sequence[int]
@@ -257,12 +320,16 @@ class DatasetLedger:
         self.manifest = manifest
 
     def _hash_shards(self, manifest: Manifest, *, is_sealed: bool) -> dict[str, str]:
-        if not is_sealed:
-            return {shard.file: str(shard.sha256) for shard in manifest.shards}
+        digests = {}
         for shard in manifest.shards:
-            if shard.file not in self._digests:
-                self._digests[shard.file] = _hash_file(self.folder / shard.file)
-        return {shard.file: self._digests[shard.file] for shard in manifest.shards}
+            if shard.sha256 and not is_sealed:
+                digests[shard.file] = shard.sha256
+                continue
+            with suppress(FileNotFoundError):  # `load` has reported it
+                known = self._digests.get(shard.file)
+                digests[shard.file] = known or _hash_file(self.folder / shard.file)
+        self._digests = digests
+        return digests
 
     def remove_work(self) -> None:
         """Delete the journals and unfinished files, none of which may hold a committed sample."""
@@ -273,13 +340,6 @@ class DatasetLedger:
         # NFS keeps a file that a killed job's node has open, and the next writer tries again.
         with suppress(OSError):
             retry_io(lambda: shutil.rmtree(self.folder / WORK), is_brief=True)
-
-
-def join_tallies(parts: Sequence[Tallies]) -> Tallies:
-    """Merge the tallies of consecutive samples. A part without samples may be empty."""
-    parts = [part for part in parts if part]
-    names = parts[0] if parts else {}
-    return {name: merge_tallies([part[name] for part in parts]) for name in names}
 
 
 def _hash_file(path: Path) -> str:

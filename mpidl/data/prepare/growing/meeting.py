@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import math
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.comm.protected import start_barrier
+from mpidl.data.prepare.growing.stalls import StallReporter
+from mpidl.data.prepare.growing.states import RankStatus
 from mpidl.environment import WATCHDOG
 from mpidl.errors import DataError
 from mpidl.files import sharedfs
@@ -25,19 +28,39 @@ class WriterRanks:
     """Begins every collective call of a writer in the same way, so that no two are mismatched."""
 
     def __init__(self, context: Context, folder: Path) -> None:
-        self._context = context
+        self.context = context
         self._folder = folder
         self._polled = time.monotonic()
-        self._is_stopped = False  # by another rank's error
-        self.is_alone = False  # after it has given up waiting
+        self.status = RankStatus.TOGETHER
+        self.stalls = StallReporter(context.rank)
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """Run the file calls of all ranks: share their errors, and name a rank that is slow."""
+        activity = f"writing {self._folder}"
+        with self.context.fail_together(activity), self.stalls.watch(activity):
+            yield
+
+    def on_root(self, function: Callable[[], object]) -> None:
+        """Run file calls on rank 0, as `working` does."""
+        with self.working():
+            if self.context.is_root:
+                function()
+
+    def watch_call(self, call: str) -> AbstractContextManager[None]:
+        """Let rank 0 report a call that is slow as a whole; a frozen rank cannot report itself."""
+        if not self.context.is_root:
+            return nullcontext()
+        return self.stalls.watch(f"with the other ranks in {call} of {self._folder}", timeouts=2)
 
     def poll(self, work: Path) -> None:
         """Raise DataError if another rank has failed. Not collective."""
-        if self._context.size > 1 and time.monotonic() - self._polled > POLL_SECONDS:
+        if self.context.size > 1 and time.monotonic() - self._polled > POLL_SECONDS:
             self._polled = time.monotonic()
             with suppress(OSError):
-                self._is_stopped = sharedfs.exists(work / FAILED)
-        if self._is_stopped:
+                if sharedfs.exists(work / FAILED):
+                    self.status = RankStatus.STOPPED
+        if self.status is RankStatus.STOPPED:
             raise DataError("another rank has failed", file=self._folder, remedy="see its error")
 
     def synchronize(self, call: str, failure: Exception | None, work: Path) -> None:
@@ -46,14 +69,14 @@ class WriterRanks:
         They never arrive if they wait for a failed rank in the simulation's own communication.
         That rank therefore raises its error alone after a while, which ends the job.
         """
-        if self._is_stopped:
+        if self.status is RankStatus.STOPPED:
             failure = None
         if failure is not None:
             with suppress(OSError):
                 (work / FAILED).touch()
         self._wait(call, failure)
-        self._context.raise_on_all(failure, f"writing {self._folder}")
-        calls = self._context.allgather_object(call, str)
+        self.context.raise_on_all(failure, f"writing {self._folder}")
+        calls = self.context.allgather_object(call, str)
         for rank in (rank for rank, other in enumerate(calls) if other != calls[0]):
             raise DataError(
                 f"rank 0 has reached {calls[0]}, but rank {rank} has reached {calls[rank]}",
@@ -68,7 +91,7 @@ class WriterRanks:
             limit = FAILURE_SECONDS
         elif failure is None and call == LEAVING:
             limit = math.inf
-        barrier = start_barrier(self._context.comm)
+        barrier = start_barrier(self.context.comm)
         start = time.monotonic()
         while not barrier.Test():
             waited = time.monotonic() - start
@@ -76,13 +99,13 @@ class WriterRanks:
                 logger.error(
                     f"writing {self._folder} has failed ({failure!r}), and other ranks have not "
                     f"left the ShardWriter within {limit:g} s ({WATCHDOG.name})",
-                    rank=self._context.rank,
+                    rank=self.context.rank,
                 )
-                self.is_alone = True
+                self.status = RankStatus.ALONE
                 raise failure
             if waited > limit:
                 logger.warning(
-                    f"rank {self._context.rank} has waited for {limit:g} s ({WATCHDOG.name}) in "
+                    f"rank {self.context.rank} has waited for {limit:g} s ({WATCHDOG.name}) in "
                     f"{call} of {self._folder}, which all ranks must call"
                 )
                 limit = math.inf

@@ -54,7 +54,7 @@ class WriterRecipients:
         recipients = current.recipients
         if not current.satisfies(required):
             recipients = tuple(r for r in required.recipients if not current or r in recipients)
-            if dataset.is_durable or not recipients:
+            if dataset.history.is_durable or not recipients:
                 names = ", ".join(recipient.name for recipient in required.recipients)
                 raise SecurityError(
                     f"further samples must be encrypted for {names} alone, but others can read "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from msgspec import Meta
@@ -13,20 +13,21 @@ from mpidl.comm import codec
 from mpidl.data.prepare.fields import Tally
 from mpidl.data.schema.field import Count, Field
 from mpidl.data.schema.grid import StoredGrids
-from mpidl.data.schema.manifest import MAX_MANIFEST_BYTES, Shard
+from mpidl.data.schema.manifest import (
+    MAX_MANIFEST_BYTES,
+    Shard,
+)
 from mpidl.data.schema.plan import ReadingPlan
-from mpidl.errors import UNDECODABLE, CollectiveError, DataError
-from mpidl.files import check_file_size, read_limited, reading, sharedfs, writing
-from mpidl.files.decoding import decode_msgpack
+from mpidl.data.schema.writer_record import SignedWriterRecord
+from mpidl.files import check_file_size, writing
 from mpidl.files.outages import retrying
-from mpidl.migrations.stamps import add_version, check_version
-from mpidl.storage import unseal_bytes, write_sealed
-from mpidl.storage.signatures import sign_record, verify_record
+from mpidl.migrations.stamps import add_version
+from mpidl.storage import write_sealed
+from mpidl.storage.signatures import sign_record
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
-T = TypeVar("T")
 Tallies = dict[str, Tally]
 WorkFile = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
 # The encoded values of each rank; an empty entry stands for the values of rank 0
@@ -65,6 +66,7 @@ class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
         turn: How often all ranks had taken their turn at storing decomposed samples. The dataset
             is ordered by turn, and then by rank.
         file: The name of the journal or of the shard.
+        tallies: The statistics of a shard. One shard may have those of others in its publication.
     """
 
     turn: Count
@@ -115,12 +117,6 @@ class WriterState(msgspec.Struct, frozen=True):
     dropped: tuple[Annotated[str, Meta(pattern=r"^shard-\d+\.h5\Z")], ...] = ()
 
 
-class _StoredRecord(msgspec.Struct, frozen=True):
-    content: bytes
-    sha256: bytes
-    signature: bytes
-
-
 @retrying
 def save_writer_record(
     path: Path, record: WriterState | CommitRecord, key: SealingKey | None
@@ -128,27 +124,6 @@ def save_writer_record(
     """Replace a record durably. It contains its signature, so that one rename replaces both."""
     content = codec.pack(record)
     check_file_size(path, len(content), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
-    stored = _StoredRecord(content, hashlib.sha256(content).digest(), sign_record(content))
+    stored = SignedWriterRecord(content, hashlib.sha256(content).digest(), sign_record(content))
     with writing(path):
         write_sealed(path, msgspec.msgpack.encode(add_version(stored)), key)
-
-
-@retrying
-def load_writer_record(path: Path, kind: type[T]) -> T | None:
-    """Return a verified record, or None if its file does not exist."""
-    with reading(path):
-        if not sharedfs.exists(path):
-            return None
-        raw = unseal_bytes(read_limited(path, MAX_MANIFEST_BYTES), path)
-    check_version(raw, "writer record", path, msgspec.msgpack.decode)
-    remedy = "restore it from a copy, or delete it to keep only the samples in the manifest"
-    damaged = DataError("is damaged", file=path, remedy=remedy)
-    try:
-        stored = decode_msgpack(raw, _StoredRecord)
-        if hashlib.sha256(stored.content).digest() != stored.sha256:
-            raise damaged
-        verify_record(stored.content, stored.signature, path)
-        record: T = codec.unpack(stored.content, kind)
-    except (*UNDECODABLE, CollectiveError) as error:
-        raise damaged from error
-    return record

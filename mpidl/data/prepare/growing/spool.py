@@ -13,6 +13,7 @@ import numpy as np
 from mpidl.comm.context import Context
 from mpidl.data.prepare.growing.journal import JournalSamples, SampleJournal, read_journal
 from mpidl.data.prepare.growing.records import JournalMark, SampleSchema, Stretch
+from mpidl.data.prepare.growing.tallies import join_stretches
 from mpidl.data.prepare.writer import SplitWriter, WriteOptions, name_shard
 from mpidl.data.sources.source import Source
 from mpidl.files import write_atomically, writing
@@ -94,9 +95,8 @@ class SampleSpool:
     def finish_shard(self, schema: SampleSchema) -> None:
         """Turn the uncommitted samples of the journal into a shard."""
         if self.journaled:
-            self._shards.append(
-                self.write_shard(self.list_stretches(with_committed=False)[-1:], schema)
-            )
+            shard = self.write_shard(self.list_stretches(with_committed=False)[-1:], schema)
+            self._shards = join_stretches(self._shards, [shard])
             self.journal.cut_back(self._committed)
 
     @retrying

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import shutil
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
@@ -14,17 +14,25 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from mpidl.comm import phases
-from mpidl.comm.context import Context
 from mpidl.comm.objects import gather_to_root, largest
-from mpidl.data.prepare.growing.ledger import DatasetLedger, join_tallies
-from mpidl.data.prepare.growing.meeting import FAILED
-from mpidl.data.prepare.growing.records import RankValues, SampleSchema, Stretch, Tallies
+from mpidl.data.prepare.growing.ledger import DatasetLedger
+from mpidl.data.prepare.growing.meeting import FAILED, WriterRanks
+from mpidl.data.prepare.growing.records import (
+    CommitRecord,
+    RankValues,
+    SampleSchema,
+    Stretch,
+    Tallies,
+)
 from mpidl.data.prepare.growing.scan import tally_shard
 from mpidl.data.prepare.growing.spool import SampleSpool
+from mpidl.data.prepare.growing.states import WriterHistory, WriterPhase
+from mpidl.data.prepare.growing.tallies import join_stretches, join_tallies
+from mpidl.data.prepare.growing.transfer import reduce_typed
 from mpidl.data.prepare.writer import WriteOptions
-from mpidl.data.schema.manifest import Manifest, Shard, load_manifest
+from mpidl.data.schema.manifest import WORK, Manifest, Shard, load_manifest
 from mpidl.data.sources.source import rank_range
-from mpidl.data.storage.folder import WORK, finish_folder, start_folder
+from mpidl.data.storage.folder import finish_folder, start_folder
 from mpidl.errors import DataError, MpidlError
 from mpidl.files import sharedfs, writing
 from mpidl.files.folders import complete_replacement
@@ -41,31 +49,29 @@ class GrowingDataset:
 
     Attributes:
         schema: What the ranks have agreed on, or what earlier jobs have stored.
-        is_durable: Whether the folder holds a commit, or a dataset of an earlier job.
         ledger: Only rank 0 uses it.
     """
 
-    def __init__(self, folder: Path, context: Context, options: WriteOptions) -> None:
+    def __init__(
+        self, folder: Path, ranks: WriterRanks, options: WriteOptions, *, appends: bool
+    ) -> None:
+        context = ranks.context
         self.folder = folder
         self.schema: SampleSchema | None = None
-        self.is_durable = False
+        self.history = WriterHistory.NOTHING
         self.ledger = DatasetLedger(folder)
         is_signed = context.bcast_object(current_operation().security.sign_checkpoints, bool)
         self.spool = SampleSpool(folder / WORK, context, options, is_signed=is_signed)
+        self._ranks = ranks
         self._context = context
         self._options = options
+        self._appends = appends
         self._activity = f"writing {folder}"
-        self._is_consistent = False  # False if an error may have left a step half done
-        self._has_changed = False
-        self._can_resume = False
 
     @property
     def is_temporary(self) -> bool:
         """Whether the dataset is in a temporary folder."""
         return self.ledger.folder != self.folder
-
-    def _on_root(self, function: Callable[[], object]) -> None:
-        self._context.on_root(function, self._activity)
 
     def _move_to(self, folder: Path) -> None:
         self.ledger.folder = folder
@@ -76,8 +82,7 @@ class GrowingDataset:
     def create(self) -> None:
         """Begin a new dataset."""
         self._move_to(self._context.on_root(self._start, f"preparing {self.folder}", Path))
-        self._on_root(self._create_work)
-        self._is_consistent = True
+        self._ranks.on_root(self._create_work)
 
     @retrying
     def _start(self) -> Path:
@@ -97,10 +102,10 @@ class GrowingDataset:
         """Lock and read a dataset to continue it. Return its recipients, or None if it is new."""
         context = self._context
         ledger = self.ledger
-        self._can_resume = True
-        self._on_root(ledger.lock)
+        context.on_root(ledger.lock, self._activity)
         stored: Protection | None = context.on_root(ledger.load, self._activity, Protection | None)
-        self.is_durable = stored is not None
+        if stored is not None:
+            self.history = WriterHistory.EARLIER_JOB
         self.schema = context.on_root(
             lambda: ledger.state.schema, self._activity, SampleSchema | None
         )
@@ -111,18 +116,20 @@ class GrowingDataset:
         ledger = self.ledger
         if self.schema is not None and not self._context.bcast_object(ledger.is_saved, bool):
             self._tally_existing(self.schema)
+        groups = self._group(ledger.commit.stretches if ledger.commit else ())
+        self._ranks.on_root(partial(ledger.prepare_recovery, groups))
         self._publish()
 
         def clean() -> None:
             # Only a writer that has ended in order removes the folder of the journals.
-            if ledger.is_saved and retry_io(self.spool.folder.exists) and not self._has_changed:
+            may_be_outdated = ledger.manifest is None or retry_io(self.spool.folder.exists)
+            if ledger.is_saved and may_be_outdated and not ledger.publications:
                 ledger.update_manifest(self.spool.key)
             ledger.remove_work()
             self._create_work()
 
-        self._on_root(clean)
+        self._ranks.on_root(clean)
         sharedfs.refresh(self.spool.folder)
-        self._is_consistent = True
 
     def _tally_existing(self, schema: SampleSchema) -> None:
         context = self._context
@@ -137,8 +144,13 @@ class GrowingDataset:
     def resume(self) -> None:
         """Note that the program continues from the last commit, as a restart of it would."""
         if self._context.is_root:
-            self.ledger.drop_tail()
+            if self.history is not WriterHistory.RESUMED_COMMIT:
+                self.ledger.report_resuming()
             _announce("")
+        if self.history.is_durable:
+            self.history = WriterHistory.RESUMED_COMMIT
+        else:
+            self.history = WriterHistory.RESUMED_NOTHING
 
     # --- committing ---
     def commit(self, values: RankValues, *, is_full: bool) -> bool:
@@ -147,7 +159,6 @@ class GrowingDataset:
         Args:
             is_full: Whether this rank's journal has reached the size of a shard.
         """
-        self._is_consistent = False
         self._record(values)
         is_due = is_full or self.is_temporary or (self._context.is_root and self._has_doubled())
         publishes = bool(largest(self._context.comm, is_due))
@@ -156,32 +167,42 @@ class GrowingDataset:
             self.spool.clear()
         if self.is_temporary:
             self._rename()
-            self._on_root(self.ledger.lock)
-        self._is_consistent = True
+            self._ranks.on_root(self.ledger.lock)
         return publishes
 
     def _record(self, values: RankValues | None, *, is_tail: bool = False) -> None:
+        """Sync and record all samples. If `values` is None, the previous values stay."""
         spool = self.spool
-        with self._context.fail_together(self._activity):
+        has_resumed = self.history is WriterHistory.RESUMED_COMMIT
+        with self._ranks.working():
             spool.sync()
         stretches = self._gather(with_committed=not is_tail)
 
         def record() -> None:
-            is_progress = bool(stretches) or values != self.ledger.values
-            self.ledger.record(stretches, values, self.schema, spool.key, is_tail=is_tail)
-            if is_progress and self._can_resume:
+            ledger = self.ledger
+            is_progress = bool(stretches) or values != ledger.values
+            commit = CommitRecord(
+                ledger.state.generation,
+                tuple(stretches),
+                ledger.values if values is None else values,
+                is_tail,
+                drops_tail=has_resumed and ledger.state.before_tail is not None,
+            )
+            ledger.record(commit, self.schema, spool.key)
+            if is_progress and self._appends:
                 _announce(secrets.token_hex(8))
 
-        self._on_root(record)
+        self._ranks.on_root(record)
         spool.mark_committed()
-        self.is_durable = True
+        if not has_resumed:
+            self.history = WriterHistory.COMMIT
 
     def _gather(self, *, with_committed: bool = True) -> list[Stretch]:
         """Return the stretches of all ranks in the dataset's order, on rank 0."""
-        with self._context.fail_together(self._activity):
+        with self._ranks.working():
             local = self.spool.list_stretches(with_committed=with_committed)
-        by_rank = gather_to_root(self._context.comm, local, list[Stretch])
-        return sorted((s for stretches in by_rank for s in stretches), key=lambda s: s.turn)
+        by_rank = reduce_typed(self._context, local, list[Stretch], join_stretches)
+        return sorted(by_rank, key=lambda stretch: stretch.turn) if self._context.is_root else []
 
     def _has_doubled(self) -> bool:
         """Return whether the commit has enough samples for the small files that it would add."""
@@ -216,15 +237,18 @@ class GrowingDataset:
         """Turn the groups of rank 0 into shards, which only rank 0 returns."""
         context = self._context
         tasks = {number: group for number, group in enumerate(groups) if not group[0].shard}
-        written = {}
         tasks = context.bcast_object(tasks, dict[int, list[Stretch]])
-        with context.fail_together(self._activity):
+        writers = {number: group[0].rank % context.size for number, group in tasks.items()}
+        local: list[Stretch] = []
+        with self._ranks.working():
             for number, group in tasks.items():
-                if group[0].rank % context.size == context.rank:
+                if writers[number] == context.rank:
                     assert self.schema is not None
-                    written[number] = self.spool.write_shard(group, self.schema)
-        for part in gather_to_root(context.comm, written, dict[int, Stretch]):
-            written |= part
+                    local = join_stretches(local, [self.spool.write_shard(group, self.schema)])
+        by_rank = reduce_typed(context, local, list[Stretch], join_stretches)
+        if not context.is_root:
+            return []
+        written = dict(zip(sorted(tasks, key=writers.__getitem__), by_rank, strict=True))
         return [written.get(number, group[0]) for number, group in enumerate(groups)]
 
     def _publish(self) -> None:
@@ -232,30 +256,29 @@ class GrowingDataset:
         commit = self.ledger.commit
         if self._context.bcast_object(commit is not None, bool):
             shards = self._write_shards(self._group(commit.stretches if commit else ()))
-            self._on_root(partial(self.ledger.publish, shards, self.spool.key))
-            self._on_root(partial(self.ledger.update_manifest, self.spool.key))
-            self._has_changed = True
+            self._ranks.on_root(partial(self.ledger.publish, shards, self.spool.key))
+            self._ranks.on_root(partial(self.ledger.update_manifest, self.spool.key))
 
     def _rename(self) -> None:
         overwrite = self._options.overwrite
-        self._on_root(partial(finish_folder, self.ledger.folder, self.folder, overwrite=overwrite))
+        self._ranks.on_root(
+            partial(finish_folder, self.ledger.folder, self.folder, overwrite=overwrite)
+        )
         self._move_to(self.folder)
 
     # --- ending ---
-    def finish(self, *, follows_commit: bool, has_parts: bool) -> Manifest | None:
+    def finish(self, *, has_parts: bool) -> Manifest | None:
         """Publish all samples, and return the manifest; None if there are only values.
 
         Args:
-            follows_commit: Whether the program has committed, or has resumed from a commit.
             has_parts: Whether no rank may hold a whole sample.
         """
-        self._is_consistent = False
         ledger = self.ledger
         if self.is_temporary:
             return self._finish_at_once(has_parts=has_parts)
         self._publish()
         if largest(self._context.comm, self.spool.uncommitted):
-            self._record(None, is_tail=follows_commit)
+            self._record(None, is_tail=self.history.is_restart_point)
             self._publish()
         self._clean_up()
 
@@ -300,13 +323,13 @@ class GrowingDataset:
         context.barrier()
         manifest: Manifest = context.on_root(describe, f"publishing {self.folder}", Manifest)
         self._rename()
-        self._on_root(partial(current_operation().record, "data.written", self.folder))
+        self._ranks.on_root(partial(current_operation().record, "data.written", self.folder))
         return manifest
 
     def _write_shared(self, *, has_parts: bool) -> list[Stretch]:
         context = self._context
         assert self.schema is not None
-        with context.fail_together(self._activity):
+        with self._ranks.working():
             stretches = self.spool.list_stretches()
             if has_parts:
                 self.spool.sync()
@@ -323,23 +346,23 @@ class GrowingDataset:
     def _clean_up(self) -> None:
         self.spool.clear()
         self._context.barrier()
-        self._on_root(self.ledger.remove_work)
-        if self._has_changed:
-            self._on_root(partial(current_operation().record, "data.written", self.folder))
+        self._ranks.on_root(self.ledger.remove_work)
+        if self._context.bcast_object(self.ledger.publications, int):
+            self._ranks.on_root(partial(current_operation().record, "data.written", self.folder))
 
-    def abandon(self, *, is_together: bool) -> str:
-        """Drop the uncommitted samples after an error. Collective only if `is_together`.
+    def abandon(self, phase: WriterPhase, *, is_together: bool) -> str:
+        """Drop the uncommitted samples after an error in `phase`. Collective if `is_together`.
 
         Returns:
             On rank 0, where the samples are if the error has interrupted their publication.
         """
         self.spool.close()
-        acts = self._context.is_root or not is_together
-        if not self._is_consistent and (self.is_durable or self.schema):
+        if phase is not WriterPhase.READY and (self.history.is_durable or self.schema):
             return self._keep() if self._context.is_root else ""
-        if self.is_temporary and acts:
-            shutil.rmtree(self.ledger.folder, ignore_errors=True)
-        elif is_together and self._is_consistent and not self.is_temporary:
+        if self.is_temporary:
+            if self._context.is_root or not is_together:
+                shutil.rmtree(self.ledger.folder, ignore_errors=True)
+        elif is_together and phase is WriterPhase.READY:
             try:
                 self._publish()
                 self._clean_up()
@@ -353,7 +376,7 @@ class GrowingDataset:
             return f"the committed samples are kept in {folder}, and append=True continues them"
         with suppress(OSError):  # later writers delete old temporary folders
             folder = folder.rename(folder.with_suffix(".kept"))
-        if self.is_durable:
+        if self.history.is_durable:
             advice = "a ShardWriter with append=True publishes them there"
         elif self.ledger.manifest:
             advice = "it is a complete dataset"

@@ -14,6 +14,7 @@ from mpidl.comm.objects import gather_to_root
 from mpidl.comm.transport import is_device
 from mpidl.data.prepare.growing.fields import to_host_array
 from mpidl.data.prepare.growing.records import RankValues
+from mpidl.data.prepare.growing.transfer import receive_typed, send_typed
 from mpidl.errors import DataError
 
 MAX_VALUE_BYTES = 256 << 20  # of all ranks together
@@ -52,17 +53,41 @@ def _encode(values: Mapping[str, object]) -> bytes:
         ) from error
 
 
-def choose_values(stored: RankValues, context: Context) -> ProgramValues:
-    """Return the values that this rank has committed, or that all ranks had in common."""
-    if not stored:
+def scatter_values(stored: RankValues, context: Context) -> ProgramValues:
+    """Return the values that this rank has committed, or that all had in common. Collective.
+
+    Args:
+        stored: The values of the commit, on rank 0.
+    """
+    count, differ = context.bcast_object((len(stored), any(stored[1:])), tuple[int, bool])
+    if not count:
         return {}
-    if any(stored[1:]) and len(stored) != context.size:
+    if not differ:
+        encoded = context.bcast_object(stored[:1], RankValues)[0]
+    elif count != context.size:
         raise DataError(
-            f"the {len(stored)} ranks of the last commit had different values, so these cannot be "
+            f"the {count} ranks of the last commit had different values, so these cannot be "
             f"assigned to {context.size} ranks",
             option="all_ranks",
             remedy="call resume(all_ranks=True), which returns the values of each earlier rank",
             agreed=True,
         )
-    values: ProgramValues = codec.decode(stored[context.rank % len(stored)] or stored[0])
+    elif context.is_root:
+        encoded = stored[0]
+        for rank in range(1, count):
+            send_typed(context, stored[rank] or encoded, rank)
+    else:
+        encoded = receive_typed(context, bytes, 0)
+    values: ProgramValues = codec.decode(encoded)
+    return values
+
+
+def broadcast_values(stored: RankValues, context: Context) -> list[ProgramValues]:
+    """Return the values of each rank of a commit, which travel one at a time. Collective."""
+    values = []
+    first = b""
+    for rank in range(context.bcast_object(len(stored), int)):
+        (encoded,) = context.bcast_object(stored[rank : rank + 1], RankValues)
+        first = first or encoded
+        values.append(codec.decode(encoded or first))
     return values

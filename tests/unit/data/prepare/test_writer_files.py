@@ -17,7 +17,7 @@ from mpidl.comm import phases
 from mpidl.data import ShardWriter
 from mpidl.data.prepare.growing import ledger, meeting, spool, store
 from mpidl.data.prepare.writer import SplitWriter
-from mpidl.data.storage.folder import STATE, WORK
+from mpidl.data.schema.manifest import STATE, WORK
 from mpidl.errors import DataError, MpidlError, SecurityError
 from mpidl.files import folders, outages
 from mpidl.files.lock import LOCK_NAME

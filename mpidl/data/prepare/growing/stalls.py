@@ -1,0 +1,54 @@
+"""Reports a collective call of a writer that takes long, without ending it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from mpidl.comm import mpi
+from mpidl.environment import WATCHDOG
+from mpidl.log import logger
+
+
+class StallReporter:
+    """A thread that warns once for each `watch` block that lasts too long.
+
+    The threads share only `_deadlines`, whose single operations are atomic.
+    """
+
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self._limit = min(mpi.set_limit(None), mpi.LONGEST)
+        self._deadlines: dict[str, float] = {}  # by message
+        self._closed = threading.Event()
+        if self._limit:
+            threading.Thread(target=self._run, name="mpidl-writer", daemon=True).start()
+
+    @contextmanager
+    def watch(self, activity: str, timeouts: int = 1) -> Iterator[None]:
+        """Report a `with` block after a multiple of the watchdog's timeout."""
+        seconds = timeouts * self._limit
+        message = (
+            f"rank {self._rank} has spent {seconds:g} s {activity} ({WATCHDOG.name}), and "
+            "continues\n  what to do: check the file system and the nodes; the commits outlast a "
+            "canceled job"
+        )
+        self._deadlines[message] = time.monotonic() + seconds
+        try:
+            yield
+        finally:
+            self._deadlines.pop(message, None)
+
+    def _run(self) -> None:
+        while not self._closed.wait(self._limit / 10):
+            for message, deadline in self._deadlines.copy().items():
+                if time.monotonic() > deadline:
+                    self._deadlines.clear()  # an enclosing block has the same cause
+                    logger.warning(message)
+                    break
+
+    def close(self) -> None:
+        """End the thread."""
+        self._closed.set()

@@ -1,0 +1,31 @@
+"""Merges the running statistics of shards, which take up to 400 kB for each field of each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from mpidl.data.prepare.fields import merge_tallies
+from mpidl.data.prepare.growing.records import Stretch, Tallies
+
+SEPARATE_SHARDS = 16  # up to so many are merged in the order of their files, on any number of ranks
+
+
+def join_tallies(parts: Sequence[Tallies]) -> Tallies:
+    """Merge the tallies of consecutive samples. A part without samples may be empty."""
+    parts = [part for part in parts if part]
+    names = parts[0] if parts else {}
+    return {name: merge_tallies([part[name] for part in parts]) for name in names}
+
+
+def join_stretches(first: Sequence[Stretch], second: Sequence[Stretch]) -> list[Stretch]:
+    """Concatenate stretches of one publication. If many have tallies, one takes them all."""
+    stretches = [*first, *second]
+    tallied = [number for number, stretch in enumerate(stretches) if stretch.tallies]
+    if len(tallied) > SEPARATE_SHARDS:
+        merged = join_tallies([stretch.tallies for stretch in stretches])
+        for number in tallied:
+            stretches[number] = replace(stretches[number], tallies={})
+        stretches[tallied[0]] = replace(stretches[tallied[0]], tallies=merged)
+    return stretches
