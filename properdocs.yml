@@ -44,6 +44,7 @@ nav:
       - "10. Using a model": guide/inference.md
       - "11. When something goes wrong": guide/troubleshooting.md
       - "12. Security": guide/security.md
+      - "13. Strategies": guide/strategies.md
   - "Reference: general":
       - "Commands": reference/commands.md
       - "Settings": reference/settings.md

@@ -37,6 +37,7 @@ class StopRequest:
     def __init__(self, tell: Callable[[], None] = lambda: None) -> None:
         self._tell = tell
         self._requested = self.by_system = False
+        self.has_sigterm = False
         self._previous_handlers: dict[signal.Signals, Any] = {}
 
     @property
@@ -47,23 +48,33 @@ class StopRequest:
     def install(self) -> None:
         """Catch SIGUSR1 and SIGTERM, and also Ctrl-C if it still has the default handler."""
         heeded = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        self._install(*[signal.SIGINT] * heeded)
+        self._install(*SIGNALS, *[signal.SIGINT] * heeded)
+
+    def install_if_default(self) -> None:
+        """Catch those of `SIGNALS` that still have their default handler."""
+        self._install(*(number for number in SIGNALS if signal.getsignal(number) is signal.SIG_DFL))
+
+    def withdraw(self) -> None:
+        """Do as `close`, but keep each handler that the program has installed in the meantime."""
+        for number in list(self._previous_handlers):
+            if signal.getsignal(number) != self._handle:
+                del self._previous_handlers[number]
+        self.close()
 
     @classmethod
     @contextmanager
     def installed(cls, *more: signal.Signals) -> Iterator[StopRequest]:
         """Return a context that catches SIGUSR1, SIGTERM and the extra signals in `more`."""
         request = cls()
-        request._install(*more)
+        request._install(*SIGNALS, *more)
         try:
             yield request
         finally:
             request.close()
 
-    def _install(self, *more: signal.Signals) -> None:
+    def _install(self, *numbers: signal.Signals) -> None:
         if threading.current_thread() is threading.main_thread():
             _watch_forks()
-            numbers = (*SIGNALS, *more)
             self._previous_handlers = {
                 number: signal.signal(number, self._handle) for number in numbers
             }
@@ -73,6 +84,7 @@ class StopRequest:
             self._tell()
         self._requested = True
         self.by_system |= number in SIGNALS
+        self.has_sigterm |= number == signal.SIGTERM
         if number == signal.SIGINT:  # the next one ends the process at once
             signal.signal(number, self._previous_handlers[signal.SIGINT])
 

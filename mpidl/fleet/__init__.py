@@ -25,6 +25,7 @@ from typing import Any
 
 from mpidl.compat import provide_former_names
 from mpidl.errors import STOPPED
+from mpidl.fleet.epochs import Epoch
 from mpidl.fleet.optimizer import DistributedOptimizer, distributed_optimizer
 from mpidl.fleet.ranks import (
     DistributedStrategy,
@@ -45,6 +46,7 @@ __all__ = [
     "STOPPED",
     "DistributedOptimizer",
     "DistributedStrategy",
+    "Epoch",
     "Resumed",
     "barrier_worker",
     "create_ops",

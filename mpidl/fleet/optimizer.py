@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
-import numpy as np
-
 from mpidl.backend import Array
 from mpidl.backend.array import as_number
-from mpidl.collectives import all_reduce, broadcast
+from mpidl.collectives import broadcast
 from mpidl.comm import mpi, objects
 from mpidl.comm.resources import RunResources
 from mpidl.compat import with_former_arguments, with_former_names
 from mpidl.config.sync import recommend_recipe
+from mpidl.data import Reader
+from mpidl.data.loading.loader import batch_listeners
 from mpidl.distributed.paddle import is_paddle_object
 from mpidl.errors import ConfigError, MpidlError, NumericsError
 from mpidl.fleet import ranks
+from mpidl.fleet.epochs import MINUTES, Epoch, EpochLoop, LoopPlan
+from mpidl.fleet.gradients import BackwardPasses, StepUnlessIdle
 from mpidl.fleet.pytorch import reject_pytorch
+from mpidl.fleet.safeguards import LoopSafeguards
 from mpidl.fleet.saving import LoopCheckpoints, Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
@@ -29,12 +32,9 @@ from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalizatio
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.nn import Loss, Model, WholeStorage
 from mpidl.optim import Adam, Optimizer, Stateful
-from mpidl.step import passes_per_rank
-from mpidl.sync import AnyStrategy, AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
-from mpidl.train.step.accumulation import GradientAccumulator
+from mpidl.sync import AsynchronousStrategy, RunInfo, StepScalars, SynchronousStrategy
 from mpidl.train.step.dynamic_parameters import DynamicParameters
 from mpidl.train.step.guard import LoopReplica, ReplicaGuard
-from mpidl.train.step.optimizer_step import OptimizerStep
 from mpidl.train.step.shared_state import SharedState
 
 if TYPE_CHECKING:
@@ -43,140 +43,10 @@ if TYPE_CHECKING:
 Unwrapped = TypeVar("Unwrapped", bound="PaddleOptimizer")
 
 
-class BackwardPasses:
-    """Accumulates the gradients of a step's backward passes and sends the sum during the last pass.
-
-    Each rank divides its gradients by its local sample count times the number of ranks, which needs
-    no communication. If all ranks have the same count, the sum over ranks is the global mean. To
-    correct for uneven counts, the ranks all-reduce their counts once per step, before the first
-    gradient is sent, and rescale their gradients.
-
-    Args:
-        micro_batches: Number of backward passes per step, summed over all ranks.
-
-    Attributes:
-        count: Number of backward passes per step on this rank.
-        done: Number of passes completed in the current step.
-        samples: The local sample count given to `loss_divisor`; None if the loop scales the loss.
-        is_idle: Whether none of the ranks whose gradients are combined has samples in this step.
-    """
-
-    def __init__(self, model: Model, strategy: AnyStrategy, micro_batches: int) -> None:
-        self.count = passes_per_rank(micro_batches, strategy.context.size)
-        if strategy.context.is_root and micro_batches > self.count * strategy.context.size:
-            logger.warning(
-                f"micro_batches={micro_batches} is not a multiple of the {strategy.context.size} "
-                "ranks, so each rank runs one backward pass per step"
-            )
-        self.model = model
-        self.strategy = strategy
-        leaves = 1 if strategy.reduces_micro_batches else self.count
-        self._accumulator = GradientAccumulator(strategy.parameters, leaves, self._send)
-        self._share: float | None = None  # local samples relative to an even split
-        self.done = 0
-        self.samples: int | None = None
-        self.is_idle = False
-
-    def on_gradients_ready(self, start: int, stop: int) -> None:
-        """Accumulate the flat gradient range [start, stop); in the last backward pass, send it."""
-        if self.done == self.count:
-            raise self._miscounted(self.done + 1)
-        self._weigh(self.samples)
-        self._accumulator.on_gradients_ready(start, stop)
-        if start == 0:  # the first layer comes last
-            self._accumulator.advance()
-            self.done += 1
-
-    def _send(self, start: int, stop: int) -> None:
-        self._scale(start, stop)
-        self.strategy.on_gradients_ready(start, stop)
-
-    def finish(self, count: int) -> None:
-        """Finish accumulating and scaling the gradients, before the optimizer step.
-
-        Args:
-            count: The local sample count. A rank without samples need not have run a pass.
-        """
-        if not count and not self.done:
-            self._send_zeros()
-        elif self.done < self.count > 1:
-            raise self._miscounted(self.done)
-        elif not self.done:  # `backward` had no callback, so nothing has been sent yet
-            self._weigh(self.samples)
-            self._scale(0, self.strategy.parameters.length)
-        self.done = 0
-        self._share = None
-
-    def _send_zeros(self) -> None:
-        """Send zero gradients if this rank has no samples, so that the other ranks do not hang."""
-        if self.model.needs_collective or self.model.parameters.gathers_in_passes:
-            raise ConfigError(
-                "every rank must run the forward and backward pass if parameters are sharded or "
-                "batch statistics are synchronized, but this rank has run none",
-                where="mpidl.fleet",
-                remedy="call forward, loss and backward with an empty batch (x[:0], y[:0])",
-            )
-        self._weigh(0)
-        for _ in range(self.count):
-            self.model.parameters.gradients[...] = 0
-            self.on_gradients_ready(0, self.strategy.parameters.length)
-
-    def _weigh(self, samples: int | None) -> None:
-        """Compute this rank's gradient weight, once per step. Collective."""
-        if self._share is not None:
-            return
-        self._share, self.is_idle = 1.0, samples == 0
-        size = self.strategy.context.size
-        if self.strategy.averages_locally or size == 1:
-            return
-        counts = np.array([samples or 0, samples is None], np.float64)
-        all_reduce(counts, comm=self.strategy.group, name="samples")
-        total, unknown = counts.tolist()
-        self.is_idle = not total and not unknown
-        if samples is not None and total and not unknown:
-            self._share = samples * size / total
-
-    def _scale(self, start: int, stop: int) -> None:
-        """Multiply the gradients [start, stop) by this rank's weight."""
-        if self._share == 1:
-            return
-        for part in self.strategy.parameters.storage.gradient_range(start, stop):
-            if self._share:
-                part *= part.dtype.type(self._share)
-            else:
-                part[...] = 0  # a mean over no samples may be NaN
-
-    def _miscounted(self, passes: int) -> ConfigError:
-        return ConfigError(
-            f"expected {self.count} backward passes per rank before a step, got {passes}",
-            where="mpidl.fleet",
-            remedy="set micro_batches of DistributedOptimizer to the number of passes per step "
-            "over all ranks, and pass on_gradients_ready to each backward call; if a rank runs out "
-            "of samples, "
-            "use empty batches (x[:0])",
-        )
-
-
-class _UnlessIdle(OptimizerStep):
-    """Skips the update in a step without samples, so that momentum and decay change nothing."""
-
-    def __init__(
-        self,
-        passes: BackwardPasses,
-        optimizer: Optimizer,
-        dynamic: DynamicParameters,
-        clip_norm: float,
-    ) -> None:
-        super().__init__(
-            passes.strategy, optimizer, clip_norm, dynamic=dynamic if dynamic.active else None
-        )
-        self._passes = passes
-
-    def _update(self, lr: float) -> None:
-        gradients: Any = self.strategy.shard.gradients
-        # The strategy may have stored the mean gradient of other ranks here.
-        if not self._passes.is_idle or bool(gradients.any()):
-            super()._update(lr)
+def _check_clip_norm(clip_norm: float) -> None:
+    if not clip_norm >= 0:
+        what = f"clip_norm must be at least 0, got {clip_norm}"
+        raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
 
 
 @with_former_names
@@ -220,6 +90,11 @@ class DistributedOptimizer:
         4
     """
 
+    # For `iterate_epochs`: whether this rank finds a checkpoint due, and whether any rank did so
+    # in the last step
+    _requests_save = False
+    _has_save_request = False
+
     def __init__(
         self,
         optimizer: Optimizer,
@@ -253,9 +128,7 @@ class DistributedOptimizer:
         with self.context.fail_together("setting up the strategy"):
             self._settings.chosen.check(self._settings.options, run)
             check_normalization(normalization, model)
-            if not clip_norm >= 0:
-                what = f"clip_norm must be at least 0, got {clip_norm}"
-                raise ConfigError(what, option="clip_norm", remedy="pass 0 to disable clipping")
+            _check_clip_norm(clip_norm)
         if isinstance(optimizer, Adam) and self.context.is_root:
             for text in recommend_recipe(self._settings, self.context.size):
                 logger.notice(text)
@@ -271,7 +144,7 @@ class DistributedOptimizer:
             optimizer.bind(self.strategy.shard)
         self._passes = BackwardPasses(model, self.strategy, micro_batches)
         self._dynamic = DynamicParameters(self.strategy, optimizer, extra=False)
-        self._finish = _UnlessIdle(self._passes, optimizer, self._dynamic, clip_norm)
+        self._finish = StepUnlessIdle(self._passes, optimizer, self._dynamic, clip_norm)
         self._guard = ReplicaGuard(LoopReplica(model, self.strategy, self._dynamic))
         with self._resources.collect():
             self._shared = SharedState(model, self.context, seed, self.strategy)
@@ -280,6 +153,8 @@ class DistributedOptimizer:
             broadcast(array, comm=self.strategy.group, name="parameters")
         self.strategy.load_values(values)
         self.strategy.start()
+        self._safeguards = LoopSafeguards(self.strategy, self._settings.strategy)
+        self._safeguards.record_weights()
 
     def close(self) -> None:
         """Synchronize the ranks, and free communicators, windows and threads. Collective.
@@ -381,12 +256,16 @@ class DistributedOptimizer:
         if "_checkpoints" in vars(self):  # created by `resume`
             self._checkpoints.lock.before_step()
         lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
+        self._safeguards.before_step(lr)
         self._passes.finish(count)
         if not self._step and self.context.is_root:
             self._warn_if_count_missing()
         local = StepScalars(loss, correct, count=count, stop=float(stops.requested))
+        local.due = float(self._requests_save)
         sums = self._finish.run(local, lr)
+        self._has_save_request = bool(sums.due)
         self._dynamic.end_step()
+        self._safeguards.sample_weights()
         if isinstance(self.strategy, SynchronousStrategy):
             stops.record(sums.stop)
         self._begin(self._step + 1)
@@ -404,26 +283,93 @@ class DistributedOptimizer:
                 "is wrong: set optimizer.optimizer.count, or use its save and resume"
             )
 
+    def iterate_epochs(
+        self,
+        dataset: Reader | str | Path,
+        global_batch: int,
+        *,
+        epochs: int | None = None,
+        steps: int | None = None,
+        folder: str | Path | None = None,
+        every_minutes: float = MINUTES,
+        every_steps: int = 0,
+        seed: int = 0,
+    ) -> Iterator[Epoch]:
+        """Yield the epochs of a loop that means the same under every strategy. Collective.
+
+        The samples are shuffled and divided among the workers. All ranks run both loops:
+
+            for epoch in optimizer.iterate_epochs("data/train", 64, epochs=10, folder="runs/a"):
+                for step, batch in epoch:
+                    ...  # forward, loss and backward
+                    optimizer.step(0.01 * (1 - step / epoch.total_steps), count=batch.count)
+                ...  # all ranks have the same model here, and may call collectives
+
+        Args:
+            dataset: A dataset's folder, or its `Reader`.
+            global_batch: The number of samples in a step, summed over the workers.
+            epochs: The length of the whole run in epochs.
+            steps: The length of the whole run in steps, instead of `epochs`.
+            folder: The loop resumes from this folder on any number of ranks, and saves to it after
+                each epoch. On SIGUSR1 or SIGTERM, it saves and exits with the status `STOPPED`.
+            every_minutes: Also save at this interval within an epoch; 0 disables it.
+            every_steps: Also save at the multiples of this step; 0 disables it.
+            seed: The seed of the sample order.
+
+        Raises:
+            CheckpointError: On all ranks, if the folder has a loop with another model, optimizer,
+                number of samples, global batch or seed.
+            ConfigError: On all ranks, if an argument is invalid or differs between the ranks.
+        """
+        self._require_synchronous("iterate_epochs")
+        path = None if folder is None else Path(folder).expanduser()
+        plan = LoopPlan(global_batch, epochs, steps, path, every_minutes, every_steps, seed)
+        return EpochLoop(self, dataset, plan).run()
+
     def iterate_steps(self, steps: int) -> Iterator[int]:
         """Yield step numbers; each worker gets `steps` steps on average. Collective.
 
-        With an asynchronous strategy, faster ranks get more steps. Parameter server ranks serve
-        during the loop and get none. The loop may be left with `break`; if you have stored the
-        iterator in a variable, then also call its `close` method.
+        With an asynchronous strategy, the workers divide the numbers below `steps * worker_num()`
+        among themselves, and faster ranks get more. Parameter server ranks serve during the loop
+        and get none. The loop may be left with `break`; if you have stored the iterator in a
+        variable, then also call its `close` method. For a dataset, prefer `iterate_epochs`.
         """
         self._require_open()
         if not isinstance(self.strategy, AsynchronousStrategy):
             yield from range(steps)
             return
-        self.strategy.begin_epoch(steps * self.strategy.workers)
-        self.strategy.serve()
+        self._safeguards.note_range(steps, self.strategy.workers)
+        yield from self._claim_steps(steps * self.strategy.workers)
+
+    def _claim_steps(
+        self, budget: int, must_cancel: Callable[[], bool] = bool
+    ) -> Generator[int, None, None]:
+        """Yield this rank's part of the numbers below `budget`, or serve. Collective."""
+        strategy = self.strategy
+        assert isinstance(strategy, AsynchronousStrategy)
+        safeguards = self._safeguards
+        safeguards.check_weights()
+        safeguards.share()
+        if self.context.rank >= strategy.workers:
+            stops.defer_signals()  # a server never reaches `should_stop` in the loop's body
+        strategy._must_cancel = must_cancel
+        strategy.begin_epoch(budget)
+        strategy.serve()
         stops.apart = True
+        if strategy.workers < self.context.size:
+            batch_listeners.add(safeguards.check_sampler)
         try:
-            while (ticket := self.strategy.next_step()) is not None:
+            while (ticket := strategy.next_step()) is not None:
+                safeguards.sample_weights()
                 yield ticket
+                safeguards.check_weights()
         finally:
             stops.apart = False
-            self.strategy.end_epoch()
+            safeguards.check_weights()  # after a `break`
+            batch_listeners.discard(safeguards.check_sampler)
+            strategy.end_epoch()
+            strategy._must_cancel = bool
+            safeguards.record_weights()
 
     def synchronize(self) -> None:
         """Make the parameters identical on all ranks, for example before evaluation. Collective.
@@ -431,11 +377,15 @@ class DistributedOptimizer:
         With an asynchronous strategy, this also propagates stop requests to all ranks.
         """
         self._require_open()
+        if isinstance(self.strategy, AsynchronousStrategy):
+            self._safeguards.check_weights()
         with self._resources.collect():
             self._shared.synchronize()
         sums = self.strategy.synchronize()
+        self._safeguards.record_weights()
         asked = sums.stop
         if isinstance(self.strategy, AsynchronousStrategy):
+            self._safeguards.share()
             asked = objects.largest(self.context.comm, stops.requested)
         stops.agreed |= bool(asked)
 
@@ -482,7 +432,14 @@ class DistributedOptimizer:
             ConfigError: A value has an unsupported type, or an asynchronous `iterate_steps` loop is
                 in progress.
         """
+        return self._save_with_values(Path(path), step, keep, values)
+
+    def _save_with_values(
+        self, path: Path, step: int | None, keep: int, values: dict[str, Any]
+    ) -> Path:
         self._require_synchronous("save")
+        self._requests_save = False
+        self._has_save_request = False
         checkpoints, strategy = self._checkpoints, self.strategy
         differ = self._shared.replicas_differ
         differ |= isinstance(strategy, SynchronousStrategy) and strategy.replicas_differ
@@ -490,7 +447,7 @@ class DistributedOptimizer:
         self.synchronize()
         saved_step = self.context.bcast_object(self._step if step is None else step, int)
         with self._using_one_replica(saved_step):
-            file = checkpoints.write(Path(path), saved_step, state, self._step, values, keep)
+            file = checkpoints.write(path, saved_step, state, self._step, values, keep)
         if differ:
             checkpoints.load_state(state)
         return file
@@ -535,6 +492,7 @@ class DistributedOptimizer:
             return None
         resumed, taken = loaded
         self._begin(taken)
+        self._safeguards.record_weights()
         return resumed
 
     def _require_synchronous(self, what: str) -> None:
@@ -543,8 +501,8 @@ class DistributedOptimizer:
             raise ConfigError(
                 f"{what} needs all ranks and cannot be called while they train asynchronously",
                 where="mpidl.fleet",
-                remedy="call it after the loop over iterate_steps; use shorter loops to save more "
-                "often",
+                remedy="call it after the loop over iterate_steps or over an epoch; to save more "
+                "often, give iterate_epochs a folder",
             )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import threading
 import time
@@ -43,6 +44,7 @@ class Stops:
         self.is_postponed = False
         self.poll: Callable[[bool], bool] | None = None
         self._signals: StopRequest | None = None
+        self._deferred: StopRequest | None = None
         self._until: float | None = None
         self._pending_since: float | None = None
         self._has_warned = False
@@ -51,7 +53,14 @@ class Stops:
     def requested(self) -> bool:
         """Return whether this rank has received a signal or passed its time limit."""
         late = self._until is not None and time.monotonic() > self._until
+        if self._deferred is not None and self._deferred.stop_requested:
+            return True
         return late or (self._signals is not None and self._signals.stop_requested)
+
+    @property
+    def is_listening(self) -> bool:
+        """Return whether this rank's loop acts on signals."""
+        return self._signals is not None
 
     def record(self, requests: float) -> None:
         """Record the number of ranks that requested a stop, as summed by a training step."""
@@ -79,11 +88,33 @@ class Stops:
     def listen(self, seconds: float | None) -> None:
         """Set the time limit and, in the main thread, install the signal handlers."""
         self._until = None if seconds is None else _begun + seconds
-        if self._signals is None and threading.current_thread() is threading.main_thread():
+        self.catch_signals()
+
+    def catch_signals(self) -> None:
+        """Install the signal handlers, if this is the main thread."""
+        if self._signals is None and _is_main_thread():
             self._signals = StopRequest()
             self._signals.install()
             if "torch" in sys.modules:
                 shield_workers()
+
+    def defer_signals(self) -> None:
+        """Keep the stop signals from killing a rank that has not reached `should_stop`."""
+        if self._signals is None and self._deferred is None and _is_main_thread():
+            self._deferred = StopRequest()
+            self._deferred.install_if_default()
+
+    def release_signals(self) -> None:
+        """Undo `defer_signals`, because no rank acts on signals. A SIGTERM now takes effect."""
+        if (deferred := self._deferred) is not None and _is_main_thread():
+            self._deferred = None
+            deferred.withdraw()
+            if deferred.has_sigterm:
+                signal.raise_signal(signal.SIGTERM)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 # Signal handlers are process-wide, so this object is too.

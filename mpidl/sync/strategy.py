@@ -314,6 +314,15 @@ class Strategy(ABC):
         """Whether the current step combines the gradients of all ranks before the update."""
         return not self.averages_locally
 
+    @property
+    def _assignments(self) -> int | None:
+        """How often the strategy has assigned the model's parameters from its own copy.
+
+        Only a change of the count matters. None if there is no such copy, so that a loop's changes
+        to the parameters last.
+        """
+        return None
+
     def has_identical_parameters(self, synchronized: bool) -> bool:
         """Return whether the parameters must now be bitwise identical on all ranks.
 

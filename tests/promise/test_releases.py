@@ -56,7 +56,7 @@ class Runner:
 
     def enter(self, folder):
         self._monkeypatch.chdir(folder)
-        self._code = ":".join(map(str, [*folder.glob("*.py"), *folder.glob("runs/**/code")]))
+        self._code = ":".join(map(str, [*folder.glob("*.py"), *folder.rglob("code")]))
         self._monkeypatch.setenv("MPIDL_CODE", self._code)
 
     def __call__(self, line, ranks=1, status=0):

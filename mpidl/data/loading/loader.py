@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from operator import itemgetter
@@ -40,6 +40,8 @@ AHEAD = WINDOWS_HELD - 1  # prefetch depth in windows
 LARGE_SAMPLE_BYTES = 32 << 20  # their windows are freed after an epoch, to make room for validation
 STAGE_SAMPLES = 256  # a first window with more samples, nearly each in its own file, has stages
 MAX_FILE_SAMPLES = 16  # stages would split larger files into too many small reads
+# Called with the sampler of each batch that any loader yields
+batch_listeners: set[Callable[[LaneSampler], None]] = set()
 
 
 @with_former_names
@@ -230,6 +232,8 @@ class Loader:
         Args:
             first: The number of this rank's samples in the earlier steps of `loaded`.
         """
+        for listener in tuple(batch_listeners):
+            listener(self.sampler)
         window, count = loaded.window, self.sampler.count(step)
         index = step - window.first_step
         partner = None
@@ -422,6 +426,28 @@ class Loader:
         self._closed.set()
         if self._pool is not None:
             self._pool.shutdown(wait=True, cancel_futures=True)
+
+
+def endless_batches(
+    loader: Loader, first_step: int, epochs: int, *, with_empty: bool = False
+) -> Generator[Batch, None, None]:
+    """Yield batches indefinitely, for asynchronous strategies.
+
+    A fast rank needs more than its share of an epoch. It continues with the shuffles of epoch
+    numbers that the run itself never uses.
+
+    Args:
+        first_step: Number of steps that the run has finished.
+        epochs: Total number of epochs of the run.
+        with_empty: Also yield the batches in which this rank has no sample.
+    """
+    epoch, step = divmod(first_step, loader.steps)
+    while True:
+        for batch in loader.epoch(epoch, step):
+            if batch.count or with_empty:
+                yield batch
+        epoch += epochs
+        step = 0
 
 
 def _buffer(buffers: Arrays, name: str, array: NDArray[Any], count: int) -> NDArray[Any]:

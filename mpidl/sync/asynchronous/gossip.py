@@ -74,6 +74,10 @@ class AsyncGossip(AsynchronousStrategy):
         self._steps = 0
         self._seen = 0
 
+    @property
+    def _assignments(self) -> int | None:
+        return self._mirror.assignments
+
     def load_values(self, whole: Any) -> None:
         self._mirror.assign(whole)
         self._put_own(self._mirror.values)
@@ -92,6 +96,8 @@ class AsyncGossip(AsynchronousStrategy):
         self._engine.open()
 
     def end_epoch(self) -> None:
+        if self._must_cancel():
+            self._tickets.cancel()
         self._engine.finish()
 
     def next_step(self) -> int | None:

@@ -119,6 +119,10 @@ class Hogwild(AsynchronousStrategy):
         broadcast(start, comm=self.group, name="parameters")
         self.load_values(start)
 
+    @property
+    def _assignments(self) -> int | None:
+        return self._mirror.assignments if self._mirror.is_copy else None
+
     def load_values(self, whole: Any) -> None:
         if self.leads:
             self._shared[...] = self._to_host(whole)
@@ -217,6 +221,8 @@ class Hogwild(AsynchronousStrategy):
 
     def end_epoch(self) -> None:
         """End the epoch. Between nodes, also complete the averages that other nodes expect."""
+        if self._must_cancel():
+            self._tickets.cancel()
         self._has_ended = True
         self._average_blocking(self._round_limit)
         self._engine.finish()

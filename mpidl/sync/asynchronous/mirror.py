@@ -18,10 +18,12 @@ class HostMirror:
 
     Attributes:
         is_copy: Whether the parameters are on a device.
+        assignments: The number of times that the parameters were set through this object.
     """
 
     def __init__(self, parameters: FlatParameters) -> None:
         self._parameters = parameters
+        self.assignments = 0
         self.is_copy = is_device(parameters.values)
         self._pinned = empty_pinned_like(parameters.values) if self.is_copy else None
 
@@ -34,6 +36,7 @@ class HostMirror:
 
     def upload(self) -> None:
         """Copy `values` to the device, and wait until they may be overwritten."""
+        self.assignments += 1
         if self.is_copy:
             buffer: Any = self._parameters.values
             buffer.set(self.values)
@@ -50,6 +53,7 @@ class HostMirror:
         """Set the parameters and `values` from a host or device array."""
         if is_device(whole):
             self._parameters.values[...] = whole
+            self.assignments += 1
             self.download()
         else:
             self.values[...] = whole

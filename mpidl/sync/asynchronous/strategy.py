@@ -43,6 +43,8 @@ class AsynchronousStrategy(Strategy):
     averages_locally = True
     host_only: ClassVar[bool] = True  # works on parameters in host memory only
     _is_claimed = False  # whether `next_step` has begun a step that is not yet applied
+    # If it returns True while this rank serves or ends its epoch, no rank gets further steps.
+    _must_cancel: Callable[[], bool] = bool
 
     def __init__(
         self,

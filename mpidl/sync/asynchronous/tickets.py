@@ -83,6 +83,10 @@ class Tickets:
                 return number
         return self.budget
 
+    def cancel(self) -> None:
+        """Claim all remaining step numbers of the epoch."""
+        self._add_now(TICKETS, self.budget)
+
     def taken(self) -> int:
         """Return how many step numbers have been claimed in this epoch."""
         return self._add_now(TICKETS, 0)

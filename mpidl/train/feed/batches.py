@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from mpidl.comm.context import Context
 from mpidl.data import Batch, LaneSampler, Loader
+from mpidl.data.loading.loader import endless_batches
 from mpidl.data.schema.field import Arrays
 from mpidl.data.storage.gc_control import COLLECTOR
 from mpidl.modeling.inputs import Inputs
@@ -98,23 +99,9 @@ class Feed:
     def endless(
         self, first_step: int, epochs: int, *, with_empty: bool = False
     ) -> Iterator[StepBatch]:
-        """Yield batches indefinitely, for asynchronous strategies.
-
-        A fast rank needs more than its share of an epoch. It continues with the shuffles of epoch
-        numbers that the run itself never uses.
-
-        Args:
-            first_step: Number of steps that the run has finished.
-            epochs: Total number of epochs of the run.
-            with_empty: Also yield the batches in which this rank has no sample.
-        """
-        epoch, step = divmod(first_step, self.loader.steps)
-        while True:
-            for batch in self.loader.epoch(epoch, step):
-                if batch.count or with_empty:
-                    yield self._prepare(batch)
-            epoch += epochs
-            step = 0
+        """Yield the batches of `endless_batches`, for asynchronous strategies."""
+        for batch in endless_batches(self.loader, first_step, epochs, with_empty=with_empty):
+            yield self._prepare(batch)
 
     def _prepare(self, batch: Batch) -> StepBatch:
         COLLECTOR.step()

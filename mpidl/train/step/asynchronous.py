@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -10,14 +9,13 @@ from typing import Protocol
 from mpidl.checkpoint.stores.file import FileStore
 from mpidl.comm import phases
 from mpidl.sync import AsynchronousStrategy, StepScalars
+from mpidl.sync.asynchronous.rounds import FIRST_TIMED_ROUND, StepRound, steps_until_multiple
 from mpidl.train.assemble import Parts
 from mpidl.train.feed.guarded import GuardedBatches
 from mpidl.train.observers.events import Observer
 from mpidl.train.state.position import Position
 from mpidl.train.step.optimizer_step import sums_on_servers
 from mpidl.train.step.parts.results import Report
-
-FIRST_TIMED_ROUND = 8  # steps that measure the speed for `checkpoint.every_minutes`
 
 
 class RoundCallbacks(Protocol):
@@ -71,9 +69,8 @@ class AsynchronousEpoch:
         stopped = False
         while position.step < end and not (stopped or self.callbacks.is_ending):
             count = min(most, end - position.step, self._steps_until_snapshot())
-            started = time.monotonic()
-            stopped = self._run_round(strategy, count, self.parts.plan.epochs, report)
-            speed = count / (time.monotonic() - started)
+            current = StepRound(strategy, position.step, count)
+            stopped = self._run_round(strategy, current, report)
             for observer in self.observers:
                 observer.ranks_met()
             is_due = bool(settings.every_steps) and position.step % settings.every_steps == 0
@@ -82,15 +79,14 @@ class AsynchronousEpoch:
             if is_due and position.step < end and not (stopped or self.callbacks.is_ending):
                 save()
             if settings.every_minutes:
-                remaining = min(max(files.seconds_until_due, 0) * speed, end)
-                most = strategy.context.bcast_object(1 + int(remaining), int)
+                most = current.steps_within(files.seconds_until_due, end)
         return stopped
 
     def _steps_until_snapshot(self) -> int:
         """Return the number of steps until a checkpoint or snapshot is due by its step count."""
         config = self.parts.plan.config
         intervals = self.parts.steps, config.checkpoint.every_steps, config.checkpoint.memory_steps
-        steps = min(every - self.position.step % every for every in intervals if every)
+        steps = steps_until_multiple(self.position.step, *intervals)
         return steps if config.fault.mode == "off" else min(steps, config.fault.copy_steps)
 
     @property
@@ -100,31 +96,29 @@ class AsynchronousEpoch:
         return any(observer.stop_requested for observer in self.observers)
 
     def _run_round(
-        self, strategy: AsynchronousStrategy, steps: int, epochs: int, report: Report
+        self, strategy: AsynchronousStrategy, current: StepRound, report: Report
     ) -> bool:
-        """Run `steps` steps per worker, then synchronize. Return True if the ranks stop."""
-        first = self.position.step
-        strategy.begin_epoch(steps * strategy.workers)
+        """Run the steps of a round, then synchronize. Return True if the ranks stop."""
+        strategy.begin_epoch(current.budget)
         for observer in self.observers:
             observer.epoch_started()
-        sums, done = self._take_steps(strategy, epochs, report)
+        sums, done = self._take_steps(strategy, current, report)
         for observer in self.observers:
             observer.epoch_finished()
         strategy.end_epoch()
         sums.stop = float(self._stop_requested)
-        stopped = bool(strategy.meet(sums).stop)
-        finished = sum(strategy.context.allgather_object(done, int)) // strategy.workers
-        self.position.step = first + (min(finished, steps) if stopped else steps)
+        stopped = bool(current.finish(sums, done).stop)
+        self.position.step = current.reached
         self.callbacks.agree()
         return stopped
 
     def _take_steps(
-        self, strategy: AsynchronousStrategy, epochs: int, report: Report
+        self, strategy: AsynchronousStrategy, current: StepRound, report: Report
     ) -> tuple[StepScalars, int]:
         """Run the steps that the strategy hands to this rank; return their sums and their count."""
         parts, first = self.parts, self.position.step
         sums, done = StepScalars(), 0
-        endless = parts.feed.endless(first, epochs, with_empty=sums_on_servers(strategy))
+        endless = parts.feed.endless(first, parts.plan.epochs, with_empty=sums_on_servers(strategy))
         batches = GuardedBatches(endless, parts.feed, first, is_first_of_job=True)
         if strategy.context.rank >= strategy.workers:
             if phases.current()[0] == "setup":  # end this phase, whose duration the watchdog limits
@@ -140,7 +134,7 @@ class AsynchronousEpoch:
                     break
             if (ticket := strategy.next_step()) is None:
                 break
-            step = first + ticket // strategy.workers
+            step = current.step_of(ticket)
             lr = parts.rate.at(step)
             scalars = parts.step.run(batches, lr, step=step)
             sums.add(scalars)

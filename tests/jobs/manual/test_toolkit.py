@@ -14,7 +14,7 @@ import pytest
 
 from tests.jobs.manual.pages import checks, find_block, shows
 from tests.paths import ROOT
-from tests.support.cluster.slurm import local_slurm, state, until, wait
+from tests.support.cluster.slurm import local_slurm, pass_time_limit
 from tests.support.data.simulations import read_dataset
 
 PAGE = "docs/guide/mpi4py.md"
@@ -37,15 +37,6 @@ def slurm_conf(tmp_path_factory):
 def copy_examples(terminal):
     shutil.copytree(EXAMPLES, terminal.folder, dirs_exist_ok=True)
     (terminal.folder / "torch.py").write_text("raise SystemExit('PyTorch was imported')")
-
-
-def pass_time_limit(terminal, job):
-    until((terminal.folder / "paused").exists, "the job pauses")
-    terminal.run(f"scontrol update JobId={job} TimeLimit=2")
-    until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
-    # slurmd rejects a start within the second in which it has revoked the job's credential.
-    terminal.run(f"sleep 2; scontrol update JobId={job} TimeLimit=10 StartTime=now")
-    return wait(terminal.env, job, terminal.folder)
 
 
 def read_losses(output):

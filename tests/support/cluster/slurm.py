@@ -73,3 +73,13 @@ def signal_when_paused(env: dict[str, str], job: int | str, folder: Path) -> Non
     subprocess.run(
         ["scancel", "--batch", "--signal=USR1", str(job)], env=env, check=True, timeout=30
     )
+
+
+def pass_time_limit(terminal, job):
+    """Let a job reach its time limit once it has created the file "paused", and await its end."""
+    until((terminal.folder / "paused").exists, "the job pauses")
+    terminal.run(f"scontrol update JobId={job} TimeLimit=2")
+    until(lambda: state(terminal.env, job)["JobState"] == "PENDING", "the job is requeued")
+    # slurmd rejects a start within the second in which it has revoked the job's credential.
+    terminal.run(f"sleep 2; scontrol update JobId={job} TimeLimit=10 StartTime=now")
+    return wait(terminal.env, job, terminal.folder)

@@ -183,6 +183,7 @@ class ParameterServer(ServerStrategy):
         self._table_counts: Counter[str] = Counter()
         if tables := parameters.tables:
             self.partition = layout.pieces  # checkpoints then gather no optimizer state
+        self._loads = 0
         self.server: ShardServer | None = None
         self.worker: GradientWorker | None = None
         if self.serves:
@@ -208,7 +209,12 @@ class ParameterServer(ServerStrategy):
                 self.server.servers = free_with_run(Group(comm, name="servers"))
             comm.Free()
 
+    @property
+    def _assignments(self) -> int | None:
+        return self._loads
+
     def load_values(self, whole: Any) -> None:
+        self._loads += 1
         self.parameters.values[...] = whole
         for flat, packed in self._slices:
             self.shard.values[packed] = whole[flat]
@@ -228,10 +234,11 @@ class ParameterServer(ServerStrategy):
             if self.server.rows is not None:
                 self.server.rows.attach(self.optimizer)
                 dense = narrow_optimizer(self.optimizer, self.server.shard, 0)
-            self.server.serve(dense, self._follow_steps())
+            self.server.serve(dense, self._follow_steps(), self._must_cancel)
             self.optimizer.count = dense.count
 
     def next_step(self) -> int | None:
+        self._loads += 1
         number = self.worker.next_step() if self.worker is not None else None
         self._is_claimed = number is not None
         return number
@@ -244,7 +251,7 @@ class ParameterServer(ServerStrategy):
     def end_epoch(self) -> None:
         self._is_claimed = False
         if self.worker is not None:
-            self.worker.end_epoch()
+            self.worker.end_epoch(cancels=self._must_cancel())
 
     def pause(self) -> None:
         """Let the other workers continue without waiting for this rank, until its next step."""
@@ -254,6 +261,7 @@ class ParameterServer(ServerStrategy):
     # --- consistency ---
     def synchronize(self) -> StepScalars:
         """Broadcast the servers' parameters to all ranks."""
+        self._loads += 1
         self._gather(self.shard.values, self.parameters.values)
         return StepScalars()
 
@@ -367,6 +375,10 @@ class OneSidedParameterServer(ServerStrategy):
             self.staleness,
         )
 
+    @property
+    def _assignments(self) -> int | None:
+        return self._mirror.assignments
+
     def load_values(self, whole: Any) -> None:
         self._mirror.assign(whole)
         self.context.barrier()
@@ -384,6 +396,8 @@ class OneSidedParameterServer(ServerStrategy):
         is_serving = self.serves
         advance = self._follow_steps()
         while is_serving:  # each update restarts the watchdog's timeout
+            if self._must_cancel():
+                self.tickets.cancel()
             waiting = await_update(self.tickets)
             is_serving = self._engine.run(waiting, "updates from the workers")
             advance(min(self.tickets.taken(), self.tickets.budget))
@@ -391,6 +405,8 @@ class OneSidedParameterServer(ServerStrategy):
     def end_epoch(self) -> None:
         self._is_claimed = False
         if not self.serves:
+            if self._must_cancel():
+                self.tickets.cancel()
             self._worker.end_epoch()
             self._mirror.upload()
         self._engine.finish()

@@ -203,12 +203,16 @@ class ShardServer:
         self.clocks.restart(range(self.workers))
 
     def serve(
-        self, optimizer: Optimizer, on_push: Callable[[int], None] = lambda count: None
+        self,
+        optimizer: Optimizer,
+        on_push: Callable[[int], None] = lambda count: None,
+        must_cancel: Callable[[], bool] = bool,
     ) -> None:
         """Handle requests until all workers have finished the epoch.
 
         Args:
             on_push: Called for each gradient, with the number that have arrived in this epoch.
+            must_cancel: Returns whether the workers should get no further steps.
         """
         pushes = 0
         MPI = mpi.load()
@@ -239,8 +243,10 @@ class ShardServer:
             else:
                 self.clocks.leave(worker)
                 self._pulled[worker].clear()
-                if message.kind is RequestKind.DONE:
+                if message.kind in (RequestKind.DONE, RequestKind.CANCEL):
                     left.discard(worker)
+            if message.kind is RequestKind.CANCEL or must_cancel():
+                self._budget = 0
             self._finish_round(optimizer)
             if self.rows is not None and self._momentum is not None:
                 self.rows.sum_pushed()
@@ -391,9 +397,9 @@ class GradientWorker:
             rows.values[...] *= local.count
         self._send(RequestKind.PUSH, lr, float(local.count))
 
-    def end_epoch(self) -> None:
+    def end_epoch(self, *, cancels: bool = False) -> None:
         """Notify the servers that this worker has finished the epoch."""
-        self._send(RequestKind.DONE)
+        self._send(RequestKind.CANCEL if cancels else RequestKind.DONE)
         self.engine.close()
 
     def pause(self) -> None:

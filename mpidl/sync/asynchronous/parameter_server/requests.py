@@ -17,6 +17,7 @@ class RequestKind(IntEnum):
     DONE = 2  # takes no more steps in this epoch
     PAUSE = 3  # takes none until it asks again
     ROWS = 4  # wants rows of a table, during its pass; see rows.py
+    CANCEL = 5  # like DONE, and no other worker gets a further step either
 
 
 def await_transfer(

@@ -144,6 +144,7 @@ class Zero(SynchronousStrategy):
             parameters.use(self.storage)
         self.micro_batches = passes_per_rank(self.run.micro_batches, context.size)
         self._next = len(self.layout.buckets) - 1
+        self._loads = 0
         self._done = 0  # micro-batches of the step
         self._side = SideStream(parameters.spare) if queues and context.size > 1 else None
         self._in_flight: tuple[int, Any] | None = None  # a bucket, and the event of its exchange
@@ -173,6 +174,12 @@ class Zero(SynchronousStrategy):
 
     def _sum_over_shards(self, values: NDArray[np.float64]) -> None:
         all_reduce(values, comm=self._shards, name="norms")
+
+    @property
+    def _assignments(self) -> int | None:
+        if self._is_view or self.options.stage == 3:  # the shard is the only copy
+            return None
+        return self._loads
 
     def start(self) -> None:
         if self.options.stage < 3:
@@ -253,6 +260,7 @@ class Zero(SynchronousStrategy):
         return sums
 
     def share_values(self) -> None:
+        self._loads += 1
         if self.storage is not None and self.storage.gathers_in_passes:
             self.storage.drop_values()  # out of date
         else:
@@ -314,6 +322,7 @@ class Zero(SynchronousStrategy):
 
     def load_shard(self, whole: Any, array: Array) -> None:
         """Copy this rank's slices from `whole`, which may be on the host or the device."""
+        self._loads += 1
         for (start, stop), (low, high) in zip(self.layout.owned, self.layout.placed, strict=True):
             piece = whole[start:stop]
             if not is_device(whole):

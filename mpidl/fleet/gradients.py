@@ -1,0 +1,154 @@
+"""Accumulates and weights the gradients of a custom loop's step."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from mpidl.collectives import all_reduce
+from mpidl.errors import ConfigError
+from mpidl.log import logger
+from mpidl.nn import Model
+from mpidl.optim import Optimizer
+from mpidl.step import passes_per_rank
+from mpidl.sync import AnyStrategy
+from mpidl.train.step.accumulation import GradientAccumulator
+from mpidl.train.step.dynamic_parameters import DynamicParameters
+from mpidl.train.step.optimizer_step import OptimizerStep
+
+
+class BackwardPasses:
+    """Accumulates the gradients of a step's backward passes and sends the sum during the last pass.
+
+    Each rank divides its gradients by its local sample count times the number of ranks, which needs
+    no communication. If all ranks have the same count, the sum over ranks is the global mean. To
+    correct for uneven counts, the ranks all-reduce their counts once per step, before the first
+    gradient is sent, and rescale their gradients.
+
+    Args:
+        micro_batches: Number of backward passes per step, summed over all ranks.
+
+    Attributes:
+        count: Number of backward passes per step on this rank.
+        done: Number of passes completed in the current step.
+        samples: The local sample count given to `loss_divisor`; None if the loop scales the loss.
+        is_idle: Whether none of the ranks whose gradients are combined has samples in this step.
+    """
+
+    def __init__(self, model: Model, strategy: AnyStrategy, micro_batches: int) -> None:
+        self.count = passes_per_rank(micro_batches, strategy.context.size)
+        if strategy.context.is_root and micro_batches > self.count * strategy.context.size:
+            logger.warning(
+                f"micro_batches={micro_batches} is not a multiple of the {strategy.context.size} "
+                "ranks, so each rank runs one backward pass per step"
+            )
+        self.model = model
+        self.strategy = strategy
+        leaves = 1 if strategy.reduces_micro_batches else self.count
+        self._accumulator = GradientAccumulator(strategy.parameters, leaves, self._send)
+        self._share: float | None = None  # local samples relative to an even split
+        self.done = 0
+        self.samples: int | None = None
+        self.is_idle = False
+
+    def on_gradients_ready(self, start: int, stop: int) -> None:
+        """Accumulate the flat gradient range [start, stop); in the last backward pass, send it."""
+        if self.done == self.count:
+            raise self._miscounted(self.done + 1)
+        self._weigh(self.samples)
+        self._accumulator.on_gradients_ready(start, stop)
+        if start == 0:  # the first layer comes last
+            self._accumulator.advance()
+            self.done += 1
+
+    def _send(self, start: int, stop: int) -> None:
+        self._scale(start, stop)
+        self.strategy.on_gradients_ready(start, stop)
+
+    def finish(self, count: int) -> None:
+        """Finish accumulating and scaling the gradients, before the optimizer step.
+
+        Args:
+            count: The local sample count. A rank without samples need not have run a pass.
+        """
+        if not count and not self.done:
+            self._send_zeros()
+        elif self.done < self.count > 1:
+            raise self._miscounted(self.done)
+        elif not self.done:  # `backward` had no callback, so nothing has been sent yet
+            self._weigh(self.samples)
+            self._scale(0, self.strategy.parameters.length)
+        self.done = 0
+        self._share = None
+
+    def _send_zeros(self) -> None:
+        """Send zero gradients if this rank has no samples, so that the other ranks do not hang."""
+        if self.model.needs_collective or self.model.parameters.gathers_in_passes:
+            raise ConfigError(
+                "every rank must run the forward and backward pass if parameters are sharded or "
+                "batch statistics are synchronized, but this rank has run none",
+                where="mpidl.fleet",
+                remedy="call forward, loss and backward with an empty batch (x[:0], y[:0])",
+            )
+        self._weigh(0)
+        for _ in range(self.count):
+            self.model.parameters.gradients[...] = 0
+            self.on_gradients_ready(0, self.strategy.parameters.length)
+
+    def _weigh(self, samples: int | None) -> None:
+        """Compute this rank's gradient weight, once per step. Collective."""
+        if self._share is not None:
+            return
+        self._share, self.is_idle = 1.0, samples == 0
+        size = self.strategy.context.size
+        if self.strategy.averages_locally or size == 1:
+            return
+        counts = np.array([samples or 0, samples is None], np.float64)
+        all_reduce(counts, comm=self.strategy.group, name="samples")
+        total, unknown = counts.tolist()
+        self.is_idle = not total and not unknown
+        if samples is not None and total and not unknown:
+            self._share = samples * size / total
+
+    def _scale(self, start: int, stop: int) -> None:
+        """Multiply the gradients [start, stop) by this rank's weight."""
+        if self._share == 1:
+            return
+        for part in self.strategy.parameters.storage.gradient_range(start, stop):
+            if self._share:
+                part *= part.dtype.type(self._share)
+            else:
+                part[...] = 0  # a mean over no samples may be NaN
+
+    def _miscounted(self, passes: int) -> ConfigError:
+        return ConfigError(
+            f"expected {self.count} backward passes per rank before a step, got {passes}",
+            where="mpidl.fleet",
+            remedy="set micro_batches of DistributedOptimizer to the number of passes per step "
+            "over all ranks, and pass on_gradients_ready to each backward call; if a rank runs out "
+            "of samples, "
+            "use empty batches (x[:0])",
+        )
+
+
+class StepUnlessIdle(OptimizerStep):
+    """Skips the update in a step without samples, so that momentum and decay change nothing."""
+
+    def __init__(
+        self,
+        passes: BackwardPasses,
+        optimizer: Optimizer,
+        dynamic: DynamicParameters,
+        clip_norm: float,
+    ) -> None:
+        super().__init__(
+            passes.strategy, optimizer, clip_norm, dynamic=dynamic if dynamic.active else None
+        )
+        self._passes = passes
+
+    def _update(self, lr: float) -> None:
+        gradients: Any = self.strategy.shard.gradients
+        # The strategy may have stored the mean gradient of other ranks here.
+        if not self._passes.is_idle or bool(gradients.any()):
+            super()._update(lr)
