@@ -177,7 +177,8 @@ class Zero(SynchronousStrategy):
 
     @property
     def _assignments(self) -> int | None:
-        if self._is_view or self.options.stage == 3:  # the shard is the only copy
+        # Stage 3 has only the shard, and `DynamicParameters` adopts what a module's pass changes.
+        if self.options.stage == 3 or self.parameters.bindings:
             return None
         return self._loads
 
