@@ -8,9 +8,51 @@ from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import cast
+from operator import is_
+from typing import TypeVar, cast
+
+import numpy as np
 
 ATTRIBUTE = "_mpidl_construction"
+MAX_ARRAY_BYTES = 64 << 20  # the metadata of a checkpoint is read and broadcast whole
+MAX_DEPTH = 32  # of the containers that are searched for larger arrays
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class OversizedArray:
+    """Stands for an array that no file can store, so that a record does not keep it alive."""
+
+    shape: tuple[int, ...]
+    dtype: str
+
+
+def _without_large_arrays(root: T) -> T:
+    """Return `root` itself, or a copy if its lists, tuples and dicts hold an oversized array."""
+    results: dict[int, object] = {}  # by `id`, since containers may refer to each other
+
+    def visit(value: object, depth: int) -> object:
+        if type(value) is np.ndarray and value.nbytes > MAX_ARRAY_BYTES:
+            return OversizedArray(value.shape, value.dtype.name)
+        if type(value) not in (list, tuple, dict) or depth > MAX_DEPTH:
+            return value
+        assert isinstance(value, list | tuple | dict)
+        if id(value) in results:
+            return results[id(value)]
+        results[id(value)] = value
+        items = list(value.values() if isinstance(value, dict) else value)
+        kept = [visit(item, depth + 1) for item in items]
+        if all(map(is_, kept, items)):
+            return value
+        if isinstance(value, dict):
+            results[id(value)] = dict(zip(value, kept, strict=True))
+        else:
+            results[id(value)] = type(value)(kept)
+        return results[id(value)]
+
+    result = visit(root, 0)
+    results.clear()  # `visit` refers to itself, so only the garbage collector would free this
+    return cast(T, result)
 
 
 @dataclass
@@ -20,10 +62,12 @@ class LayerConstruction:
     Attributes:
         call: The positional and keyword arguments of its constructor; None if they are unknown.
         attributes: Its attributes when it joined a model, before any pass could change them.
+        reported: The kind and the name of each value of which a save has warned.
     """
 
     call: tuple[tuple[object, ...], dict[str, object]] | None = None
     attributes: dict[str, object] = field(default_factory=dict)
+    reported: set[tuple[str, str]] = field(default_factory=set)
 
     # An argument such as an open file must not keep a layer from being copied or pickled.
     def __deepcopy__(self, memo: dict[int, object]) -> LayerConstruction:
@@ -67,7 +111,7 @@ def record_calls(kind: type) -> None:
     def construct(self: object, /, *args: object, **kwargs: object) -> None:
         constructor(self, *args, **kwargs)
         if cast(object, type(self).__init__) is construct:
-            _remember(self, LayerConstruction((args, kwargs)))
+            _remember(self, LayerConstruction(_without_large_arrays((args, kwargs))))
 
     kind.__init__ = construct  # type: ignore[misc]
     for name in ("__copy__", "__deepcopy__"):
@@ -78,5 +122,6 @@ def record_calls(kind: type) -> None:
 def record_attributes(layer: object) -> None:
     """Record the present attributes of a layer."""
     attributes = {name: value for name, value in vars(layer).items() if name != ATTRIBUTE}
+    attributes = _without_large_arrays(attributes)
     vars(layer)[ATTRIBUTE] = LayerConstruction(construction_of(layer).call, attributes)
     _unbound.pop(id(layer), None)

@@ -15,6 +15,7 @@ from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.config.inputs import run_directory
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.modeling.handbuilt import fields
+from mpidl.modeling.handbuilt.disclosure import disclose_custom_layers
 from mpidl.modeling.handbuilt.layers import describe_network, find_layer_difference
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.model_source import name_model
@@ -80,6 +81,7 @@ class ModelDescriber:
         If `meta` has inputs, its settings already describe the model.
         """
         network = describe_network(self.model)
+        disclose_custom_layers(self.model, network)
         network = replace(
             network, is_named=bool(meta.inputs), has_normalization=self.normalization is not None
         )

@@ -14,8 +14,7 @@ import numpy as np
 
 from mpidl.comm import codec
 from mpidl.nn import Layer, Node
-
-MAX_ARRAY_BYTES = 64 << 20  # the metadata of a checkpoint is read and broadcast whole
+from mpidl.nn.construction import MAX_ARRAY_BYTES, OversizedArray
 
 
 def encode_argument(value: object, index_of: Callable[[Layer], int]) -> object:
@@ -42,8 +41,8 @@ def encode_argument(value: object, index_of: Callable[[Layer], int]) -> object:
         return {"dtype": value.name}
     if isinstance(value, type) and issubclass(value, np.number):
         return {"scalar_type": np.dtype(value).name}
-    if type(value) is np.ndarray:
-        if value.nbytes > MAX_ARRAY_BYTES:
+    if type(value) is np.ndarray or type(value) is OversizedArray:
+        if isinstance(value, OversizedArray) or value.nbytes > MAX_ARRAY_BYTES:
             raise ValueError(f"an array must have at most {MAX_ARRAY_BYTES >> 20} MiB")
     elif not isinstance(value, np.generic) and type(value) not in (int, float, complex, bytes, set):
         raise TypeError(f"a value of the type {type(value).__name__} cannot be stored")
