@@ -6,34 +6,59 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from numbers import Integral, Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from mpidl.checkpoint import loops
 from mpidl.comm import mpi, objects
+from mpidl.comm.context import Context
+from mpidl.config import SyncConfig
 from mpidl.config.data import READ_BYTES, WINDOW_BYTES
 from mpidl.data import Batch, LaneSampler, Loader, Reader
 from mpidl.data.loading.loader import endless_batches
 from mpidl.data.loading.training import WindowSize
 from mpidl.errors import STOPPED, CheckpointError, ConfigError
 from mpidl.files.outages import running_job
+from mpidl.fleet.saving import Resumed
 from mpidl.fleet.stopping import stops
 from mpidl.log import logger
-from mpidl.sync import AsynchronousStrategy, StepScalars
+from mpidl.sync import AnyStrategy, AsynchronousStrategy, StepScalars
 from mpidl.sync.asynchronous.rounds import FIRST_TIMED_ROUND, StepRound, steps_until_multiple
 from mpidl.train.step.optimizer_step import sums_on_servers
-
-if TYPE_CHECKING:
-    from mpidl.fleet.optimizer import DistributedOptimizer
 
 MINUTES = 10  # between checkpoints, by default
 KEEP = 2  # checkpoints, so that a damaged file is not the only one
 ORDER = "mpidl_order"  # the saved value with what determines the batch of each step
 StepIterator = Generator[tuple[int, Batch], None, None]
+
+
+class FedOptimizer(Protocol):
+    """The part of a `DistributedOptimizer` that an `EpochLoop` drives."""
+
+    context: Context
+    strategy: AnyStrategy
+    _settings: SyncConfig
+    _step: int
+    _requests_save: bool
+    _has_save_request: bool
+
+    def synchronize(self) -> None: ...
+
+    def resume(self, path: Path) -> Resumed | None: ...
+
+    def _begin(self, step: int) -> None: ...
+
+    def _require_synchronous(self, what: str) -> None: ...
+
+    def _claim_steps(self, budget: int, must_cancel: Callable[[], bool]) -> Generator[int]: ...
+
+    def _save_with_values(
+        self, path: Path, step: int, keep: int, values: dict[str, Any]
+    ) -> Path: ...
 
 
 def _invalid(option: str, what: str, remedy: str) -> ConfigError:
@@ -131,7 +156,7 @@ class EpochLoop:
     """
 
     def __init__(
-        self, optimizer: DistributedOptimizer, dataset: Reader | str | Path, plan: LoopPlan
+        self, optimizer: FedOptimizer, dataset: Reader | str | Path, plan: LoopPlan
     ) -> None:
         self._optimizer = optimizer
         self._context = optimizer.context

@@ -20,7 +20,7 @@ from mpidl.torch import ranks
 from mpidl.torch.batches.noise import WorkerInit, separate_generators
 from mpidl.torch.batches.resumable import LoaderEpoch, ResumableLoader, copy_loader, draw_base_seed
 from mpidl.torch.batches.streams import StreamEpoch
-from mpidl.torch.batches.weights import Epoch, batch_weights, local_range
+from mpidl.torch.batches.weights import WeightedEpoch, batch_weights, local_range
 from mpidl.torch.gradients.guard import batch_problem
 
 KNOWN_SEEDS = 256  # the latest base seeds, among which a loader recognizes a repeated one
@@ -134,7 +134,7 @@ class SharedLoader(ResumableLoader):
         return self.batch_sampler.draw  # type: ignore[no-any-return]
 
     def _deliver(self, epoch: LoaderEpoch, batches: Iterator[Any]) -> Iterator[Any]:
-        split = Epoch(dist.rank(), dist.size(), is_weighted=bool(self.epoch_callbacks))
+        split = WeightedEpoch(dist.rank(), dist.size(), is_weighted=bool(self.epoch_callbacks))
         try:
             for batch in super()._deliver(epoch, batches):
                 if isinstance(epoch, StreamEpoch):
@@ -150,7 +150,7 @@ class SharedLoader(ResumableLoader):
         finally:
             batch_weights.end_epoch(split)
 
-    def _warn_if_masked(self, batch: Any, epoch: Epoch) -> None:
+    def _warn_if_masked(self, batch: Any, epoch: WeightedEpoch) -> None:
         """Warn once, on rank 0, if an early batch has targets equal to `ignore_index` (-100)."""
         if not (self._batches_to_inspect and epoch.is_weighted):
             return

@@ -26,7 +26,7 @@ def local_range(samples: int, rank: int, ranks: int) -> range:
 
 
 @dataclass(eq=False)
-class Epoch:
+class WeightedEpoch:
     """One iteration over a `SharedLoader`, which splits each batch among the ranks.
 
     Attributes:
@@ -58,7 +58,7 @@ class BatchWeights:
     """Tracks the current batch of each `SharedLoader`, to compute this rank's loss weight."""
 
     def __init__(self) -> None:
-        self._epochs: list[Epoch] = []  # running; the last one yielded the current batch
+        self._epochs: list[WeightedEpoch] = []  # running; the last one yielded the current batch
         self._ended_uneven = False
         self._collective = ""
 
@@ -78,14 +78,14 @@ class BatchWeights:
         local = len(local_range(epoch.samples, epoch.rank, epoch.ranks))
         return local * epoch.ranks / epoch.samples
 
-    def start_batch(self, epoch: Epoch, samples: int) -> None:
+    def start_batch(self, epoch: WeightedEpoch, samples: int) -> None:
         """Record that `epoch` has yielded a new global batch with `samples` samples."""
         epoch.samples = samples
         epoch.drawn += 1
         if not self._epochs or self._epochs[-1] is not epoch:
             self._epochs = [*(other for other in self._epochs if other is not epoch), epoch]
 
-    def end_epoch(self, epoch: Epoch) -> None:
+    def end_epoch(self, epoch: WeightedEpoch) -> None:
         """Stop tracking an epoch whose iterator has finished or was closed."""
         self._epochs = [other for other in self._epochs if other is not epoch]
         self._ended_uneven = epoch.has_uneven_batch

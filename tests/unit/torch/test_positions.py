@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch")
 
 import mpidl.torch as hvd  # noqa: E402
 from mpidl.torch.batches.order import order_checks  # noqa: E402
-from mpidl.torch.batches.weights import Epoch, batch_weights  # noqa: E402
+from mpidl.torch.batches.weights import WeightedEpoch, batch_weights  # noqa: E402
 from mpidl.torch.resume import sources  # noqa: E402
 from mpidl.torch.resume.loaders import LoaderStates  # noqa: E402
 from mpidl.torch.resume.position import EpochPosition, Epochs  # noqa: E402
@@ -176,7 +176,7 @@ def test_another_loader_starts_again(name):
 
 def test_replayed_batches_do_not_count_for_the_loss_weights(monkeypatch):
     def uneven_batches():
-        epoch = Epoch(0, 2, True, [3] * 3)
+        epoch = WeightedEpoch(0, 2, True, [3] * 3)
         for batch in range(3):
             batch_weights.start_batch(epoch, 3)
             yield batch
