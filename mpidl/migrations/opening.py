@@ -43,6 +43,7 @@ FORMATS = {
             8: "0.8.0",
             9: "0.9.0",
             10: "0.10.0",
+            11: "0.11.0",
         },
     ),
     "checkpoint": Format(
@@ -74,7 +75,7 @@ FORMATS = {
     ),
     "sample origins": Format("`origins.bin` of a dataset", {1: "0.7.0"}),
     "writer record": Format(
-        "`writer.bin` and `.writing/*` of a dataset with commits", {1: "0.10.0"}
+        "`writer.bin` and `.writing/*` of a dataset with commits", {1: "0.10.0", 2: "0.11.0"}
     ),
     "file event": Format("each line in `file-events/*` of a script's run", {1: "0.7.0"}),
     "job record": Format("the `*.json` of a submitted job, in `MPIDL_JOBS`", {1: "0.2.0"}),

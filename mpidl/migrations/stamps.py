@@ -18,7 +18,7 @@ from mpidl.errors import UNDECODABLE, DataError
 from mpidl.files import sharedfs
 from mpidl.files.decoding import analyzed
 
-STAMP_VERSION = 1  # of all these formats
+STAMP_VERSION = 1  # of all these formats, unless a record needs a later one
 
 
 class FormatStamp(msgspec.Struct, frozen=True):
@@ -32,10 +32,10 @@ class _Stamped(msgspec.Struct, frozen=True):
     mpidl: FormatStamp = FormatStamp()
 
 
-def add_version(content: object) -> dict[str, Any]:
+def add_version(content: object, version: int = STAMP_VERSION) -> dict[str, Any]:
     """Return the fields of a struct or dict, with the format version and this release."""
     fields = msgspec.to_builtins(content, builtin_types=(bytes,))
-    stamp = _Stamped(FormatStamp(STAMP_VERSION, mpidl.__version__))
+    stamp = _Stamped(FormatStamp(version, mpidl.__version__))
     return {**fields, **msgspec.to_builtins(stamp)}
 
 
@@ -51,8 +51,10 @@ def check_version(
     with suppress(*UNDECODABLE):
         stamp = decode(raw, type=analyzed(_Stamped)).mpidl
     if stamp.format != STAMP_VERSION:
-        from mpidl.migrations.opening import refuse
+        from mpidl.migrations.opening import FORMATS, refuse
 
+        if stamp.format in list(FORMATS[kind].versions):
+            return
         what, remedy = refuse(kind, stamp.format, stamp.version)
         raise DataError(what, file=path, remedy=remedy)
 

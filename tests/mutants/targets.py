@@ -41,8 +41,10 @@ TARGETS = [
     ),
     _group(
         "data/prepare/appending data/prepare/growing/store data/prepare/growing/ledger "
-        "data/prepare/growing/spool data/prepare/growing/journal data/prepare/growing/parts",
+        "data/prepare/growing/spool data/prepare/growing/journal data/prepare/growing/parts "
+        "data/prepare/growing/placing data/prepare/growing/stripes",
         "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
-        "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py",
+        "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py "
+        "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py",
     ),
 ]

@@ -20,6 +20,8 @@ pytestmark = pytest.mark.static
 FILE, FUNCTION, PARAMETERS, COLUMNS = 700, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
+# These had eight released arguments before they gained `pad_mode` and `direct`.
+GROWN_CONSTRUCTORS = "nn/layers/conv.py", "data/prepare/appending.py"
 FREE = {"LICENSE"}
 # (importer, imported): imports in functions or for types that may close a cycle
 BACK_REFERENCES = [
@@ -102,8 +104,8 @@ def test_functions_have_few_parameters() -> None:
         if path.relative_to(ROOT).parts[0] in ("mpidl", "scripts")
         and path.relative_to(ROOT).parts[1] != "backend"
         for name, (_, count) in outline(path).functions.items()
-        # The constructor of convolutions has eight released arguments, and `pad_mode`.
-        if count > PARAMETERS + (path.match("nn/layers/conv.py") and name.endswith("__init__"))
+        if count
+        > PARAMETERS + (any(map(path.match, GROWN_CONSTRUCTORS)) and name.endswith("__init__"))
     }
     assert found == {}
 

@@ -14,7 +14,6 @@ from mpidl.comm import mpi
 from mpidl.comm.context import Context, using_ranks
 from mpidl.comm.nodes.handshake import confirm_shared
 from mpidl.comm.objects import largest, smallest
-from mpidl.data.prepare.growing import spool
 from mpidl.data.prepare.growing.fields import (
     FieldDeclaration,
     check_appended,
@@ -27,7 +26,7 @@ from mpidl.data.prepare.growing.fields import (
     warn_of_leading_channels,
 )
 from mpidl.data.prepare.growing.meeting import LEAVING, WriterRanks
-from mpidl.data.prepare.growing.parts import DecomposedSample
+from mpidl.data.prepare.growing.parts import DecomposedSample, KnownRoutes
 from mpidl.data.prepare.growing.recipients import WriterRecipients
 from mpidl.data.prepare.growing.records import SampleSchema
 from mpidl.data.prepare.growing.states import NEXT_PHASES, RankStatus, WriterPhase
@@ -69,6 +68,8 @@ class ShardWriter:
         missing: Accept NaN as a missing value.
         overwrite: Replace an existing dataset, at the first commit or at the end of the block.
         append: Add to the dataset if it exists. The number of ranks may have changed.
+        direct: Write each byte once, in place, and large decomposed samples from all ranks. Each
+            commit of 4 MiB or more then adds a shard. Readers need mpidl 0.11.0 or later.
 
     Attributes:
         manifest: The description of the dataset, after the block has ended.
@@ -90,7 +91,7 @@ class ShardWriter:
 
     manifest: Manifest
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         folder: str | Path,
         *,
@@ -101,6 +102,7 @@ class ShardWriter:
         missing: bool = False,
         overwrite: bool = False,
         append: bool = False,
+        direct: bool = False,
     ) -> None:
         self._folder = Path(folder).expanduser().absolute()
         self._comm = comm
@@ -108,6 +110,7 @@ class ShardWriter:
         self._declared = FieldDeclaration(names, bool(missing))
         self._options = WriteOptions(1, shared, compression, overwrite)
         self._appends = append
+        self._direct = bool(direct)
         self._phase = WriterPhase.CLOSED
 
     def __enter__(self) -> Self:
@@ -122,14 +125,18 @@ class ShardWriter:
         self._operation = current_operation()
         self._ranks = WriterRanks(context, self._folder)
         self._dataset = dataset = GrowingDataset(
-            self._folder.resolve(), self._ranks, self._options, appends=self._appends
+            self._folder.resolve(),
+            self._ranks,
+            self._options,
+            appends=self._appends,
+            direct=self._direct,
         )
         self._recipients = WriterRecipients(dataset, context, is_shared=self._options.shared)
         self._schema: SampleSchema | None = None  # once this rank has seen a sample
         self._failure: Exception | None = None  # after which samples are lost, even if it is caught
         self._samples = 0  # that this rank has appended, or has had a part of
         self._unpublished = 0  # samples of `append`
-        self._in_turn = 0  # samples of `append_parts` since rank 0 began its turn
+        self._routes: KnownRoutes = {}  # of the last decomposed sample
         self._decomposed = 0  # samples of `append_parts`
         self._resources = ExitStack()
         self._resources.enter_context(running_job(lambda: False))
@@ -145,6 +152,7 @@ class ShardWriter:
             else:
                 self._recipients.begin(None)
                 dataset.create()
+            self._advise()
         self._advance(WriterPhase.READY)
         return self
 
@@ -157,7 +165,7 @@ class ShardWriter:
         local = (
             f"{self._folder.resolve()}, labels={self._declared.labels}, shared={options.shared}, "
             f"compression={options.compression}, missing={self._declared.missing}, "
-            f"append={self._appends}"
+            f"append={self._appends}, direct={self._direct}"
         )
         first = context.bcast_object(local, str)
         with context.fail_together("opening a ShardWriter"):
@@ -277,12 +285,9 @@ class ShardWriter:
         try:
             with self._own_operation():
                 self._recipients.follow_alone()
-            local.journal.add(arrays, count)
-            is_full = local.journaled * schema.sample_bytes >= spool.SHARD_BYTES
-            if is_full and not self._options.shared:
-                local.finish_shard(schema)
+            local.add(arrays, count, schema)
         except BaseException as error:
-            self._failure = _as_failure(error)
+            self._failure = self._failure or _as_failure(error)
             raise
         self._samples += count
         self._unpublished += count
@@ -303,38 +308,17 @@ class ShardWriter:
         fields = _merge(sample, fields)
         self._begin("append_parts")
         context = self._context
-        parts = DecomposedSample(fields, context)
+        parts = DecomposedSample(fields, context, self._routes)
+        self._routes = parts.routes
         with context.fail_together("checking a sample"):
             schema = self._check_fields(parts.empty)
             parts.check_values(schema, self._samples)
         self._accept(schema)
         with self._closing_on_error(), self._ranks.watch_call("append_parts"):
             self._recipients.follow_together()
-            owner = self._choose_owner(schema)
-            boxes = parts.stream(schema, owner)
-            with context.fail_together(f"writing {self._folder}"):
-                try:
-                    for box in boxes:
-                        self._dataset.spool.journal.write(box)
-                finally:
-                    for _ in boxes:  # the other ranks keep sending after an error
-                        pass
-            if context.rank == owner:
-                self._dataset.spool.journal.samples += 1
+            self._dataset.add_parts(parts, schema)
         self._samples += 1
-        self._in_turn += 1
         self._decomposed += 1
-
-    def _choose_owner(self, schema: SampleSchema) -> int:
-        """Return the rank that stores the next sample. Each in turn takes enough for one shard."""
-        if self._options.shared:
-            return 0
-        if self._in_turn == _fill_count(schema) * self._context.size:
-            with self._ranks.working():
-                self._dataset.spool.finish_shard(schema)  # on all ranks at once
-            self._dataset.spool.turn += 1
-            self._in_turn = 0
-        return self._in_turn // _fill_count(schema)
 
     def commit(self, values: Mapping[str, object] | None = None, /, **named: object) -> None:
         """Make all samples so far durable, together with the program's own values. Collective.
@@ -355,12 +339,10 @@ class ShardWriter:
         with self._closing_on_error(), self._ranks.watch_call("commit"):
             self._agree_on_fields()
             self._recipients.follow_together()
-            filled = max(self._unpublished, self._in_turn // self._context.size)
-            is_full = self._schema is not None and filled >= _fill_count(self._schema)
+            self._advise()
             self._advance(WriterPhase.COMMITTING)
-            if self._dataset.commit(stored, is_full=is_full):
+            if self._dataset.commit(stored, self._unpublished):
                 self._unpublished = 0
-                self._in_turn = 0
         self._advance(WriterPhase.READY)
 
     def _check_fields(self, arrays: Arrays) -> SampleSchema:
@@ -379,7 +361,15 @@ class ShardWriter:
     def _accept(self, schema: SampleSchema) -> None:
         if self._context.is_root and not (self._schema or self._dataset.schema):
             warn_of_leading_channels(schema)
-        self._schema = schema
+        if self._schema is not schema:
+            self._schema = schema
+            with self._own_operation():
+                self._advise()
+
+    def _advise(self) -> None:
+        if self._context.is_root:
+            size = self._schema.sample_bytes if self._schema else 0
+            self._dataset.spool.choice.advise(self._folder, size)
 
     def _agree_on_fields(self) -> None:
         context = self._context
@@ -422,8 +412,9 @@ class ShardWriter:
         if dataset.schema is None and not dataset.history.is_durable:
             remedy = "call append on at least one rank"
             raise DataError("there are no samples", file=self._folder, remedy=remedy, agreed=True)
-        if largest(self._context.comm, dataset.spool.uncommitted):
+        if largest(self._context.comm, dataset.uncommitted):
             self._recipients.follow_together()
+        self._advise()
         self._advance(WriterPhase.FINISHING)
         manifest = dataset.finish(has_parts=self._decomposed > 0)
         sharedfs.refresh(self._folder / NAME)
@@ -465,7 +456,7 @@ class ShardWriter:
     def _abandon(self, error: BaseException, *, is_together: bool) -> None:
         context = self._context
         dataset = self._dataset
-        lost = dataset.spool.uncommitted
+        lost = dataset.uncommitted
         if is_together:
             lost = sum(context.allgather_object(lost, int))
         kept = dataset.abandon(self._phase, is_together=is_together)
@@ -490,15 +481,11 @@ class ShardWriter:
 
     def _close(self, *, is_together: bool) -> None:
         self._advance(WriterPhase.CLOSED)
+        self._routes = {}
         self._resources.close()
         if is_together:
             self._context.barrier()  # the lock is free, and the files are as they will stay
             self._context.comm.Free()
-
-
-def _fill_count(schema: SampleSchema) -> int:
-    """Return the number of samples that fill a shard."""
-    return -(-spool.SHARD_BYTES // schema.sample_bytes)
 
 
 def _as_failure(error: BaseException) -> Exception:

@@ -641,10 +641,15 @@ def name_shard(number: int) -> str:
     return f"shard-{number:05d}.h5"
 
 
+def choose_box_shape(shape: tuple[int, ...], dtype: str) -> tuple[int, ...]:
+    """Return the shape of the boxes of `list_boxes`, except those at the end of an axis."""
+    layout = ChunkLayout((1, *shape), np.dtype(dtype).itemsize, None, ())
+    return layout.better_chunks(MAX_CHUNK_BYTES)[1:]
+
+
 def list_boxes(field: Field) -> Iterator[Box]:
     """Cut a sample into boxes that follow each other in C order, as the chunks of a shard do."""
-    layout = ChunkLayout((1, *field.shape), np.dtype(field.dtype).itemsize, None, ())
-    steps = layout.better_chunks(MAX_CHUNK_BYTES)[1:]
+    steps = choose_box_shape(field.shape, field.dtype)
     cuts = [
         [slice(low, high) for low, high in split_ranges([(0, size)], step)]
         for size, step in zip(field.shape, steps, strict=True)

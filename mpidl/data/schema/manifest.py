@@ -39,7 +39,8 @@ STATE = "writer.bin"  # what a `ShardWriter` needs to continue the dataset
 WORK = ".writing"  # a folder with its unpublished files
 COMMIT = "commit.bin"  # in that folder
 FORMAT = "mpidl-shards"
-VERSION = 10  # earlier ones: see mpidl.migrations
+VERSION = 11  # earlier ones: see mpidl.migrations
+KEPT_COLUMNS_VERSION = 10  # written if `has_parts_of_0_10`
 GRIDS_VERSION = 9  # written for grids, and for statistics by level
 SELECTED_VERSION = 8  # written for selections without grids
 DESCRIBED_VERSION = 7  # written for samples with places, windows or named axes
@@ -63,7 +64,8 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         file: File name in the manifest's folder, or the absolute path of a file used in place.
         samples: Number of samples taken from the file.
         bytes: File size.
-        sha256: SHA-256 of the file in hex; optional for files used in place.
+        sha256: SHA-256 of the file in hex; optional for files used in place, and None if
+            `ShardWriter(direct=True)` has written it. The digest of `index` then covers it.
         mtime_ns: Modification time in nanoseconds since 1970; only for files used in place.
         first: Row of the first sample; only for files used in place.
         datasets: HDF5 path of each field; None if the paths are the field names.
@@ -93,6 +95,16 @@ class Shard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """
         path = field if self.datasets is None else self.datasets[field]
         return f"{self.groups[sample]}/{path}" if self.groups else path
+
+
+def is_direct_shard(shard: Shard) -> bool:
+    """Return whether a shard's only digest is the SHA-256 of the index within it."""
+    return shard.sha256 is None and shard.mtime_ns is None and bool(shard.index)
+
+
+def has_shard_digest(shard: Shard) -> bool:
+    """Return whether a manifest entry has a digest that covers every byte of its file."""
+    return shard.sha256 is not None or is_direct_shard(shard)
 
 
 class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -267,6 +279,8 @@ def with_described_version(manifest: Manifest) -> Manifest:
     ):
         version = GRIDS_VERSION
     if has_parts_of_0_10(manifest.plan):
+        version = KEPT_COLUMNS_VERSION
+    if any(map(is_direct_shard, manifest.shards)):
         version = VERSION
     return msgspec.structs.replace(manifest, version=version)
 
@@ -475,7 +489,7 @@ def _windows_problems(manifest: Manifest, windows: StoredWindows) -> Iterator[st
 def _shard_problems(shard: Shard) -> Iterator[str]:
     if "/" in shard.file or shard.file in ("", ".", ".."):
         yield f"shard file {shard.file!r} is not a plain file name"
-    if shard.sha256 is None or shard.first or shard.mtime_ns is not None or shard.groups:
+    if not has_shard_digest(shard) or shard.first or shard.mtime_ns is not None or shard.groups:
         yield (
             f"shard {shard.file!r} has no SHA-256, or has entries that are only valid for files "
             "that 'mpidl index' uses in place"

@@ -36,7 +36,10 @@ def may_be_mark(low: float, high: float) -> bool:
 def are_marks(numbers: NDArray[np.number]) -> NDArray[np.bool_]:
     """Return a mask of the elements that equal a common sentinel value, compared in float32."""
     with np.errstate(over="ignore"):
-        return np.isin(numbers.astype(np.float32), _SINGLE)
+        single = numbers.astype(np.float32)
+    if single.size <= len(_SINGLE):  # `isin` would sort, which is much slower
+        return np.asarray((single[..., None] == _SINGLE).any(axis=-1))
+    return np.isin(single, _SINGLE)
 
 
 def find_mark(marks: Iterable[float], low: float, high: float) -> tuple[float, bool] | None:

@@ -21,6 +21,7 @@ from mpidl.data.schema.field import WHOLE, Arrays, Field, Part
 from mpidl.data.schema.manifest import (
     NAME,
     Manifest,
+    has_shard_digest,
     read_stored_manifest,
     report_unpublished,
 )
@@ -227,7 +228,7 @@ class Reader:
             if verification.on_first_read and has_many and self.driver == "posix":
                 self._deferred = verifier
         own = range(rank, len(shards), size)
-        has_digests = verify and is_original and any(shard.sha256 for shard in shards)
+        has_digests = verify and is_original and any(map(has_shard_digest, shards))
         if is_long and (self.verifies_on_read or not has_digests):
             self._checks_on_open = is_original
             own = own[:: len(own) // SAMPLED_FILES]

@@ -13,8 +13,9 @@ from typing import Any
 import numpy as np
 
 from mpidl.data.schema.field import Field
-from mpidl.data.schema.manifest import Shard
+from mpidl.data.schema.manifest import Shard, has_shard_digest
 from mpidl.data.schema.ranges import Indices
+from mpidl.data.storage.arrays.shard_index import matches_index
 from mpidl.data.storage.hdf5 import (
     open_file,
     stored_dtype,
@@ -67,7 +68,7 @@ def _format_time(stamp: Stamp) -> str:
 
 
 def verify_shard(
-    path: Path, shard: Shard, *, checksum: bool, digest_of: Callable[[Path], str] | None = None
+    path: Path, shard: Shard, *, checksum: bool, compare: Callable[[Path, Shard], str] | None = None
 ) -> Stamp:
     """Check a file's size, time and checksum against its manifest entry, and return its stamp.
 
@@ -76,14 +77,14 @@ def verify_shard(
 
     Args:
         checksum: Compare the SHA-256, if the manifest has one.
-        digest_of: Returns the SHA-256 of a file; by default `content_sha256`.
+        compare: Replaces `find_shard_damage`.
 
     Raises:
         UnreadableError: The file is temporarily inaccessible.
         DataError: The file is missing or does not match.
     """
     remedy = remedy_for(shard)
-    checksum = checksum and shard.sha256 is not None
+    checksum = checksum and has_shard_digest(shard)
     what = "shard" if shard.mtime_ns is None else "file"
     with reading(path, remedy):
         if (now := _stat_file(path)) is None:
@@ -91,20 +92,14 @@ def verify_shard(
         size = now.bytes
         if checksum and shard.mtime_ns is None and size != shard.bytes:  # it may be encrypted
             size = content_size(path, size)
-        digest = (digest_of or content_sha256)(path) if checksum and size == shard.bytes else ""
-    if size != shard.bytes and (checksum or shard.mtime_ns is not None):
-        raise DataError(
-            f"the {what} has {size} bytes, but the manifest says {shard.bytes}",
-            file=path,
-            remedy=remedy,
-        )
-    if checksum and digest != shard.sha256:
-        raise DataError(
-            f"the {what} is damaged: its SHA-256 is {digest[:16]}..., "
-            f"the manifest says {(shard.sha256 or '')[:16]}...",
-            file=path,
-            remedy=remedy,
-        )
+        if size != shard.bytes and (checksum or shard.mtime_ns is not None):
+            raise DataError(
+                f"the {what} has {size} bytes, but the manifest says {shard.bytes}",
+                file=path,
+                remedy=remedy,
+            )
+        if checksum and (damage := (compare or find_shard_damage)(path, shard)):
+            raise DataError(f"the {what} is damaged: {damage}", file=path, remedy=remedy)
     if shard.mtime_ns is None or checksum:
         return now
     if change := Stamp(shard.bytes, shard.mtime_ns).difference(now):
@@ -112,6 +107,19 @@ def verify_shard(
             remedy += "; or set data.verify = true to compare its SHA-256 instead"
         raise DataError(f"has changed since it was indexed: {change}", file=path, remedy=remedy)
     return now
+
+
+def find_shard_damage(
+    path: Path, shard: Shard, after_block: Callable[[], None] = lambda: None
+) -> str:
+    """Hash a whole file, and describe how it differs from its manifest entry; "" if it does not."""
+    if shard.sha256 is None:
+        if shard.index and matches_index(path, shard.index, after_block):
+            return ""
+        return "its blocks do not match the SHA-256 of its index"
+    if (digest := content_sha256(path, after_block)) == shard.sha256:
+        return ""
+    return f"its SHA-256 is {digest[:16]}..., the manifest says {shard.sha256[:16]}..."
 
 
 def _stat_file(path: Path) -> Stamp | None:

@@ -6,7 +6,13 @@ import hashlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from mpidl.data.schema.manifest import NAME, Manifest, decrypt_manifest, parse_manifest
+from mpidl.data.schema.manifest import (
+    NAME,
+    Manifest,
+    decrypt_manifest,
+    has_shard_digest,
+    parse_manifest,
+)
 from mpidl.errors import SecurityError
 
 
@@ -31,13 +37,16 @@ def check_signed(folder: Path, stored: bytes, signed: Mapping[str, str]) -> tupl
     if as_sealed and hashlib.sha256(stored).hexdigest() != signed[NAME]:
         raise not_covered("has changed since it was signed", where)
     for shard in manifest.shards:
-        if shard.sha256 is None:
+        if not has_shard_digest(shard):
             raise SecurityError(
                 f"the manifest has no SHA-256 of {shard.file}, so that file cannot be verified",
                 file=where,
                 remedy="make the index with 'mpidl index --checksum', then sign it",
             )
-        known = shard.file in signed if as_sealed else signed.get(shard.file) == shard.sha256
+        if as_sealed or shard.sha256 is None:  # the signed manifest has the digest to check
+            known = shard.file in signed
+        else:
+            known = signed.get(shard.file) == shard.sha256
         if shard.mtime_ns is None and not known:
             raise not_covered(f"the signature does not cover {shard.file}", where)
     return manifest, digest

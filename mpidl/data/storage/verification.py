@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from mpidl.comm import phases
-from mpidl.data.schema.manifest import Shard
-from mpidl.data.storage.shard_checks import Stamp, verify_shard
+from mpidl.data.schema.manifest import Shard, has_shard_digest
+from mpidl.data.storage.shard_checks import Stamp, find_shard_damage, verify_shard
 from mpidl.data.storage.staged_copy import raise_if_canceled
 from mpidl.files import reading
 from mpidl.files.sharedfs import PAGE
-from mpidl.storage import content_sha256
 
 ENTRY_BYTES = 16  # of each shard in a progress file
 
@@ -72,8 +71,8 @@ class ShardVerifier:
             status = path.stat()
         state = index, status.st_size, status.st_ino, status.st_mtime_ns, status.st_ctime_ns
         entry = hashlib.blake2b(repr(state).encode(), key=self._key, digest_size=ENTRY_BYTES)
-        if shard.sha256 is not None and self._read_entry(index) != entry.digest():
-            verify_shard(path, shard, checksum=True, digest_of=_compute_digest)
+        if has_shard_digest(shard) and self._read_entry(index) != entry.digest():
+            verify_shard(path, shard, checksum=True, compare=_compare_with_progress)
             self._write_entry(index, entry.digest())
         return Stamp(status.st_size, status.st_mtime_ns)
 
@@ -96,14 +95,14 @@ class ShardVerifier:
 
 def check_shard_size(path: Path, shard: Shard) -> Stamp:
     """Check that a shard file exists and has the size in the manifest, without hashing it."""
-    return verify_shard(path, shard, checksum=True, digest_of=lambda path: shard.sha256 or "")
+    return verify_shard(path, shard, checksum=True, compare=lambda path, shard: "")
 
 
-def _compute_digest(path: Path) -> str:
-    """Return a file's SHA-256, reporting progress so that the hang watchdog does not fire."""
+def _compare_with_progress(path: Path, shard: Shard) -> str:
+    """Call `find_shard_damage`, reporting progress so that the hang watchdog does not fire."""
 
     def after_block() -> None:
         phases.note_progress()
         raise_if_canceled()
 
-    return content_sha256(path, after_block)
+    return find_shard_damage(path, shard, after_block)

@@ -23,7 +23,14 @@ from mpidl.files.sharedfs.lookup import (
     refresh,
     stat,
 )
-from mpidl.files.sharedfs.pages import PAGE, Fragment, PageWriter, open_to_verify, write_fragments
+from mpidl.files.sharedfs.pages import (
+    PAGE,
+    Fragment,
+    PageWriter,
+    find_whole_pages,
+    open_to_verify,
+    write_fragments,
+)
 
 __all__ = [
     "MISSING",
@@ -32,6 +39,7 @@ __all__ = [
     "PageWriter",
     "clock_offset_of",
     "exists",
+    "find_whole_pages",
     "next_stamp",
     "open_to_verify",
     "read_current",

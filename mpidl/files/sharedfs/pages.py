@@ -14,6 +14,12 @@ PAGE = mmap.PAGESIZE
 Fragment = tuple[int, bytes]  # an offset, and bytes that do not fill their page
 
 
+def find_whole_pages(offset: int, size: int, page: int = PAGE) -> tuple[int, int]:
+    """Return the range of `size` bytes that fills whole pages if they are written at `offset`."""
+    start = min(-offset % page, size)
+    return start, start + (size - start) // page * page
+
+
 class PageWriter:
     """Writes byte ranges of a preallocated file, while other hosts write other ranges.
 
@@ -34,9 +40,8 @@ class PageWriter:
 
     def write(self, data: memoryview | bytes, offset: int) -> None:
         """Write a one-dimensional buffer of bytes at `offset`."""
-        view, page = memoryview(data), self._page
-        start = min(-offset % page, len(view))
-        stop = start + (len(view) - start) // page * page
+        view = memoryview(data)
+        start, stop = find_whole_pages(offset, len(view), self._page)
         ends = (offset, view[:start]), (offset + stop, view[stop:])
         self.fragments += [(position, bytes(end)) for position, end in ends if end]
         while start < stop:

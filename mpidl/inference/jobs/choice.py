@@ -19,7 +19,7 @@ from mpidl.data.prepare.recall import open_for_step, open_plainly, with_other_ar
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.grid import NO_GRIDS
-from mpidl.data.schema.manifest import load_manifest
+from mpidl.data.schema.manifest import STATE, load_manifest
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.sources.grids.aligning import align_others, align_with_model
 from mpidl.data.sources.layout.origins import describe_origins
@@ -31,7 +31,6 @@ from mpidl.data.storage.described.origins_file import (
     load_origins,
     note_missing_origins,
 )
-from mpidl.data.storage.folder import STATE
 from mpidl.data.storage.hdf5 import is_hdf5
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError, DataError, MpidlError

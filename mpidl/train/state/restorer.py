@@ -20,7 +20,7 @@ from mpidl.checkpoint.stores.file import FileStore
 from mpidl.checkpoint.stores.node_memory import NodeStore
 from mpidl.comm.context import Context
 from mpidl.config import Config
-from mpidl.data.storage.folder import STATE
+from mpidl.data.schema.manifest import STATE
 from mpidl.errors import CheckpointError, ConfigError, FrozenWeightsError
 from mpidl.files.outages import (
     retrying,

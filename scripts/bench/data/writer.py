@@ -1,10 +1,11 @@
-"""`ShardWriter` beside h5py and beside release 0.9.0: speed, and memory for ten times the samples.
+"""`ShardWriter` beside h5py and beside release 0.10.0: speed, memory, and the busiest rank's share.
 
     python scripts/bench/data/writer.py
 
-Two ranks write 300 MiB each, and sync. Serial h5py appends to one file for each rank. Parallel h5py
+Two ranks write 256 MiB each, and sync. Serial h5py appends to one file for each rank. Parallel h5py
 fills one contiguous dataset whose size it knows in advance. Neither computes checksums or
-statistics, except in the row that says so.
+statistics, except in the row that says so. A snapshot has 64 MiB, and is synced or committed at
+once. CPU time includes MPI's polling.
 """
 
 import hashlib
@@ -15,7 +16,7 @@ import sys
 import tempfile
 import time
 import tracemalloc
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -26,25 +27,49 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.files import sync
 
 ROOT = Path(__file__).resolve().parents[3]
-RELEASE = "b47ed7de"  # 0.9.0
+RELEASE = "ca45d587"  # 0.10.0
 BATCH = np.random.default_rng(0).normal(size=(64, 64, 64)).astype(np.float32)  # 1 MiB
-BATCHES = 300
+GRID = (256, 256, 256)
+BATCHES = 256
 ROUNDS = 3
 
 
-def with_mpidl(path: Path, batches: int, *, shared: bool = False, commits: bool = False) -> None:
-    with data.ShardWriter(path, shared=shared) as writer:
+def with_mpidl(path: Path, batches: int, *, commits: bool = False, **options: bool) -> None:
+    with open_writer(path, **options) as writer:
         for step in range(1, batches + 1):
             writer.append(x=BATCH)
             if commits and step % 10 == 0:
                 writer.commit(step=step)
 
 
-def with_parts(path: Path, batches: int) -> None:
+def open_writer(path: Path, *, shared: bool = False, direct: bool = False) -> data.ShardWriter:
+    if direct:  # 0.10.0 lacks the option
+        return data.ShardWriter(path, direct=True)
+    return data.ShardWriter(path, shared=shared)
+
+
+@cache
+def create_slab() -> tuple[slice, np.ndarray]:
     job = mpidl.init()
-    with data.ShardWriter(path) as writer:
-        for _ in range(batches):
-            writer.append_parts(x=data.FieldPart(BATCH, 64 * job.rank, (64 * job.size, 64, 64)))
+    rows = slice(*(GRID[0] * (job.rank + n) // job.size for n in (0, 1)))
+    return rows, np.random.default_rng(job.rank).random((rows.stop - rows.start, *GRID[1:]), "f4")
+
+
+def with_parts(path: Path, batches: int, *, direct: bool = False) -> None:
+    rows, slab = create_slab()
+    with open_writer(path, direct=direct) as writer:
+        for step in range(batches * BATCH.nbytes // slab.nbytes):
+            writer.append_parts(u=data.FieldPart(slab, rows, GRID))
+            writer.commit(step=step)
+
+
+def with_h5py_snapshots(path: Path, batches: int) -> None:
+    rows, slab = create_slab()
+    with h5py.File(path, "w", driver="mpio", comm=mpidl.init().comm) as file:
+        u = file.create_dataset("u", (batches * BATCH.nbytes // slab.nbytes, *GRID), "f4")
+        for step in range(len(u)):
+            u[step, rows] = slab
+            sync(path)
 
 
 def with_h5py(path: Path, batches: int, *, checks: bool = False) -> None:
@@ -74,10 +99,15 @@ WRITERS = {
     "h5py": with_h5py,
     "parallel h5py": with_parallel_h5py,
     "h5py, with SHA-256 and statistics": partial(with_h5py, checks=True),
-    "`ShardWriter`": with_mpidl,
-    "with `shared=True`": partial(with_mpidl, shared=True),
-    "with a commit every 10 MiB": partial(with_mpidl, commits=True),
-    "with `append_parts`": with_parts,
+    "`append`": with_mpidl,
+    "`append`, `shared=True`": partial(with_mpidl, shared=True),
+    "`append`, `direct=True`": partial(with_mpidl, direct=True),
+    "`append`, `direct=True`, a commit every 10 MiB": partial(
+        with_mpidl, commits=True, direct=True
+    ),
+    "snapshots: parallel h5py": with_h5py_snapshots,
+    "snapshots: `append_parts`": with_parts,
+    "snapshots: `append_parts`, `direct=True`": partial(with_parts, direct=True),
 }
 
 
@@ -95,10 +125,24 @@ def measure(name: str, batches: int) -> list[float]:
 def measure_peak(batches: int) -> float:
     """Return the peak MiB of Python objects and arrays."""
     tracemalloc.start()
-    measure("`ShardWriter`", batches)
+    measure("`append`, `direct=True`", batches)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     return peak / 2**20
+
+
+def count_file_bytes() -> int:
+    counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
+    return int(counts["rchar"]) + int(counts["wchar"])
+
+
+def measure_traffic(name: str) -> float:
+    """Return the MiB that the busiest rank writes and reads for one snapshot."""
+    batches = create_slab()[1].nbytes // BATCH.nbytes
+    measure(name, batches)  # imports read files too
+    before = count_file_bytes()
+    measure(name, batches)
+    return max(mpidl.init().allgather_object(count_file_bytes() - before, int)) / 2**20
 
 
 def run_rank(names: list[str]) -> None:
@@ -106,22 +150,24 @@ def run_rank(names: list[str]) -> None:
     for name in names:
         if name == "memory":
             results[name] = [measure_peak(n) for n in (2, BATCHES // 10, BATCHES)][1:]
+        elif name == "traffic":
+            results[name] = [measure_traffic(each) for each in WRITERS if "append_parts" in each]
         else:
-            measure(name, 2)
+            measure(name, BATCHES // 8)
             results[name] = measure(name, BATCHES)
     if mpidl.init().is_root:
         print(json.dumps(results))
 
 
-def run_job(tree: Path, *names: str) -> dict[str, list[float]]:
-    command = ["mpirun", "-n", "2", sys.executable, "-P", __file__, *names]
+def run_job(tree: Path, *names: str, ranks: int = 2) -> dict[str, list[float]]:
+    command = ["mpirun", "-n", str(ranks), sys.executable, "-P", __file__, *names]
     output = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(tree)})
     return dict(json.loads(output))
 
 
 def build_release() -> Path:
-    """Return the tree of 0.9.0 from the git history, with its own kernels."""
-    tree = ROOT / "build" / "writer-baseline"
+    """Return the tree of 0.10.0 from the git history, with its own kernels."""
+    tree = ROOT / "build" / f"writer-{RELEASE}"
     if not any(tree.glob("kernels/libmpidl*.so")):
         tree.mkdir(parents=True, exist_ok=True)
         archive = subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT)
@@ -136,7 +182,8 @@ def main() -> None:
     rounds = []
     for _ in range(ROUNDS):
         results = run_job(ROOT, *WRITERS)
-        (results["`ShardWriter` of 0.9.0"],) = run_job(release, "`ShardWriter`").values()
+        for name, rates in run_job(release, "`append`", "snapshots: `append_parts`").items():
+            results[f"{name} of 0.10.0"] = rates
         rounds.append(results)
     print("| writer | MiB/s | MiB per CPU second |\n| --- | --- | --- |")
     for name in rounds[0]:
@@ -144,6 +191,10 @@ def main() -> None:
         print(f"| {name} |", *(f"{min(rates):,.0f} to {max(rates):,.0f} |" for rates in columns))
     small, large = run_job(ROOT, "memory")["memory"]
     print(f"\nA rank's arrays peak at {large:.1f} MiB, and at {small:.1f} MiB for a tenth of this.")
+    print("\n| ranks | busiest rank's MiB per snapshot | with `direct=True` |\n| --- | --- | --- |")
+    for ranks in (2, 16):
+        journaled, direct = run_job(ROOT, "traffic", ranks=ranks)["traffic"]
+        print(f"| {ranks} | {journaled:.1f} | {direct:.1f} |")
 
 
 if __name__ == "__main__":

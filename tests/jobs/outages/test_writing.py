@@ -10,7 +10,7 @@ from tests.jobs.helpers import finish, start
 from tests.jobs.outages.injector import build_injector, call_with_injector
 from tests.jobs.outages.writing import is_encrypted
 from tests.paths import ROOT
-from tests.support.data.simulations import Simulation
+from tests.support.data.simulations import DIRECT, Simulation
 from tests.support.hosts import Hosts
 from tests.support.security.keys import keys  # noqa: F401
 
@@ -75,14 +75,14 @@ def test_a_sample_of_faults(keys):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("first", range(10, 100, 10))
+@pytest.mark.parametrize("first", [*range(10, 100, 10), *range(DIRECT, DIRECT + 90, 10)])
 def test_seeded_faults(first, keys):
     disturb(range(first, first + 10), keys)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("first", [100, 105])
+@pytest.mark.parametrize("first", [100, 105, DIRECT + 100, DIRECT + 105])
 def test_faults_on_two_hosts_with_nfs(first, keys):
     with Hosts(keys.parent) as hosts:
         disturb(range(first, first + 5), keys, hosts.run, fewest=2)

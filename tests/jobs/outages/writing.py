@@ -14,15 +14,16 @@ import numpy as np
 
 import mpidl
 from mpidl.data import ShardWriter
+from mpidl.data.prepare.growing import choice
 from mpidl.errors import OUTAGE_CODES, MpidlError, outage_code
 from mpidl.files import outages
 from mpidl.storage import Operation
 from tests.jobs.outages.injector import PLAN, arm, set_plan
-from tests.support.data.simulations import Simulation, read_dataset
+from tests.support.data.simulations import DIRECT, Simulation, read_dataset
 
 
 def is_encrypted(seed):
-    return seed % 3 == 2
+    return seed % 3 == 2 and seed < DIRECT
 
 
 def simulate(seed, root, context, **plan):
@@ -64,7 +65,13 @@ def fail_each_call():
     outages.FIRST_PAUSE = 0.001
     failures = 0
     arm()
-    for options in ({"overwrite": True}, {"overwrite": True, "shared": True}, {"append": True}):
+    choice.DIRECT_BYTES = 8
+    for options in (
+        {"overwrite": True},
+        {"overwrite": True, "shared": True},
+        {"append": True},
+        {"append": True, "direct": True},
+    ):
         replace_samples(options)
         calls = Counter(list_calls())
         for (call, pattern), count in calls.items():
@@ -86,7 +93,11 @@ def replace_samples(options, **plan):
         writer.append(x=[0.0])
     set_plan(root, **plan)
     with ShardWriter(root / "set", **options) as writer:
-        writer.append(x=[1.0, 2.0])
+        if "direct" in options:
+            writer.append(x=[1.0])
+            writer.append_parts(x=2.0)
+        else:
+            writer.append(x=[1.0, 2.0])
         if "append" in options:
             writer.commit()
     PLAN.root = b"/nowhere"

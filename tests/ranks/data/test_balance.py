@@ -89,8 +89,12 @@ def test_ranks_share_the_labels_the_manifest_and_the_checksums(
     assert classes.counts.tolist() == [[150] * 4]
     assert sum(stop - start for start, stop in ranges) == 600 // context.size
     assert names.count("manifest.json") == context.is_root
-    hashed, compute = [], verification._compute_digest
-    monkeypatch.setattr(verification, "_compute_digest", lambda p: hashed.append(p) or compute(p))
+    hashed, compute = [], verification._compare_with_progress
+    monkeypatch.setattr(
+        verification,
+        "_compare_with_progress",
+        lambda p, shard: hashed.append(p) or compute(p, shard),
+    )
     context.on_root(lambda: drop_block_checksums(folder / "set"), "rewriting the manifest")
     deferred = verification.ChecksumPolicy(0, on_first_read=True)
     with Reader(folder / "set", context=context, verification=deferred) as reader:

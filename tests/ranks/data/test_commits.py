@@ -1,5 +1,6 @@
 """A `ShardWriter` commits, continues, and joins the parts of samples."""
 
+import os
 import sys
 import tracemalloc
 from contextlib import suppress
@@ -13,7 +14,7 @@ from mpidl.errors import DataError, MpidlError
 from mpidl.fleet import stopping
 from mpidl.storage import Operation, is_sealed, read_bytes, write_output
 from tests.ranks.gpus import fresh_gpus
-from tests.support.data.simulations import Simulation, read_dataset
+from tests.support.data.simulations import DIRECT, Simulation, read_dataset
 from tests.support.raising import raises
 from tests.support.security.keys import keys  # noqa: F401
 
@@ -56,7 +57,7 @@ def test_jobs_continue_from_the_last_commit(seed, folder, context):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4, 24))
+@pytest.mark.parametrize("seed", [*range(4, 24), *range(DIRECT, DIRECT + 6)])
 def test_further_jobs_continue(seed, folder, context):
     continue_on_other_ranks(seed, folder, context)
 
@@ -71,6 +72,26 @@ def test_a_finished_dataset_grows(shared, folder, context):
             for step in steps:
                 simulation.append(writer, simulation.draw_step(rng, step), step, context)
         simulation.check(folder, steps.stop)
+
+
+def test_all_ranks_write_an_equal_share_once(folder, context, monkeypatch):
+    def write(descriptor, data, offset, original=os.pwrite):
+        written.append(len(data))
+        return original(descriptor, data, offset)
+
+    written = []
+    whole = np.random.default_rng(0).random((3, 1001, 1003), np.float32)
+    nodes = np.random.default_rng(0).permutation(1001)[context.rank :: context.size]
+    columns = slice(*(1003 * (context.rank + n) // context.size for n in (0, 1)))
+    monkeypatch.setattr(os, "pwrite", write)
+    with ShardWriter(folder, append=True, direct=True) as writer:
+        writer.append_parts(
+            pencils=FieldPart(whole[..., columns], (0, 0, columns), whole.shape),
+            mesh=FieldPart(whole[:, nodes], (0, nodes), whole.shape),
+        )
+        writer.commit()
+    assert sum(written) < 1.05 * 2 * whole.nbytes / context.size
+    assert all((stored == whole).all() for stored in read_dataset(folder)[0].values())
 
 
 def test_each_rank_gets_its_own_values(folder, context):
@@ -161,13 +182,14 @@ def test_parts_and_values_on_a_gpu(folder, context):
 
 
 @pytest.mark.slow
-def test_no_rank_holds_a_whole_sample(folder, context):
+@pytest.mark.parametrize("direct", [False, True])
+def test_no_rank_holds_a_whole_sample(direct, folder, context):
     peaks = []
     for rows in (4, 4, 40):  # MiB; the first imports modules
         values = np.full((rows, 512, 256), float(context.rank))
         shape = (rows, 512 * context.size, 256)
         tracemalloc.start()
-        with ShardWriter(folder, overwrite=True) as writer:
+        with ShardWriter(folder, overwrite=True, direct=direct) as writer:
             writer.append_parts(u=FieldPart(values, (0, 512 * context.rank), shape))
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()

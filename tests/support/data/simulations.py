@@ -6,10 +6,11 @@ import numpy as np
 
 from mpidl.data import FieldPart, Reader, ShardWriter
 from mpidl.data.prepare import writer as split_writer
-from mpidl.data.prepare.growing import journal, spool, store
+from mpidl.data.prepare.growing import choice, journal, spool, store
+from mpidl.data.prepare.growing.direct import buffered, layout
 from mpidl.data.storage.hdf5 import open_file
 
-SHAPE = (2, 5, 6)
+DIRECT = 1000  # the seeds from here on use direct=True, with samples of several pages
 
 
 def draw_boxes(rng, shape, cuts):
@@ -46,6 +47,20 @@ class Simulation:
             (journal, "FRAME_BYTES", int(rng.choice([150, 1 << 20]))),
             (split_writer, "MAX_CHUNK_BYTES", int(rng.choice([60, 1 << 20]))),
         ]
+        self.is_direct = seed >= DIRECT
+        self.shape = (2, 5, 6)
+        if self.is_direct:
+            self.shape = (2, 67, 61)
+            self.compression = None
+            threshold = int(rng.choice([30_000, 30_000, 100_000]))  # one sample, or several
+            self._limits = [
+                (spool, "SHARD_BYTES", int(rng.choice([130_000, 1 << 20]))),
+                (split_writer, "MAX_CHUNK_BYTES", int(rng.choice([5000, 9000]))),
+                (choice, "DIRECT_BYTES", threshold),
+                (buffered, "STEP_BYTES", 50_000),
+                (layout, "GROUP_BYTES", threshold),
+                (layout, "HELD_BYTES", int(rng.choice([0, 1000]))),
+            ]
 
     @contextmanager
     def small_limits(self):
@@ -60,16 +75,17 @@ class Simulation:
 
     def draw_step(self, rng, step):
         count = 1 if self.has_parts else int(rng.integers(step == 0, 4))
-        u = rng.normal(step, 2, (count, *SHAPE)) + np.array([0, 100])[:, None, None]
+        u = rng.normal(step, 2, (count, *self.shape)) + np.array([0, 100])[:, None, None]
         return {
             "u": u.astype(np.float32),
             "label": rng.integers(0, 3, count),
             "number": 10 * step + np.arange(count),
         }
 
-    def run(self, folder, context, after_step=lambda step: None):
+    def run(self, folder, context, after_step=lambda step: None, **changes):
         rng = np.random.default_rng(self.seed)
         options = {"comm": context, "append": True, "compression": self.compression}
+        options |= {"direct": self.is_direct, **changes}
         with self.small_limits(), ShardWriter(folder, **options) as writer:
             writer.describe(axes={"u": ("variable", "y", "x")}, others="number")
             saved = writer.resume()
@@ -87,8 +103,12 @@ class Simulation:
             writer.append({name: array[is_local] for name, array in batch.items()})
             return
         sample = {name: array[0] for name, array in batch.items()}
-        boxes = [b for b in draw_boxes(rng, SHAPE, 5) if rng.integers(context.size) == context.rank]
-        writer.append_parts(sample, u=[FieldPart(sample["u"][box], box, SHAPE) for box in boxes])
+        boxes = [
+            b for b in draw_boxes(rng, self.shape, 5) if rng.integers(context.size) == context.rank
+        ]
+        writer.append_parts(
+            sample, u=[FieldPart(sample["u"][box], box, self.shape) for box in boxes]
+        )
 
     def expect(self, steps):
         rng = np.random.default_rng(self.seed)
@@ -117,4 +137,5 @@ class Simulation:
         for path in sorted(folder.rglob("*.h5")):
             with open_file(path) as file:
                 numbers += file["number"][:].tolist()
+                assert (file["u"][-1] == stored["u"][len(numbers) - 1]).all()
         assert numbers == stored["number"].tolist()

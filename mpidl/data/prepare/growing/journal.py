@@ -12,8 +12,6 @@ import math
 import os
 import struct
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,11 +20,11 @@ import numpy as np
 
 from mpidl.comm import phases
 from mpidl.data.prepare.growing.records import JournalMark
+from mpidl.data.prepare.growing.retried_file import RetriedFile
 from mpidl.data.schema.field import Arrays, Field
 from mpidl.data.schema.ranges import Box
 from mpidl.errors import DataError
-from mpidl.files import reading, sharedfs, writing
-from mpidl.files.outages import retry_io
+from mpidl.files import reading, sharedfs
 from mpidl.storage import MAGIC, ROOM
 
 if TYPE_CHECKING:
@@ -44,7 +42,8 @@ def _extend_digest(digest: bytes, data: bytes | memoryview) -> bytes:
     return digest and hashlib.sha256(digest + data).digest()
 
 
-def _as_bytes(array: np.ndarray) -> np.ndarray:
+def view_as_bytes(array: np.ndarray) -> np.ndarray:
+    """Return the bytes of an array in C order, which copies it unless it is contiguous."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
 
 
@@ -68,9 +67,8 @@ class SampleJournal:
         self.samples = 0
         self._end = self._synced = self.start
         self._buffer = bytearray()
-        self._descriptor = -1
-        self._has_failed = False  # since the last sync
-        self._retry(partial(self._write_at, self._header, 0))
+        self.file = RetriedFile(path)
+        self.file.write(self._header, 0)
 
     def add(self, arrays: Arrays, count: int) -> None:
         """Append `count` samples."""
@@ -79,14 +77,16 @@ class SampleJournal:
         for start in range(0, count, step):
             blocks = [array[start : start + step] for array in fields]
             if len(blocks) > 1 and len(blocks[0]) > 1:
-                blocks = [np.hstack([_as_bytes(block).reshape(len(block), -1) for block in blocks])]
+                blocks = [
+                    np.hstack([view_as_bytes(block).reshape(len(block), -1) for block in blocks])
+                ]
             for block in blocks:
                 self.write(block)
         self.samples += count
 
     def write(self, values: np.ndarray) -> None:
         """Append the bytes of an array."""
-        data = _as_bytes(values).data
+        data = view_as_bytes(values).data
         if len(self._buffer) + len(data) > FRAME_BYTES or 2 * len(data) > FRAME_BYTES:
             self.flush()
         while 2 * len(data) > FRAME_BYTES:
@@ -104,20 +104,20 @@ class SampleJournal:
     def sync(self) -> None:
         """Make all samples durable, and visible to other hosts."""
         if self.flush().offset > self._synced.offset:
-            self._retry(self._sync)
+            offsets = range(self._synced.offset, self._end.offset, FRAME_BYTES)
+            unsynced = [(0, len(self._header)), *((offset, FRAME_BYTES) for offset in offsets)]
+            self.file.sync(unsynced, self._verify_unsynced)
+            self._synced = self._end
 
     def cut_back(self, mark: JournalMark) -> None:
         """Drop the samples after `mark`, which must not precede the last sync."""
-        self._retry(lambda: os.ftruncate(self._descriptor, mark.offset))
+        self.file.truncate(mark.offset)
         self._end = mark
         self.samples = mark.samples
 
     def close(self) -> None:
-        """Close the file. What was not synced is no longer needed, so errors are ignored."""
-        if self._descriptor >= 0:
-            with suppress(OSError):
-                os.close(self._descriptor)
-        self._descriptor = -1
+        """Close the file without syncing it."""
+        self.file.close()
 
     def _write_frame(self, data: memoryview) -> None:
         offset = self._end.offset
@@ -127,44 +127,22 @@ class SampleJournal:
         else:
             stored, check = self.cipher.encrypt(data, str(offset))
         head = _WORD.pack(len(data)) + check
-        self._retry(partial(self._write_at, head, offset))
-        self._retry(partial(self._write_at, stored, offset + len(head)))
+        self.file.write(head, offset)
+        self.file.write(stored, offset + len(head))
         digest = _extend_digest(self._end.digest, data)
         self._end = JournalMark(offset + len(head) + len(data), 0, digest)
 
-    def _write_at(self, data: bytes | memoryview, offset: int) -> None:
-        done = 0
-        while done < len(data):
-            done += os.pwrite(self._descriptor, data[done:], offset + done)
+    def _verify_unsynced(self) -> None:
+        with reading(self.path), self.path.open("rb") as file:
+            if file.read(len(self._header)) != self._header:
+                raise _damaged_journal(self.path)
+        for _ in read_journal(self.path, self._synced, self._end, self.cipher):
+            pass
 
-    def _sync(self) -> None:
-        # After an error, Linux may have marked unwritten pages as clean, so that a second fsync
-        # succeeds without them. They are written again, and the checks show if any were dropped.
-        if self._has_failed:
-            self._write_at(self._header, 0)
-            for offset in range(self._synced.offset, self._end.offset, FRAME_BYTES):
-                self._write_at(os.pread(self._descriptor, FRAME_BYTES, offset), offset)
-        os.fsync(self._descriptor)
-        if self._has_failed:
-            for _ in read_journal(self.path, self._synced, self._end, self.cipher):
-                pass
-        self._has_failed = False
-        self._synced = self._end
 
-    def _retry(self, action: Callable[[], None]) -> None:
-        def attempt() -> None:
-            with writing(self.path):
-                try:
-                    if self._descriptor < 0:
-                        sharedfs.refresh(self.path)
-                        self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o666)
-                    action()
-                except OSError:
-                    self._has_failed = True
-                    self.close()  # a stale handle never works again
-                    raise
-
-        retry_io(attempt)
+def _damaged_journal(path: Path) -> DataError:
+    remedy = f"check the file system; deleting {path.parent} keeps only the published samples"
+    return DataError("does not hold the samples that were written", file=path, remedy=remedy)
 
 
 def read_journal(
@@ -175,8 +153,7 @@ def read_journal(
     Args:
         cipher: The cipher of this rank's journal. Otherwise the header is decrypted, if needed.
     """
-    remedy = f"check the file system; deleting {path.parent} keeps only the published samples"
-    damaged = DataError("does not hold the samples that were written", file=path, remedy=remedy)
+    damaged = _damaged_journal(path)
     offset = begin.offset
     digest = begin.digest
     sharedfs.refresh(path)
@@ -223,7 +200,7 @@ class JournalSamples:
         arrays = {}
         for name, size in sizes.items():
             field = self._fields[name]
-            arrays[name] = _as_bytes(rows[:, :size]).view(field.dtype).reshape(-1, *field.shape)
+            arrays[name] = view_as_bytes(rows[:, :size]).view(field.dtype).reshape(-1, *field.shape)
             rows = rows[:, size:]
         return arrays
 

@@ -22,6 +22,8 @@ FAILED = "failed"  # a file beside the journals, by which one rank stops the oth
 POLL_SECONDS = 5.0  # between a rank's checks for that file
 FAILURE_SECONDS = 60.0  # for which a rank with an error waits for the others
 LEAVING = "the end of the block"
+FILE_CALLS = "file calls"  # a rank that is slow in these reports itself
+SPIN_SECONDS = 0.0002  # a shorter wait does not repay a sleep
 
 
 class WriterRanks:
@@ -38,8 +40,14 @@ class WriterRanks:
     def working(self) -> Iterator[None]:
         """Run the file calls of all ranks: share their errors, and name a rank that is slow."""
         activity = f"writing {self._folder}"
-        with self.context.fail_together(activity), self.stalls.watch(activity):
-            yield
+        failure = None
+        try:
+            with self.stalls.watch(activity):
+                yield
+        except Exception as error:
+            failure = error
+        self._wait(FILE_CALLS, None)  # it sleeps, whereas MPI would poll throughout an fsync
+        self.context.raise_on_all(failure, activity)
 
     def on_root(self, function: Callable[[], object]) -> None:
         """Run file calls on rank 0, as `working` does."""
@@ -89,7 +97,7 @@ class WriterRanks:
         limit = mpi.set_limit(None) or math.inf
         if failure is not None and not WATCHDOG.value:
             limit = FAILURE_SECONDS
-        elif failure is None and call == LEAVING:
+        elif failure is None and call in (LEAVING, FILE_CALLS):
             limit = math.inf
         barrier = start_barrier(self.context.comm)
         start = time.monotonic()
@@ -109,4 +117,5 @@ class WriterRanks:
                     f"{call} of {self._folder}, which all ranks must call"
                 )
                 limit = math.inf
-            time.sleep(min(waited / 10, 0.001))
+            if waited > SPIN_SECONDS:
+                time.sleep(min(waited / 10, 0.001))

@@ -16,18 +16,20 @@ from mpidl.data.schema.grid import StoredGrids
 from mpidl.data.schema.manifest import (
     MAX_MANIFEST_BYTES,
     Shard,
+    is_direct_shard,
 )
 from mpidl.data.schema.plan import ReadingPlan
 from mpidl.data.schema.writer_record import SignedWriterRecord
 from mpidl.files import check_file_size, writing
 from mpidl.files.outages import retrying
-from mpidl.migrations.stamps import add_version
+from mpidl.migrations.stamps import STAMP_VERSION, add_version
 from mpidl.storage import write_sealed
 from mpidl.storage.signatures import sign_record
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
 
+DIRECT_VERSION = 2  # 0.10.0 would write an invalid manifest for shards without a SHA-256
 Tallies = dict[str, Tally]
 WorkFile = Annotated[str, Meta(pattern=r"^\w[\w.-]{0,99}\Z")]
 # The encoded values of each rank; an empty entry stands for the values of rank 0
@@ -97,6 +99,10 @@ class CommitRecord(msgspec.Struct, frozen=True):
     is_tail: bool = False
     drops_tail: bool = False
 
+    @property
+    def shards(self) -> tuple[Shard, ...]:
+        return tuple(stretch.shard for stretch in self.stretches if stretch.shard)
+
 
 class WriterState(msgspec.Struct, frozen=True):
     """The published samples, from which the manifest is derived.
@@ -125,5 +131,6 @@ def save_writer_record(
     content = codec.pack(record)
     check_file_size(path, len(content), MAX_MANIFEST_BYTES * 99 // 100)  # room for sealing
     stored = SignedWriterRecord(content, hashlib.sha256(content).digest(), sign_record(content))
+    version = DIRECT_VERSION if any(map(is_direct_shard, record.shards)) else STAMP_VERSION
     with writing(path):
-        write_sealed(path, msgspec.msgpack.encode(add_version(stored)), key)
+        write_sealed(path, msgspec.msgpack.encode(add_version(stored, version)), key)

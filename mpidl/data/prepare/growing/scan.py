@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from mpidl.data.prepare.fields import Tally, has_statistics
+from mpidl.data.prepare.fields import Tally
 from mpidl.data.prepare.growing.records import SampleSchema, Tallies
+from mpidl.data.prepare.growing.tallies import add_to_tally
 from mpidl.data.prepare.writer import MAX_CHUNK_BYTES, list_boxes
 from mpidl.data.schema.manifest import Shard
-from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.storage.hdf5 import open_file, trusted_dataset
 from mpidl.data.storage.shard_checks import verify_shard
@@ -30,9 +30,6 @@ def tally_shard(folder: Path, shard: Shard, schema: SampleSchema) -> Tallies:
             step = max(1, MAX_CHUNK_BYTES // field.sample_bytes)
             for start, stop in split_ranges([(0, shard.samples)], step):
                 for box in list_boxes(field):
-                    values = dataset[start:stop, *box]
-                    if schema.missing and has_statistics(field):
-                        values = with_nan(values, field.fill)
-                    tally.add(values, field.role, (field.shape, box))
+                    add_to_tally(tally, dataset[start:stop, *box], field, schema, box)
             tally.finish_segment(0)
     return tallies

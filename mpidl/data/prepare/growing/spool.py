@@ -6,27 +6,35 @@ import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
 
 from mpidl.comm.context import Context
+from mpidl.data.prepare.growing.choice import WritePathChoice
+from mpidl.data.prepare.growing.direct.buffered import BufferedShard
+from mpidl.data.prepare.growing.direct.layout import DirectLayout
 from mpidl.data.prepare.growing.journal import JournalSamples, SampleJournal, read_journal
-from mpidl.data.prepare.growing.records import JournalMark, SampleSchema, Stretch
+from mpidl.data.prepare.growing.records import JournalMark, SampleSchema, Stretch, Tallies
 from mpidl.data.prepare.growing.tallies import join_stretches
 from mpidl.data.prepare.writer import SplitWriter, WriteOptions, name_shard
+from mpidl.data.schema.field import Arrays
+from mpidl.data.schema.manifest import Shard
 from mpidl.data.sources.source import Source
 from mpidl.files import write_atomically, writing
 from mpidl.files.outages import retrying
 from mpidl.storage import PLAINTEXT, Protection, write_stream
 from mpidl.storage.reading import read_plaintext_blocks
 
-SHARD_BYTES = 256 << 20  # of a journal, after which it becomes a shard
+SHARD_BYTES = 256 << 20  # of samples, after which a shard is finished
 BLOCK_BYTES = 2 << 20  # per read of a journal
 
 
 class SampleSpool:
     """Holds, in this order: the committed start of a journal, finished shards, the journal's rest.
+
+    If samples may bypass the journal, a `BufferedShard` holds that rest until `flush`.
 
     Attributes:
         folder: The folder of the files, whose names are unique among all ranks and jobs.
@@ -34,15 +42,23 @@ class SampleSpool:
     """
 
     def __init__(
-        self, folder: Path, context: Context, options: WriteOptions, *, is_signed: bool
+        self,
+        folder: Path,
+        context: Context,
+        options: WriteOptions,
+        *,
+        is_signed: bool,
+        direct: bool = False,
     ) -> None:
         self.folder = folder
         self.turn = 0
         self.protection = PLAINTEXT
         self.key = PLAINTEXT.create_key()
+        self.choice = WritePathChoice(options, direct, is_signed)
         self._context = context
         self._options = options
-        self._is_signed = is_signed
+        self._layout: DirectLayout | None = None
+        self._buffered: BufferedShard | None = None
         self._journal: SampleJournal | None = None
         self._committed = JournalMark()
         self._shards: list[Stretch] = []
@@ -57,7 +73,7 @@ class SampleSpool:
 
     def _create_journal(self) -> SampleJournal:
         path = self.folder / f"journal-{self._context.rank}-{secrets.token_hex(6)}"
-        return SampleJournal(path, self.key, is_signed=self._is_signed)
+        return SampleJournal(path, self.key, is_signed=self.choice.is_signed)
 
     @property
     def journaled(self) -> int:
@@ -67,12 +83,66 @@ class SampleSpool:
     @property
     def uncommitted(self) -> int:
         """The number of samples since the last commit."""
-        return self.journaled + sum(stretch.samples for stretch in self._shards)
+        buffered = self._buffered.rows if self._buffered else 0
+        return self.journaled + buffered + sum(stretch.samples for stretch in self._shards)
+
+    def lay_out(self, schema: SampleSchema) -> DirectLayout:
+        """Return the layout of the shards that are written directly."""
+        if self._layout is None:
+            self._layout = DirectLayout(schema, count_shard_rows(schema))
+        return self._layout
+
+    def name_new_shard(self) -> Path:
+        """Return a path for a shard until it is published."""
+        return self.folder / name_shard(secrets.randbits(62))
+
+    def add(self, arrays: Arrays, count: int, schema: SampleSchema) -> None:
+        """Append `count` samples."""
+        if not self.choice.allows_direct:
+            self.journal.add(arrays, count)
+            if self.journaled >= count_shard_rows(schema) and not self._options.shared:
+                self.finish_shard(schema)
+            return
+        done = 0
+        while done < count:
+            if self._buffered is None:
+                self._buffered = BufferedShard(self.name_new_shard(), self.lay_out(schema))
+            done += self._buffered.add(arrays, done, count)
+            if self._buffered.rows == self._buffered.layout.capacity:
+                self.finish_shard(schema)
+
+    def add_streamed(self, stripes: Iterator[np.ndarray], schema: SampleSchema) -> None:
+        """Append one sample, which arrives in the order of a journal."""
+        if self.choice.allows_direct:  # it is small, or else all ranks would write it
+            frames = (stripe.tobytes() for stripe in stripes)
+            self.add(JournalSamples(schema.fields, lambda: frames).read(0, 1), 1, schema)
+            return
+        for stripe in stripes:
+            self.journal.write(stripe)
+        self.journal.samples += 1
+
+    def flush(self) -> None:
+        """Make the buffered samples a shard, or else move them into the journal."""
+        if (buffered := self._buffered) is None:
+            return
+        if self.choice.is_direct(self.uncommitted * buffered.layout.schema.sample_bytes):
+            self.insert_shard(*buffered.complete(), self.uncommitted - buffered.rows)
+        else:
+            self.journal.add(buffered.unwritten, buffered.rows)
+        self._buffered = None
+
+    def insert_shard(self, shard: Shard, tallies: Tallies, position: int) -> None:
+        """Add a shard that was written directly, after `position` uncommitted samples."""
+        if self.key is not None:  # the program has decrypted a file since the shard's last sample
+            self._encrypt_shard(self.folder / shard.file)
+        new = Stretch(self.turn, self._context.rank, shard.file, shard=shard, tallies=tallies)
+        at = [0, *accumulate(stretch.samples for stretch in self._shards)].index(position)
+        self._shards = join_stretches(self._shards[:at], [new, *self._shards[at:]])
 
     def list_stretches(self, *, with_committed: bool = True) -> list[Stretch]:
-        """Return this rank's samples in order."""
+        """Return this rank's samples in order, except buffered ones."""
         if (journal := self._journal) is None:
-            return []
+            return list(self._shards)
         place = self._context.rank, journal.path.name
         first = journal.start if with_committed else self._committed
         stretches = [Stretch(self.turn, *place, first, journal.flush())]
@@ -93,7 +163,8 @@ class SampleSpool:
             self._committed = self._journal.flush()
 
     def finish_shard(self, schema: SampleSchema) -> None:
-        """Turn the uncommitted samples of the journal into a shard."""
+        """Turn the uncommitted samples of the journal or of the buffer into a shard."""
+        self.flush()
         if self.journaled:
             shard = self.write_shard(self.list_stretches(with_committed=False)[-1:], schema)
             self._shards = join_stretches(self._shards, [shard])
@@ -152,13 +223,15 @@ class SampleSpool:
         self.protection = protection
         if not has_changed:
             return
+        self.flush()
         self.key = protection.create_key()
+        self.choice.is_encrypted = self.key is not None
         for stretch in self._shards:
             self._encrypt_shard(self.folder / stretch.file)
         if (previous := self._journal) is not None:
             self._journal = self._copy_journal(previous)
             self._committed = self._journal.start
-            _delete_journal(previous)
+            previous.file.delete()
 
     @retrying
     def _encrypt_shard(self, path: Path) -> None:
@@ -176,17 +249,19 @@ class SampleSpool:
     def clear(self) -> None:
         """Delete the journal, after its samples have been published."""
         if self._journal is not None:
-            _delete_journal(self._journal)
+            self._journal.file.delete()
         self._journal = None
         self.turn = 0
 
     def close(self) -> None:
-        """Close the journal without deleting it."""
+        """Close the journal without deleting it, and drop the buffered samples."""
+        if self._buffered is not None:
+            self._buffered.discard()
+        self._buffered = None
         if self._journal is not None:
             self._journal.close()
 
 
-def _delete_journal(journal: SampleJournal) -> None:
-    journal.close()
-    with suppress(OSError):  # its folder is removed at the end
-        journal.path.unlink()
+def count_shard_rows(schema: SampleSchema) -> int:
+    """Return the number of samples that fill a shard."""
+    return -(-SHARD_BYTES // schema.sample_bytes)

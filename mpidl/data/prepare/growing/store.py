@@ -15,8 +15,10 @@ from msgspec.structs import replace
 
 from mpidl.comm import phases
 from mpidl.comm.objects import gather_to_root, largest
+from mpidl.data.prepare.growing.direct.common import CommonShards
 from mpidl.data.prepare.growing.ledger import DatasetLedger
 from mpidl.data.prepare.growing.meeting import FAILED, WriterRanks
+from mpidl.data.prepare.growing.parts import DecomposedSample
 from mpidl.data.prepare.growing.records import (
     CommitRecord,
     RankValues,
@@ -25,10 +27,10 @@ from mpidl.data.prepare.growing.records import (
     Tallies,
 )
 from mpidl.data.prepare.growing.scan import tally_shard
-from mpidl.data.prepare.growing.spool import SampleSpool
+from mpidl.data.prepare.growing.spool import SampleSpool, count_shard_rows
 from mpidl.data.prepare.growing.states import WriterHistory, WriterPhase
 from mpidl.data.prepare.growing.tallies import join_stretches, join_tallies
-from mpidl.data.prepare.growing.transfer import reduce_typed
+from mpidl.data.prepare.growing.transfer import exhausting, reduce_typed
 from mpidl.data.prepare.writer import WriteOptions
 from mpidl.data.schema.manifest import WORK, Manifest, Shard, load_manifest
 from mpidl.data.sources.source import rank_range
@@ -53,7 +55,13 @@ class GrowingDataset:
     """
 
     def __init__(
-        self, folder: Path, ranks: WriterRanks, options: WriteOptions, *, appends: bool
+        self,
+        folder: Path,
+        ranks: WriterRanks,
+        options: WriteOptions,
+        *,
+        appends: bool,
+        direct: bool,
     ) -> None:
         context = ranks.context
         self.folder = folder
@@ -61,7 +69,11 @@ class GrowingDataset:
         self.history = WriterHistory.NOTHING
         self.ledger = DatasetLedger(folder)
         is_signed = context.bcast_object(current_operation().security.sign_checkpoints, bool)
-        self.spool = SampleSpool(folder / WORK, context, options, is_signed=is_signed)
+        self.spool = SampleSpool(
+            folder / WORK, context, options, is_signed=is_signed, direct=direct
+        )
+        self._common = CommonShards(ranks, self.spool)
+        self._in_turn = 0  # decomposed samples since rank 0 began its turn
         self._ranks = ranks
         self._context = context
         self._options = options
@@ -72,6 +84,11 @@ class GrowingDataset:
     def is_temporary(self) -> bool:
         """Whether the dataset is in a temporary folder."""
         return self.ledger.folder != self.folder
+
+    @property
+    def uncommitted(self) -> int:
+        """The samples since the last commit that count for this rank."""
+        return self.spool.uncommitted + (self._common.rows if self._context.is_root else 0)
 
     def _move_to(self, folder: Path) -> None:
         self.ledger.folder = folder
@@ -152,19 +169,54 @@ class GrowingDataset:
         else:
             self.history = WriterHistory.RESUMED_NOTHING
 
+    # --- decomposed samples ---
+    def add_parts(self, sample: DecomposedSample, schema: SampleSchema) -> None:
+        """Write a sample from all ranks, or send it to the rank whose turn it is."""
+        if self.spool.choice.is_direct(schema.sample_bytes):
+            self._common.add(sample, schema)
+            return
+        self._common.complete()  # if encryption has begun since its last sample
+        owner = self._choose_owner(schema)
+        with self._ranks.working(), exhausting(sample.stream(schema, owner)) as stripes:
+            if self._context.rank == owner:
+                self.spool.add_streamed(stripes, schema)
+        self._in_turn += 1
+
+    def _choose_owner(self, schema: SampleSchema) -> int:
+        """Return the rank that stores the next sample. Each in turn takes enough for one shard."""
+        if self._options.shared:
+            return 0
+        if self._in_turn == count_shard_rows(schema) * self._context.size:
+            with self._ranks.working():
+                self.spool.finish_shard(schema)  # on all ranks at once
+            self.spool.turn += 1
+            self._in_turn = 0
+        return self._in_turn // count_shard_rows(schema)
+
     # --- committing ---
-    def commit(self, values: RankValues, *, is_full: bool) -> bool:
+    def _complete_shards(self) -> None:
+        """Leave each sample in a journal or in a durable shard, so that a record can list it."""
+        if self.spool.choice.is_requested:
+            self._common.complete()
+            with self._ranks.working():
+                self.spool.flush()
+
+    def commit(self, values: RankValues, appended: int) -> bool:
         """Make all samples durable, and return whether they were also published.
 
         Args:
-            is_full: Whether this rank's journal has reached the size of a shard.
+            appended: This rank's samples from `append` since the last publication.
         """
+        self._complete_shards()
         self._record(values)
+        filled = max(appended, self._in_turn // self._context.size)
+        is_full = self.schema is not None and filled >= count_shard_rows(self.schema)
         is_due = is_full or self.is_temporary or (self._context.is_root and self._has_doubled())
         publishes = bool(largest(self._context.comm, is_due))
         if publishes:
             self._publish()
             self.spool.clear()
+            self._in_turn = 0
         if self.is_temporary:
             self._rename()
             self._ranks.on_root(self.ledger.lock)
@@ -277,7 +329,8 @@ class GrowingDataset:
         if self.is_temporary:
             return self._finish_at_once(has_parts=has_parts)
         self._publish()
-        if largest(self._context.comm, self.spool.uncommitted):
+        if largest(self._context.comm, self.uncommitted):
+            self._complete_shards()
             self._record(None, is_tail=self.history.is_restart_point)
             self._publish()
         self._clean_up()
@@ -297,6 +350,7 @@ class GrowingDataset:
         ledger = self.ledger
         is_shared = self._options.shared
         try:
+            self._complete_shards()
             if is_shared:
                 shards = self._write_shared(has_parts=has_parts)
             else:
@@ -356,6 +410,7 @@ class GrowingDataset:
         Returns:
             On rank 0, where the samples are if the error has interrupted their publication.
         """
+        self._common.discard()
         self.spool.close()
         if phase is not WriterPhase.READY and (self.history.is_durable or self.schema):
             return self._keep() if self._context.is_root else ""

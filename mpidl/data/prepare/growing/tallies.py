@@ -1,15 +1,28 @@
-"""Merges the running statistics of shards, which take up to 400 kB for each field of each."""
+"""The running statistics of shards, which take up to 400 kB for each field of each shard."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
 from msgspec.structs import replace
 
-from mpidl.data.prepare.fields import merge_tallies
-from mpidl.data.prepare.growing.records import Stretch, Tallies
+from mpidl.data.prepare.fields import Tally, has_statistics, merge_tallies
+from mpidl.data.prepare.growing.records import SampleSchema, Stretch, Tallies
+from mpidl.data.schema.field import Field
+from mpidl.data.schema.missing import with_nan
+from mpidl.data.schema.ranges import Box
 
 SEPARATE_SHARDS = 16  # up to so many are merged in the order of their files, on any number of ranks
+
+
+def add_to_tally(
+    tally: Tally, values: np.ndarray, field: Field, schema: SampleSchema, box: Box | None = None
+) -> None:
+    """Add the stored values of some samples, or of one box of each."""
+    if schema.missing and has_statistics(field):
+        values = with_nan(values, field.fill)
+    tally.add(values, field.role, None if box is None else (field.shape, box))
 
 
 def join_tallies(parts: Sequence[Tallies]) -> Tallies:

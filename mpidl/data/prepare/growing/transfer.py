@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import TypeVar
 
 import numpy as np
@@ -46,3 +47,33 @@ def reduce_typed(context: Context, value: T, kind: type[T], join: Callable[[T, T
             value = join(value, receive_typed(context, kind, context.rank + distance))
         distance *= 2
     return value
+
+
+def exchange_typed(context: Context, outgoing: Mapping[int, T], kind: type[T]) -> dict[int, T]:
+    """Send values to some ranks, and return the values for this rank by sender. Collective."""
+    rank = context.rank
+    is_receiver = np.zeros(context.size, bool)
+    is_receiver[list(outgoing)] = True
+    bits = np.packbits(is_receiver, bitorder="little")
+    everywhere = np.empty((context.size, len(bits)), np.uint8)
+    context.comm.Allgather(bits, everywhere.reshape(-1))
+    sends = []
+    for other in outgoing.keys() - {rank}:
+        for message in _frame(outgoing[other]):
+            sends.append((context.comm.Isend(message, other, TAG), message))
+    incoming = {}
+    for other in np.flatnonzero(everywhere[:, rank // 8] >> rank % 8 & 1).tolist():
+        incoming[other] = outgoing[rank] if other == rank else receive_typed(context, kind, other)
+    for request, _ in sends:
+        request.Wait()
+    return incoming
+
+
+@contextmanager
+def exhausting(messages: Iterator[T]) -> Iterator[Iterator[T]]:
+    """Finish a collective iterator also after an error, since the other ranks keep sending."""
+    try:
+        yield messages
+    finally:
+        for _ in messages:
+            pass

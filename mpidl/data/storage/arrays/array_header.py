@@ -123,7 +123,7 @@ def describe_storage(dataset: Any, read: ReadBytes) -> ArrayHeader:
         return header
     address = h5py.h5g.get_objinfo(dataset.id).objno[0]
     messages = _read_messages(read, base, address)
-    layout = next((body for kind, body in messages if kind == _LAYOUT_MESSAGE), b"\0")
+    layout = next((body for kind, _, body in messages if kind == _LAYOUT_MESSAGE), b"\0")
     count = math.prod(header.grid)
     if layout[0] == 3 and count < 1 << 62:  # IV.A.2.i
         root = int.from_bytes(layout[3:11], "little", signed=True)
@@ -133,8 +133,18 @@ def describe_storage(dataset: Any, read: ReadBytes) -> ArrayHeader:
     return header
 
 
-def _read_messages(read: ReadBytes, base: int, address: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and body of each message of an object header that HDF5 accepted (IV.A.1)."""
+def find_address_field(file: bytearray, address: int) -> int:
+    """Return where the object header at `address` stores the address of its values or B-tree."""
+    content = np.frombuffer(file, np.uint8)
+    messages = _read_messages(lambda offset, size: content[offset : offset + size], 0, address)
+    ((offset, layout),) = [(at, body) for kind, at, body in messages if kind == _LAYOUT_MESSAGE]
+    assert file[address] == 1 and layout[0] == 3, "later versions have checksums or other indexes"
+    is_chunked = layout[1] == 2  # the number of axes then precedes the address (IV.A.2.i)
+    return offset + 2 + is_chunked
+
+
+def _read_messages(read: ReadBytes, base: int, address: int) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the type, offset and body of each message of a valid object header (IV.A.1)."""
     start = base + address
     prefix = read(start, 34).tobytes()
     if prefix.startswith(b"OHDR"):
@@ -160,4 +170,4 @@ def _read_messages(read: ReadBytes, base: int, address: int) -> Iterator[tuple[i
                 following = (base + offset + margin, length - 2 * margin)
                 if following not in blocks:
                     blocks.append(following)
-            yield kind, body
+            yield kind, extent[0] + at - size, body

@@ -1,4 +1,4 @@
-"""Locates all chunks of an HDF5 dataset in linear time.
+"""Locates all chunks of an HDF5 dataset in linear time, and writes such an index.
 
 HDF5's own query for a chunk's address searches the whole index, and its iterator is missing from
 the versions that many clusters have.
@@ -7,6 +7,7 @@ the versions that many clusters have.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +18,8 @@ from mpidl.data.storage.arrays.file_bytes import OffsetStream, ReadBytes
 from mpidl.data.storage.hdf5 import h5py
 
 _NODE = struct.Struct("<5sBH16x")  # signature and type, level, entries; the siblings are skipped
+_LINKED_NODE = struct.Struct("<5sBHqq")  # with its siblings
+_CHILDREN = 64  # of a full node, in a file whose superblock has version 0
 
 
 class ChunkTable(NamedTuple):
@@ -55,10 +58,44 @@ def _damaged(name: str) -> OSError:
     return OSError(f"the chunk index of {name!r} is invalid")
 
 
+def _describe_entry(header: ArrayHeader) -> np.dtype[np.void]:
+    corner = ("corner", "<i8", (len(header.shape) + 1,))
+    return np.dtype([("size", "<u4"), ("mask", "<u4"), corner, ("child", "<i8")])
+
+
+def encode_btree(header: ArrayHeader, offsets: Sequence[int]) -> bytes:
+    """Return the B-tree at `header.address`, root first, for unfiltered chunks of whole rows."""
+    entry = _describe_entry(header)
+    # A node has one key more than children: the corner that follows its last chunk.
+    node_bytes = _NODE.size + (_CHILDREN + 1) * entry.itemsize - 8
+    counts = [-(-len(offsets) // _CHILDREN)]  # of the nodes on each level, from the leaves
+    while counts[-1] > 1:
+        counts.append(-(-counts[-1] // _CHILDREN))
+    tree = b""
+    children = offsets
+    for level, count in enumerate(counts):
+        start = header.address + sum(counts[level + 1 :]) * node_bytes
+        addresses = range(start, start + count * node_bytes, node_bytes)
+        siblings = [-1, *addresses, -1]
+        nodes = []
+        for number in range(count):
+            below = children[number * _CHILDREN : (number + 1) * _CHILDREN]
+            chunks = (number * _CHILDREN + np.arange(len(below) + 1)) * _CHILDREN**level
+            entries = np.zeros(len(below) + 1, entry)
+            entries["size"] = np.where(chunks < len(offsets), header.chunk_bytes, 0)
+            entries["corner"][:, 0] = np.minimum(chunks, len(offsets)) * header.chunks[0]
+            entries["child"][:-1] = below
+            links = siblings[number], siblings[number + 2]
+            head = _LINKED_NODE.pack(b"TREE\x01", level, len(below), *links)
+            nodes.append((head + entries.tobytes()[:-8]).ljust(node_bytes, b"\0"))
+        tree = b"".join(nodes) + tree
+        children = addresses
+    return tree
+
+
 def _read_btree(header: ArrayHeader, name: str, read: ReadBytes, size: int) -> ChunkTable:
     """Read a version 1 B-tree (HDF5 File Format Specification 3.0, III.A.1), level by level."""
-    corner = ("corner", "<i8", (len(header.shape) + 1,))
-    entry = np.dtype([("size", "<u4"), ("mask", "<u4"), corner, ("child", "<i8")])
+    entry = _describe_entry(header)
     entries = np.empty(0, entry)
     nodes = [header.address] if header.address else []
     expected = _NODE.unpack(read(header.address, _NODE.size).data)[1] if nodes else 0

@@ -8,6 +8,7 @@ root of the tree, so a signature of the manifest covers every block.
 from __future__ import annotations
 
 import hashlib
+import io
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from itertools import pairwise
@@ -15,17 +16,20 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
+import numpy as np
 
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import IndexLocation, Shard
 from mpidl.data.storage.arrays.array_header import ArrayHeader, describe_array
 from mpidl.data.storage.arrays.block_crcs import crc_blocks, salt_crcs
 from mpidl.data.storage.arrays.file_bytes import FileBytes, OffsetStream, ReadBytes
-from mpidl.data.storage.arrays.hash_tree import hash_blocks, list_level_sizes
+from mpidl.data.storage.arrays.hash_tree import DIGEST, hash_blocks, list_level_sizes
 from mpidl.data.storage.hdf5 import h5py
+from mpidl.data.storage.locations import Bytes
 from mpidl.data.storage.written_file import WrittenFile
 from mpidl.files import reading, sync, writing
 from mpidl.files.decoding import decode_json
+from mpidl.storage.reading import open_plaintext
 
 if TYPE_CHECKING:
     from mpidl.storage import SealingKey
@@ -84,6 +88,50 @@ def append_index(target: WrittenFile, shard: Shard, fields: Mapping[str, Field])
         digest.update(target.read_at(offset, length).data)
     sha256 = digest.hexdigest()
     return msgspec.structs.replace(shard, bytes=target.size, sha256=sha256, index=location)
+
+
+def encode_index(
+    size: int, digests: bytes, crcs: bytes, arrays: dict[str, ArrayHeader]
+) -> tuple[IndexLocation, bytes]:
+    """Return the bytes that `append_index` would add, given the checksums of all blocks."""
+    tree, root, table = _build_checksums(digests, crcs)
+    encoded = msgspec.json.encode(ShardIndex(size, root, arrays, has_crcs=True))
+    location = IndexLocation(size + len(tree), len(encoded), hashlib.sha256(encoded).hexdigest())
+    return location, b"".join([tree, encoded, table])
+
+
+def _build_checksums(digests: bytes, crcs: bytes) -> tuple[bytes, bytes, bytes]:
+    """Return the stored levels of a hash tree, its root, and the table of CRCs."""
+    levels = []
+    while len(digests) > DIGEST:
+        levels.append(digests)
+        digests = hash_blocks(np.frombuffer(digests, np.uint8))
+    return b"".join(levels), digests, salt_crcs(np.frombuffer(crcs, np.uint8), digests)
+
+
+def matches_index(path: Path, location: IndexLocation, after_block: Callable[[], None]) -> bool:
+    """Return whether every byte of a shard's plaintext follows from the digest of its index."""
+    with io.BufferedReader(open_plaintext(path)) as file:
+
+        def read(offset: int, size: int) -> Bytes:
+            file.seek(offset)
+            return np.frombuffer(file.read(size), np.uint8)
+
+        index = read_index(read, location)
+        digests = []
+        crcs = []
+        for extent in _split(0, min(index.size, location.offset)):
+            data = read(*extent)
+            if len(data) < extent[1]:
+                return False
+            digests.append(hash_blocks(data))
+            crcs.append(crc_blocks(data).tobytes())
+            after_block()
+        tree, root, table = _build_checksums(b"".join(digests), b"".join(crcs))
+        if root != index.root or file.read(len(tree)) != tree or file.tell() != location.offset:
+            return False
+        file.seek(location.offset + location.bytes)
+        return file.read(len(table) + 1) == table
 
 
 def write_index_file(

@@ -6,11 +6,13 @@ from itertools import pairwise, product
 import numpy as np
 import pytest
 
-from mpidl.data import FieldPart
+from mpidl.data import FieldPart, ShardWriter
 from mpidl.data.prepare import writer
 from mpidl.data.prepare.growing.fields import FieldDeclaration
-from mpidl.data.prepare.growing.parts import BOXES_AHEAD, DecomposedSample
+from mpidl.data.prepare.growing.parts import DecomposedSample
+from mpidl.data.prepare.growing.stripes import BOXES_AHEAD, StripeRoute
 from mpidl.errors import DataError
+from tests.support.data.simulations import read_dataset
 from tests.support.raising import raises
 from tests.support.thread_ranks import on_ranks
 
@@ -74,8 +76,66 @@ def test_no_rank_sends_more_than_a_few_boxes_ahead(monkeypatch):
         sent = []
         boxes = join({"u": np.ones((20, 8)) if context.rank else None}, context)
         context.comm.Barrier = barrier
+        context.comm.sent.clear()
         return len(list(boxes)), sent
 
     monkeypatch.setattr(writer, "MAX_CHUNK_BYTES", 64)
     (count, _), (_, sent) = on_ranks(2, run)
     assert count == 20 and sent == list(range(BOXES_AHEAD, count + 1, BOXES_AHEAD))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_scattered_rows_are_joined_along_any_axis(seed, monkeypatch):
+    def run(context):
+        rng = np.random.default_rng(seed)
+        whole = rng.random(rng.integers(1, 9, 1 + seed % 3)) * (1 + 2j if seed == 1 else 1)
+        for axis, length in enumerate(whole.shape):
+            lists = np.split(rng.permutation(length), np.sort(rng.integers(length, size=3)))
+            parts = [
+                FieldPart(whole.take(rows, axis), (*[0] * axis, form(rows)), whole.shape)
+                for rows, form in zip(lists, [np.uint8, np.int32, list, np.int64], strict=True)
+                if rng.integers(3) == context.rank
+            ]
+            joined = b"".join(box.tobytes() for box in join({"u": parts}, context, 1))
+            assert joined == whole.tobytes() * (context.rank == 1)
+
+    monkeypatch.setattr(writer, "MAX_CHUNK_BYTES", 40)
+    on_ranks(3, run, seed)
+
+
+def test_bad_indices_are_one_error_and_good_ones_are_checked_once(tmp_path, monkeypatch):
+    def connect(*arguments, original=StripeRoute.connect):
+        checks.append(arguments)
+        original(*arguments)
+
+    def run(context):
+        def select(rows, count=None):
+            return FieldPart(np.ones((count or len(rows), 2)), (rows,), whole.shape)
+
+        owned = np.array([[4, 0, 2], [3, 1], [5]][context.rank])
+        with ShardWriter(tmp_path / "set", comm=context) as opened:
+            for expected in (3, 3, 6):
+                opened.append_parts(u=FieldPart(whole[owned], owned, whole.shape))
+                opened.commit()
+                assert len(checks) == expected
+                if len(read_dataset(tmp_path / "set")[0]["u"]) == 2:
+                    owned.sort()  # in place
+            for term, part in [
+                ("1 repeats", select([1, 1])),
+                (r"ranks 0 and 1 overlap at \[4, 0\]", select([4, 1])),
+                ("gap of 2", select([3])),
+                ("6 of 'u' is out of range", select([6, 1])),
+                ("-3 of 'u' is out of range", select([-3, 1])),
+                ("integers", select([3.0, 1.0])),
+                ("integers", select([True, False])),
+                ("as many", select([3, 1], 3)),
+                ("one axis", FieldPart(np.ones((2, 2)), ([3, 1], [0, 1]), whole.shape)),
+            ]:
+                with raises(DataError, column="u", match=term):
+                    opened.append_parts(u=part if context.rank == 1 else select(owned))
+
+    checks = []
+    whole = np.arange(12.0).reshape(6, 2)
+    monkeypatch.setattr(StripeRoute, "connect", connect)
+    on_ranks(3, run)
+    np.testing.assert_equal(read_dataset(tmp_path / "set")[0]["u"], [whole] * 3)

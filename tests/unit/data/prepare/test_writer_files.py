@@ -178,13 +178,13 @@ def test_a_failed_rank_that_waits_in_vain_cleans_up_alone(appends, monkeypatch, 
         if not context.rank:
             return writer
         writer.append(x=[1.0])
+        monkeypatch.setattr("tests.support.thread_ranks.ThreadRequest.Test", lambda _: False)
         with raises(DataError, match="diverged"):
             writer.__exit__(None, DataError("diverged", agreed=True), None)
 
     monkeypatch.delenv("MPIDL_WATCHDOG", raising=False)
     monkeypatch.setattr(meeting, "FAILURE_SECONDS", -1)
     monkeypatch.setattr(meeting, "POLL_SECONDS", -1)
-    monkeypatch.setattr("tests.support.thread_ranks.ThreadRequest.Test", lambda _: False)
     waiting = on_ranks(2, run)[0]
     with waiting._resources:
         assert "1 uncommitted" in capfd.readouterr().err

@@ -17,7 +17,7 @@ from mpidl.comm import phases
 from mpidl.data import FieldPart, ShardWriter
 from mpidl.data.prepare.growing import journal, ledger, spool
 from mpidl.errors import DataError, MpidlError
-from tests.support.data.simulations import Simulation, read_dataset
+from tests.support.data.simulations import DIRECT, Simulation, read_dataset
 from tests.support.raising import raises
 from tests.support.thread_ranks import on_ranks
 
@@ -31,7 +31,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
 
 
 class PowerCuts:
-    """Copies the dataset before some of its changes, without the unsynced bytes of journals."""
+    """Copies the dataset before some of its changes, without the unsynced bytes of new files."""
 
     def __init__(self, rng, patch):
         self.step = 0
@@ -50,12 +50,13 @@ class PowerCuts:
         if self.step >= 3 and len(self.copies) < 2 and self._rng.random() < 0.3:
             copy = shutil.copytree(SET, Path(f"cut-{len(self.copies)}"))
             self.copies[copy] = self.step
-            for path in copy.rglob("journal-*"):
+            for path in copy.glob(".writing/*-*"):
                 os.truncate(path, min(path.stat().st_size, self._synced.get(path.name, 0)))
         return function(*arguments)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.ci(*map(str, range(DIRECT + 2, DIRECT + 8)))
+@pytest.mark.parametrize("seed", [*range(8), *range(DIRECT + 2, DIRECT + 8)])
 def test_a_simulation_outlasts_exits_and_power_cuts(seed, monkeypatch):
     rng = random.Random(seed)
     simulation = Simulation(seed)
@@ -72,7 +73,7 @@ def test_a_simulation_outlasts_exits_and_power_cuts(seed, monkeypatch):
     with simulation.small_limits():
         with monkeypatch.context() as patch, pytest.raises(SystemExit):
             cuts = PowerCuts(rng, patch)
-            on_ranks(1 + seed // 2, partial(simulation.run, SET, after_step=after_step), seed)
+            on_ranks(1 + seed % 8 // 2, partial(simulation.run, SET, after_step=after_step), seed)
         simulation.check(SET, committed(last))
         for copy, step in cuts.copies.items():
             with ShardWriter(copy, append=True) as writer:

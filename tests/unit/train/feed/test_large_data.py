@@ -46,9 +46,11 @@ def folder(tmp_path: Path, context: Any) -> Path:
 def hashed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Make the dataset one of 0.5.0, and return the names of its shards as they are hashed."""
     drop_block_checksums(folder / "data")
-    names, compute = [], verification._compute_digest
+    names, compute = [], verification._compare_with_progress
     monkeypatch.setattr(
-        verification, "_compute_digest", lambda path: names.append(path.name) or compute(path)
+        verification,
+        "_compare_with_progress",
+        lambda path, shard: names.append(path.name) or compute(path, shard),
     )
     return names
 
