@@ -69,7 +69,7 @@ def send(buffer: Any, dest: int, *, comm: Ranks, tag: int = 0) -> None:
     """
     group = get_group(comm)
     buffer = checks.flatten(buffer, "send", "", writable=False)
-    wire_tag = _peer_tag(dest, tag, group, "send")
+    wire_tag = peer_tag(dest, tag, group, "send")
     call = CollectiveCall("send", buffer, f"to {dest}")
     with group.exchanging(int(dest), call), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MAX_COUNT):
@@ -90,14 +90,14 @@ def recv(buffer: Any, source: int, *, comm: Ranks, tag: int = 0) -> None:
     """
     group = get_group(comm)
     buffer = checks.flatten(buffer, "recv", "")
-    wire_tag = _peer_tag(source, tag, group, "recv")
+    wire_tag = peer_tag(source, tag, group, "recv")
     call = CollectiveCall("recv", buffer, f"from {source}")
     with group.exchanging(int(source), call), host_view(buffer, group.gpu_aware) as host:
         for start, stop in segments((0, host.size), transport.MAX_COUNT):
             _receive(host[start:stop], source, group, wire_tag)
 
 
-def _peer_tag(peer: int, tag: int, group: Group, what: str) -> int:
+def peer_tag(peer: int, tag: int, group: Group, what: str) -> int:
     """Validate the peer and tag of a point-to-point message, and return the MPI tag."""
     checks.peer(peer, group, what)
     if peer == group.rank:
@@ -112,7 +112,13 @@ def _receive(host: Any, source: int, group: Group, tag: int) -> None:
     MPI = mpi.load()
     status = MPI.Status()
     group.comm.Probe(source, tag, status)
-    length = status.Get_count(MPI.BYTE)
+    check_received(status, host, source, group)
+    group.comm.Recv(as_wire(host), source, tag)
+
+
+def check_received(status: MPITypes.Status, host: Any, source: int, group: Group) -> None:
+    """Raise CollectiveError unless a message has the size of the host array that receives it."""
+    length = status.Get_count(mpi.load().BYTE)
     if length != host.nbytes:
         raise CollectiveError(
             f"rank {source} sent {length} bytes, but {host.nbytes} "
@@ -120,7 +126,6 @@ def _receive(host: Any, source: int, group: Group, tag: int) -> None:
             where=f"rank {group.rank}",
             remedy="make both buffers equal in length and dtype",
         )
-    group.comm.Recv(as_wire(host), source, tag)
 
 
 # Remedy for strategies that need windows when messages are encrypted

@@ -124,14 +124,20 @@ def _call_formerly(
 T = TypeVar("T", bound=type[Any])
 
 
-def provide_former_names(module: str) -> None:
-    """Make a module resolve its deprecated names (PEP 562)."""
+def provide_former_names(module: str, replacements: Mapping[str, str] | None = None) -> None:
+    """Make a module resolve its deprecated names (PEP 562).
+
+    Args:
+        replacements: What to use instead of each name that only another framework has.
+    """
     namespace = vars(sys.modules[module])
     get_lazy_export = namespace.get("__getattr__")
 
     def get(name: str) -> Any:
         if get_lazy_export and name in (*namespace["__all__"], *namespace.get("_OPTIONAL", ())):
             return get_lazy_export(name)
+        if replacements and name in replacements:
+            raise AttributeError(f"{module} has no {name}: use {replacements[name]}")
         row = None if name.startswith("__") else names_of(module).get(name)
         if row is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -18,8 +18,9 @@ Concepts and the modules that own them:
 * Arguments of collectives as flat buffers: `arrays.py`.
 """
 
+from mpidl.compat import provide_former_names
 from mpidl.distributed.channel import Handle
-from mpidl.distributed.environment import init_parallel_env
+from mpidl.distributed.environment import ParallelEnv, init_parallel_env
 from mpidl.distributed.groups import (
     ProcessGroup,
     add_process_set,
@@ -38,6 +39,7 @@ from mpidl.distributed.joining import join
 from mpidl.distributed.objects import (
     all_gather_object,
     broadcast_object,
+    broadcast_object_list,
     broadcast_optimizer_state,
     broadcast_parameters,
 )
@@ -56,6 +58,7 @@ from mpidl.distributed.operations import (
     scatter,
     send,
 )
+from mpidl.distributed.paddle.spelling import REPLACEMENTS, ReduceOp
 
 SUM, MEAN, PRODUCT, MIN, MAX = "sum", "mean", "product", "min", "max"
 AVERAGE = MEAN
@@ -69,7 +72,9 @@ __all__ = [
     "PRODUCT",
     "SUM",
     "Handle",
+    "ParallelEnv",
     "ProcessGroup",
+    "ReduceOp",
     "add_process_set",
     "all_gather",
     "all_gather_object",
@@ -78,6 +83,7 @@ __all__ = [
     "barrier",
     "broadcast",
     "broadcast_object",
+    "broadcast_object_list",
     "broadcast_optimizer_state",
     "broadcast_parameters",
     "gather",
@@ -103,3 +109,5 @@ __all__ = [
     "size",
     "synchronize",
 ]
+
+provide_former_names(__name__, REPLACEMENTS)

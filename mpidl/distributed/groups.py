@@ -17,6 +17,7 @@ from mpidl.comm import mpi, watchdog
 from mpidl.comm.context import Context
 from mpidl.distributed import devices
 from mpidl.distributed.channel import Channel, Handle, Operation
+from mpidl.distributed.paddle.spelling import with_paddle_arguments
 from mpidl.errors import CollectiveError
 
 if TYPE_CHECKING:
@@ -114,6 +115,15 @@ class ProcessGroup:
     def size(self) -> int:
         """Number of ranks."""
         return len(self.ranks)
+
+    @property
+    def nranks(self) -> int:
+        """Paddle's name of `size`."""
+        return self.size
+
+    def is_member(self) -> bool:
+        """Return `included()`; this is Paddle's name."""
+        return self.included()
 
     def included(self) -> bool:
         """Return whether this process is a member of the group."""
@@ -238,7 +248,8 @@ def world() -> ProcessGroup:
     """Return the group of all ranks."""
     if _world is None:
         raise CollectiveError(
-            "mpidl.distributed is not initialized", remedy="call mpidl.distributed.init() first"
+            "mpidl.distributed is not initialized",
+            remedy="call mpidl.distributed.init() first; in a Paddle script, init_parallel_env()",
         )
     return _world
 
@@ -269,6 +280,17 @@ def resolve_group(group: ProcessGroup | None) -> ProcessGroup:
     return group
 
 
+def rank_in(group: ProcessGroup | None, world_rank: int) -> int:
+    """Return the rank in `group` of a member that is given by its rank in the world."""
+    resolved = resolve_group(group)
+    if world_rank not in resolved.ranks:
+        raise CollectiveError(
+            f"src or dst must be a member of the group {resolved.name!r}, got {world_rank!r}",
+            remedy="pass a global rank, one of group.ranks",
+        )
+    return resolved.ranks.index(world_rank)
+
+
 def world_context() -> Context:
     """Return the `Context` of the world group's ranks."""
     world()
@@ -286,6 +308,7 @@ def local_size() -> int:
     return world_context().local_size
 
 
+@with_paddle_arguments
 def new_group(members: Iterable[int], name: str = "") -> ProcessGroup:
     """Create a group from a subset of ranks. All ranks of the world must call this.
 

@@ -14,7 +14,8 @@ from mpidl.collectives.schedule import segments
 from mpidl.comm import codec, objects, transport
 from mpidl.comm.objects import ErrorRecord
 from mpidl.distributed.arrays import FlatBuffer, checked_buffer
-from mpidl.distributed.groups import ProcessGroup, resolve_group
+from mpidl.distributed.groups import ProcessGroup, rank_in, resolve_group
+from mpidl.distributed.paddle.spelling import with_paddle_arguments
 from mpidl.errors import CollectiveError
 from mpidl.nn import FlatParameters
 from mpidl.optim import Optimizer
@@ -49,6 +50,7 @@ def broadcast_object(value: Any, root: int = 0, *, group: ProcessGroup | None = 
         return _unpacked(_broadcast_bytes(packed, length, root, members), members)
 
 
+@with_paddle_arguments
 def all_gather_object(value: Any, *, group: ProcessGroup | None = None) -> list[Any]:
     """Return every rank's `value` in rank order. See `broadcast_object` for the allowed types.
 
@@ -66,6 +68,14 @@ def all_gather_object(value: Any, *, group: ProcessGroup | None = None) -> list[
             _unpacked(_broadcast_bytes(packed, length, rank, members), members)
             for rank, length in enumerate(lengths)
         ]
+
+
+def broadcast_object_list(
+    object_list: list[Any], src: int, group: ProcessGroup | None = None
+) -> None:
+    """Replace the items of a list with those on the global rank `src`, as in Paddle."""
+    if resolve_group(group).included():
+        object_list[:] = broadcast_object(object_list, rank_in(group, src), group=group)
 
 
 def _packed(value: Any, members: Group) -> tuple[bytes, str]:

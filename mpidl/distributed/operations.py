@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -20,12 +19,11 @@ from mpidl.distributed.channel import Reduction, checksum
 from mpidl.distributed.devices import public_array
 from mpidl.distributed.groups import ProcessGroup, launch, resolve_group
 from mpidl.distributed.joining import announce, reduce_among_active
+from mpidl.distributed.paddle.spelling import with_paddle_arguments
 from mpidl.errors import CollectiveError
 
-_Arguments = ParamSpec("_Arguments")
-_Result = TypeVar("_Result")
 
-
+@with_paddle_arguments
 @on_its_gpu
 def all_reduce(
     array: Any,
@@ -127,6 +125,7 @@ def grouped_all_reduce(
     return launch(operate, resolved, async_op, next(iter(arrays), None))
 
 
+@with_paddle_arguments
 @on_its_gpu
 def reduce(
     array: Any,
@@ -154,6 +153,7 @@ def reduce(
     return launch(operate, resolved, async_op, array)
 
 
+@with_paddle_arguments
 @on_its_gpu
 def broadcast(
     array: Any, root: int = 0, *, group: ProcessGroup | None = None, async_op: bool = False
@@ -179,19 +179,7 @@ def broadcast(
     return launch(operate, resolve_group(group), async_op, array)
 
 
-def _without_output_list(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
-    """Explain the port of `all_gather(tensor_list, tensor)`, as Paddle and PyTorch call it."""
-
-    @wraps(function)
-    def call(*args: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
-        if len(args) > 1 and isinstance(args[0], list):
-            raise TypeError("all_gather takes no output list: write result = dist.all_gather(x)")
-        return function(*args, **options)
-
-    return call
-
-
-@_without_output_list
+@with_paddle_arguments
 @on_its_gpu
 def all_gather(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Gather the arrays of all ranks, equal in shape and dtype, on every rank.
@@ -229,12 +217,12 @@ def grouped_all_gather(
 
 
 def _all_gathered(buffer: FlatBuffer, members: Group) -> Any:
-    whole = _gather_buffer(buffer, members)
+    whole = gather_buffer(buffer, members)
     collectives.all_gather(whole.reshape(-1), comm=members)
     return public_array(whole.reshape(members.size, *buffer.shape))
 
 
-def _gather_buffer(buffer: FlatBuffer, members: Group) -> Any:
+def gather_buffer(buffer: FlatBuffer, members: Group) -> Any:
     """Allocate a (P, n) gather buffer and fill in this rank's row."""
     flat = buffer.array
     whole = array_module(flat).empty((members.size, flat.size), flat.dtype)
@@ -242,6 +230,7 @@ def _gather_buffer(buffer: FlatBuffer, members: Group) -> Any:
     return whole
 
 
+@with_paddle_arguments
 @on_its_gpu
 def reduce_scatter(
     array: Any, op: str = "sum", *, group: ProcessGroup | None = None, async_op: bool = False
@@ -267,6 +256,7 @@ def reduce_scatter(
     return launch(operate, resolved, async_op, array)
 
 
+@with_paddle_arguments
 @on_its_gpu
 def scatter(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Distribute P equal blocks of the root's `array` along the first axis.
@@ -317,17 +307,19 @@ def _announce_shape(array: Any, members: Group, root: int) -> tuple[tuple[int, .
     return shape, np.dtype(dtype)
 
 
+@with_paddle_arguments
 @on_its_gpu
 def gather(array: Any, root: int = 0, *, group: ProcessGroup | None = None) -> Any:
     """Return the arrays of all ranks stacked to (P, *shape) on the root, and None elsewhere."""
     members, buffer = resolve_group(group).group(), checked_buffer(array, "gather", writable=False)
-    whole = _gather_buffer(buffer, members)
+    whole = gather_buffer(buffer, members)
     collectives.gather(whole.reshape(-1), comm=members, root=root)
     return (
         public_array(whole.reshape(members.size, *buffer.shape)) if members.rank == root else None
     )
 
 
+@with_paddle_arguments
 @on_its_gpu
 def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = False) -> Any:
     """Split `array` into P blocks along the first axis, and send block d to rank d.
@@ -351,6 +343,7 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
     return launch(operate, resolved, async_op, array)
 
 
+@with_paddle_arguments
 @with_former_arguments
 @on_its_gpu
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
@@ -359,6 +352,7 @@ def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = No
     collectives.send(flat, dest, comm=resolve_group(group).group(), tag=tag)
 
 
+@with_paddle_arguments
 @on_its_gpu
 def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = None) -> Any:
     """Receive into `array` from rank `source`, and return `array`.
@@ -371,6 +365,7 @@ def recv(array: Any, source: int, *, tag: int = 0, group: ProcessGroup | None = 
     return array
 
 
+@with_paddle_arguments
 def barrier(*, group: ProcessGroup | None = None) -> None:
     """Block until every rank of the group has called this function."""
     collectives.barrier(comm=resolve_group(group).group())

@@ -27,6 +27,7 @@ from mpidl.compat import provide_former_names
 from mpidl.errors import STOPPED
 from mpidl.fleet.epochs import Epoch
 from mpidl.fleet.optimizer import DistributedOptimizer, distributed_optimizer
+from mpidl.fleet.paddle_strategy import REPLACEMENTS
 from mpidl.fleet.ranks import (
     DistributedStrategy,
     barrier_worker,
@@ -69,4 +70,4 @@ def __getattr__(name: str) -> Any:
     return getattr(import_module("mpidl.distributed.paddle.parallel"), name)
 
 
-provide_former_names(__name__)
+provide_former_names(__name__, REPLACEMENTS)

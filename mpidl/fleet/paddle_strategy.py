@@ -54,6 +54,26 @@ ALTERNATIVES = {
     "sync_batch_norm": "use BatchNorm, which has statistics per rank, or GroupNorm",
     "tensor_parallel": _PARALLEL,
 }
+_SERVER_MODE = (
+    "fleet.init(is_collective=True) for a Paddle model, since Paddle's parameter server mode is "
+    f'not supported; or {_PORT}fleet.init("parameter_server"), whose servers need no further call '
+    "(docs/reference/paddle.md)"
+)
+# Names of `paddle.distributed.fleet` that mpidl lacks, with what to use instead
+REPLACEMENTS = {
+    **dict.fromkeys(("init_server", "run_server", "init_worker", "stop_worker"), _SERVER_MODE),
+    **dict.fromkeys(("server_num", "server_index", "server_endpoints"), _SERVER_MODE),
+    **dict.fromkeys(("PaddleCloudRoleMaker", "UserDefinedRoleMaker", "Role"), _SERVER_MODE),
+    "load_model": "paddle.load, or mpidl.load_model for a model of mpidl's layers",
+    "local_rank": "mpidl.distributed.local_rank()",
+    "nranks": "fleet.worker_num()",
+    "rank": "fleet.worker_index()",
+    "save_inference_model": "paddle.jit.save on the first worker",
+    "save_persistables": "paddle.save(model.state_dict(), path) on the first worker",
+    "util": "the collectives of mpidl.distributed",
+    "worker_endpoints": "fleet.worker_num(): MPI connects the ranks",
+    "world_size": "fleet.worker_num()",
+}
 
 
 def connect_paddle(context: Context, settings: SyncConfig, flags: Mapping[str, Any]) -> None:

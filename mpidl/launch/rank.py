@@ -48,6 +48,7 @@ from mpidl.launch.identity import adds_arguments
 from mpidl.launch.limit import FINAL_FRACTION, TimeLimit, UnsupervisedTimeLimit
 from mpidl.launch.meeting import create_shared_folder
 from mpidl.launch.observer import GRACE, ScriptObserver, report_finding
+from mpidl.launch.paddle import warn_if_unconnected, watch_paddle
 from mpidl.launch.placement import JobPlan, place_rank
 from mpidl.launch.process.lifeline import attach_to_launcher, delay_death, shares_terminal
 from mpidl.launch.process.logs import RankLogs
@@ -111,6 +112,7 @@ def run_rank(word: str) -> None:
     if not (observer.rank or observer.has_stepped):
         observer.find_checkpoint()
         _reject_borrowed_result(observer)
+        warn_if_unconnected(observer.ranks)
         if not (settings.is_plain_job or (observer.has_saved and not observer.step)):
             logger.notice(_describe_idle_end(settings.script, observer.step, failure))
     observer.close("finished")
@@ -215,6 +217,8 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
     files.install()
     if settings.rank == 0 and observer.ranks > 1:
         after_import("mpi4py.MPI", lambda mpi: logger.warning(UNCONNECTED))
+    if not rank and observer.ranks > 1:
+        after_import("paddle", lambda paddle: watch_paddle(observer.ranks))
     return observer, arguments
 
 

@@ -1,6 +1,7 @@
 """Data parallelism for PaddlePaddle's dynamic graphs; see docs/reference/paddle.md.
 
-The submodules import Paddle, and are loaded only in programs that have imported it.
+`spelling`, `calls` and `tasks` give the collectives Paddle's arguments. The other submodules import
+Paddle, and are loaded only in programs that have imported it.
 """
 
 import sys
@@ -12,4 +13,4 @@ def is_paddle_imported() -> bool:
 
 def is_paddle_object(value: object) -> bool:
     """Return whether the class of `value`, or one of its bases, belongs to Paddle."""
-    return any(base.__module__.startswith("paddle.") for base in type(value).__mro__)
+    return any(base.__module__.partition(".")[0] == "paddle" for base in type(value).__mro__)

@@ -3,6 +3,7 @@
 Importing Paddle takes seconds, so one job runs all cases. The first failure ends it.
 """
 
+import inspect
 import sys
 from contextlib import nullcontext
 from unittest.mock import patch
@@ -14,8 +15,10 @@ from paddle.distributed.fleet.utils import recompute
 
 import mpidl.distributed as dist
 from mpidl import fleet
+from mpidl.distributed.paddle import calls
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.log import logger
+from tests.support.collectives.paddle_calls import REDUCTIONS, check_paddle_calls
 from tests.support.raising import raises
 
 SAMPLES = list(range(12))
@@ -179,9 +182,34 @@ def check_bad_models():
         fleet.distributed_optimizer(optimizer)
 
 
+def check_collectives():
+    for name, signature in calls._SIGNATURES.items():
+        expected = [*inspect.signature(getattr(paddle.distributed, name)).parameters]
+        assert [*signature.parameters] == (expected[:2] if name == "new_group" else expected)
+    everyone = list(range(dist.size()))
+    for members, shape in (everyone, ()), (everyone, (2, 3)), (everyone[1:], (4,)):
+        check_paddle_calls(paddle.to_tensor, members, shape)
+    for name, reduce in REDUCTIONS.items():
+        x = paddle.to_tensor([dist.rank() + 2.0], stop_gradient=False) * 1
+        dist.all_reduce(x, getattr(paddle.distributed.ReduceOp, name))
+        assert x.item() == reduce(np.add(everyone, 2))
+    for dtype in ("bfloat16", "float16", "int64"):
+        dist.all_gather(parts := [], paddle.to_tensor([[1, 2], [dist.rank(), 3]], dtype).T)
+        assert [part.astype("int32").tolist() for part in parts] == [
+            [[1, r], [2, 3]] for r in everyone
+        ]
+    group = dist.new_group(everyone[1:])
+    assert dist.all_reduce(x, group=group) is (x if dist.rank() else None)
+    if dist.size() > 2:
+        with patch.object(logger, "warning") as warning:
+            dist.broadcast(x, 1, group=group)
+        assert warning.called == group.is_member()
+
+
 if __name__ == "__main__":
     check_samplers()
     check_training()
+    check_collectives()
     check_flags()
     check_bad_models()
     assert not fleet.should_stop()

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from mpidl import distributed
+from mpidl import distributed, fleet
 from mpidl.cli.main import main
 from mpidl.data.formats import open_source
 from mpidl.data.schema.manifest import load_manifest
@@ -39,9 +39,12 @@ def test_a_mistyped_run_is_not_looked_up_on_the_hub(monkeypatch):
     assert hub.find_file("runs/typo", "config.json") == Path("runs/typo")
 
 
-def test_all_gather_with_an_output_list_names_the_port():
-    with pytest.raises(TypeError, match=r"result = dist\.all_gather\(x\)"):
-        distributed.all_gather([], VALUES)
+def test_missing_names_of_paddle_state_what_to_use():
+    for name in ("init_server", "run_server", "init_worker", "stop_worker"):
+        with pytest.raises(AttributeError, match="parameter_server"):
+            getattr(fleet, name)
+    with pytest.raises(AttributeError, match="mpirun"):
+        distributed.spawn(print)
 
 
 def test_an_advised_command_quotes_its_path():

@@ -1,0 +1,105 @@
+"""Recognizes the calls of `mpidl.distributed` that have Paddle's arguments; `calls` runs them.
+
+A call that is valid with mpidl's arguments always keeps mpidl's meaning.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from enum import StrEnum
+from functools import cache, wraps
+from importlib import import_module
+from typing import ParamSpec, TypeVar
+
+from mpidl.distributed.paddle import is_paddle_object
+from mpidl.log import logger
+
+_Arguments = ParamSpec("_Arguments")
+_Result = TypeVar("_Result")
+
+KEYWORDS = frozenset(
+    {"backend", "dst", "gather_list", "in_tensor_list", "obj", "object_list", "out_tensor_list"}
+    | {"ranks", "src", "sync_op", "tensor", "tensor_list"}
+)
+TAKE_LISTS = ("gather", "reduce_scatter", "scatter")  # as their second argument in Paddle
+# Names of `paddle.distributed` that mpidl lacks, with what to use instead
+REPLACEMENTS = {
+    "alltoall_single": "dist.alltoall(out_tensor, in_tensor), with equal parts",
+    "batch_isend_irecv": "dist.send and dist.recv with sync_op=False",
+    "destroy_process_group": "dist.shutdown() or group.free()",
+    "fleet": "from mpidl import fleet",
+    "get_group": "the result of dist.new_group, or None for all ranks",
+    "irecv": "dist.recv(tensor, src=..., sync_op=False)",
+    "isend": "dist.send(tensor, dst=..., sync_op=False)",
+    "launch": "mpirun -n N python script.py",
+    "P2POp": "dist.send and dist.recv with sync_op=False",
+    "recv_object_list": "dist.broadcast_object_list in a group of the two ranks",
+    "scatter_object_list": "dist.broadcast_object(objects, src)[dist.get_rank()]",
+    "send_object_list": "dist.broadcast_object_list in a group of the two ranks",
+    "spawn": "mpirun to start the processes, and call your function directly",
+    "stream": "the function of the same name in dist, without use_calc_stream",
+    "wait": "the method wait() of the task that a call with sync_op=False returns",
+}
+
+
+class ReduceOp(StrEnum):
+    """The reductions under Paddle's names: `SUM`, `MAX`, `MIN`, `PROD` and `AVG`."""
+
+    # Paddle numbers them in this order.
+    SUM = "sum"
+    MAX = "max"
+    MIN = "min"
+    PROD = "product"
+    AVG = "mean"
+
+
+def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+    """Make a function also accept the arguments of Paddle's function of the same name."""
+    name = function.__name__
+    parameters = inspect.signature(function).parameters
+    positional = [key for key, each in parameters.items() if each.kind is not each.KEYWORD_ONLY]
+    own_keywords = parameters.keys() - {"group", "op"}
+
+    def is_paddles(args: Sequence[object], options: Mapping[str, object]) -> bool:
+        if len(args) > len(positional) or not KEYWORDS.isdisjoint(options):
+            return True
+        if not args or not own_keywords.isdisjoint(options):
+            return False
+        if name in TAKE_LISTS and len(args) > 1 and _is_list_or_tensor(args[1]):
+            return True
+        given = dict(zip(positional, args, strict=False), **options)
+        if isinstance(given.get("op"), ReduceOp):
+            return True
+        has_paddle_op = type(given.get("op")) is int
+        if not (has_paddle_op or "group" in given) or not is_paddle_object(args[0]):
+            return False
+        if has_paddle_op or getattr(given["group"], "rank", 0) < 0:  # Paddle skips nonmembers
+            return True
+        members = getattr(given["group"], "ranks", ())
+        for key in given.keys() & {"root", "dest", "source"}:
+            if given[key] in members and members.index(given[key]) != given[key]:
+                _warn_of_group_rank(name)
+        return False
+
+    @wraps(function)
+    def call(*args: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
+        if (options or len(args) > 1 or not positional) and is_paddles(args, options):
+            calls = import_module("mpidl.distributed.paddle.calls")  # which imports `function`
+            result: _Result = calls.call_as_paddle(name, args, options)
+            return result
+        return function(*args, **options)
+
+    return call
+
+
+def _is_list_or_tensor(value: object) -> bool:
+    return value is None or isinstance(value, list | tuple) or bool(getattr(value, "shape", ()))
+
+
+@cache
+def _warn_of_group_rank(name: str) -> None:
+    logger.warning(
+        f"{name}: a positional rank counts within the group, but Paddle would take it as a global "
+        "rank\n  what to do: write src= or dst= for a global rank"
+    )
