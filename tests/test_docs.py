@@ -22,7 +22,7 @@ from tests.static.source_tree import tracked
 pytestmark = pytest.mark.static
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/*.md")])
-PAGES.append(ROOT / "examples/README.md")
+PAGES += [ROOT / "examples/README.md", ROOT / "examples/pipeline/README.md"]
 # tests/jobs/manual runs the blocks of the README, the guide and most of the reference
 OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manual.PAGES]
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -286,9 +286,17 @@ class Keyring:
             self._keys[key] = private
         return self._keys[key]
 
+    def _is_locked(self, key: bytes) -> bool:
+        """Return whether a key of this ring still needs its passphrase, or cannot be read."""
+        from mpidl.security.identity.keystore import is_encrypted
+
+        try:
+            return key not in self._keys and is_encrypted(self._paths[key])
+        except MpidlError:
+            return True
+
     def unwrap(self, header: Header, where: Any) -> FileKeys:
-        """Decrypt a file's keys with the private key of the first recipient that is in this
-        keyring.
+        """Decrypt a file's keys with the private key of a recipient, if possible an unlocked one.
 
         Raises:
             SecurityError: The ring has no key for any recipient.
@@ -319,6 +327,8 @@ class Keyring:
                 remedy="set MPIDL_KEYS or security.key_folder to your key folder, or ask a "
                 "recipient to add you: mpidl rewrap --add",
             )
+        if len(usable) > 1:  # a job cannot prompt for its submitter's passphrase
+            usable.sort(key=lambda recipient: self._is_locked(recipient.key))
         private = self._private(usable[0].key)
         key: bytes = _suite().decrypt(usable[0].sealed, private, info=_INFO + usable[0].key)
         _remember(usable[0].sealed, key)

@@ -12,7 +12,8 @@ from mpidl.errors import ConfigError, ExpiredError, SecurityError
 from mpidl.launch.encryption import apply_encryption, plan_encryption
 from mpidl.launch.settings import ScriptLaunch
 from mpidl.log import route_notes
-from mpidl.storage import SecurityConfig, choose_protection
+from mpidl.storage import Operation, SecurityConfig, choose_protection, open_output
+from mpidl.storage.reading import read_plaintext_blocks
 from mpidl.storage.settings import check_job_lifetime
 from tests.jobs.helpers import finish, require, start
 from tests.unit.security.site import make_site
@@ -131,3 +132,14 @@ def test_foreign_and_revoked_keys_are_not_renewed(site):
     assert main(["keys", "revoke", "--serial", f"{serial:x}"]) == 0
     with pytest.raises(ExpiredError):
         issue_job(site.keys("ada"), "j1", None, site.keys("j1"), renews=True)
+
+
+def test_a_job_decrypts_without_its_submitters_passphrase(site, tmp_path, monkeypatch):
+    from mpidl.security.sealing import keys
+
+    with Operation(seal_for=["ada", "j1"]), open_output(tmp_path / "result") as file:
+        file.write(b"plaintext")
+    keys.forget()
+    monkeypatch.delenv("MPIDL_PASSPHRASE_FILE")
+    assert b"plaintext" not in (tmp_path / "result").read_bytes()
+    assert b"".join(map(bytes, read_plaintext_blocks(tmp_path / "result"))) == b"plaintext"
