@@ -180,7 +180,7 @@ class GroupPart:
             if arrays is None:
                 whole = np.empty(shape, dtype)
             else:  # a broadcast rejects read-only arrays, such as those of a mapped file
-                whole = np.require(arrays[name], requirements="CWE")
+                whole = np.require(np.asarray(arrays[name]), requirements=["C", "W"])
             broadcast(whole.reshape(-1).view(np.uint8), comm=replica, name=name)
             local[name] = whole
         return local

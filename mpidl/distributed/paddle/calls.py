@@ -20,13 +20,13 @@ from mpidl.distributed import devices, groups, objects, operations
 from mpidl.distributed.arrays import FlatBuffer, checked_buffer
 from mpidl.distributed.groups import ProcessGroup, resolve_group
 from mpidl.distributed.paddle import is_paddle_object
-from mpidl.distributed.paddle.spelling import ReduceOp
 from mpidl.distributed.paddle.tasks import PaddleTask, start_receiving, start_sending
 from mpidl.errors import CollectiveError
 
 Tensor: TypeAlias = Any  # of Paddle, PyTorch, NumPy or CuPy
 Blocks: TypeAlias = list[Tensor] | Tensor  # one tensor for each rank, or their concatenation
 Members: TypeAlias = ProcessGroup | None
+_NUMBERED_REDUCTIONS: dict[str | int, str] = {0: "sum", 1: "max", 2: "min", 3: "product", 4: "mean"}
 
 
 def call_as_paddle(name: str, args: Sequence[object], options: Mapping[str, object]) -> object:
@@ -50,9 +50,7 @@ def call_as_paddle(name: str, args: Sequence[object], options: Mapping[str, obje
 
 def _reduction(op: str | int) -> str:
     """Return mpidl's name of a `ReduceOp`, which is an integer if it is Paddle's own."""
-    if isinstance(op, int) and 0 <= op < len(ReduceOp):
-        op = list(ReduceOp)[op]
-    return str(op)
+    return _NUMBERED_REDUCTIONS.get(op, str(op))
 
 
 def _buffer(tensor: Tensor, what: str, *, writable: bool = False) -> FlatBuffer:
@@ -80,7 +78,8 @@ def _split(
 
 def _concatenate(blocks: Blocks, count: int, like: Array, what: str) -> Array:
     arrays = [buffer.array for buffer in _split(blocks, count, like, what)]
-    return array_module(like).concatenate(arrays)
+    whole: Array = array_module(like).concatenate(arrays)
+    return whole
 
 
 def _store(rows: Array, blocks: Blocks, like: Tensor, what: str) -> None:

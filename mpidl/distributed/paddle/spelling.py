@@ -6,8 +6,8 @@ A call that is valid with mpidl's arguments always keeps mpidl's meaning.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
-from enum import StrEnum
 from functools import cache, wraps
 from importlib import import_module
 from typing import ParamSpec, TypeVar
@@ -43,15 +43,18 @@ REPLACEMENTS = {
 }
 
 
-class ReduceOp(StrEnum):
+class _PaddleReduction(str):
+    """The name of a reduction, whose type shows that the call was written for Paddle."""
+
+
+class ReduceOp:
     """The reductions under Paddle's names: `SUM`, `MAX`, `MIN`, `PROD` and `AVG`."""
 
-    # Paddle numbers them in this order.
-    SUM = "sum"
-    MAX = "max"
-    MIN = "min"
-    PROD = "product"
-    AVG = "mean"
+    SUM = _PaddleReduction("sum")
+    MAX = _PaddleReduction("max")
+    MIN = _PaddleReduction("min")
+    PROD = _PaddleReduction("product")
+    AVG = _PaddleReduction("mean")
 
 
 def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
@@ -60,6 +63,7 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
     parameters = inspect.signature(function).parameters
     positional = [key for key, each in parameters.items() if each.kind is not each.KEYWORD_ONLY]
     own_keywords = parameters.keys() - {"group", "op"}
+    op_index = [*positional, "op"].index("op")
 
     def is_paddles(args: Sequence[object], options: Mapping[str, object]) -> bool:
         if len(args) > len(positional) or not KEYWORDS.isdisjoint(options):
@@ -68,18 +72,19 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
             return False
         if name in TAKE_LISTS and len(args) > 1 and _is_list_or_tensor(args[1]):
             return True
-        given = dict(zip(positional, args, strict=False), **options)
-        if isinstance(given.get("op"), ReduceOp):
+        op = args[op_index] if op_index < len(args) else options.get("op")
+        if isinstance(op, _PaddleReduction):
             return True
-        has_paddle_op = type(given.get("op")) is int
-        if not (has_paddle_op or "group" in given) or not is_paddle_object(args[0]):
+        if "paddle" not in sys.modules or not is_paddle_object(args[0]):
             return False
-        if has_paddle_op or getattr(given["group"], "rank", 0) < 0:  # Paddle skips nonmembers
+        if name in TAKE_LISTS and len(args) > 1 and args[1] is None:
             return True
-        members = getattr(given["group"], "ranks", ())
-        for key in given.keys() & {"root", "dest", "source"}:
-            if given[key] in members and members.index(given[key]) != given[key]:
-                _warn_of_group_rank(name)
+        group = options.get("group")
+        if type(op) is int or getattr(group, "rank", 0) < 0:  # Paddle skips nonmembers
+            return True
+        members = getattr(group, "ranks", ())
+        if len(args) > 1 and args[1] in members and members.index(args[1]) != args[1]:
+            _warn_of_group_rank(name)
         return False
 
     @wraps(function)
@@ -94,7 +99,7 @@ def with_paddle_arguments(function: Callable[_Arguments, _Result]) -> Callable[_
 
 
 def _is_list_or_tensor(value: object) -> bool:
-    return value is None or isinstance(value, list | tuple) or bool(getattr(value, "shape", ()))
+    return isinstance(value, list | tuple) or bool(getattr(value, "shape", ()))
 
 
 @cache

@@ -198,6 +198,8 @@ def check_collectives():
         assert [part.astype("int32").tolist() for part in parts] == [
             [[1, r], [2, 3]] for r in everyone
         ]
+    dist.scatter(x, None if dist.rank() else [paddle.full([1], r * 1.0) for r in everyone])
+    assert x.item() == dist.rank()
     group = dist.new_group(everyone[1:])
     assert dist.all_reduce(x, group=group) is (x if dist.rank() else None)
     if dist.size() > 2:

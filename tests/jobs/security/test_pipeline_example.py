@@ -38,7 +38,7 @@ def check_results(folder, output):
     assert "all messages encrypted" in output and "warning" not in output, output
     readme = (folder / "README.md").read_text()
     for line in "".join(re.findall(r"```console\n(.*?)```", readme, re.DOTALL)).splitlines():
-        assert has_line(output, *re.split(r"\.\.\.|\d+", line)), f"{line}\n{output}"
+        assert has_line(output, *re.split(r" ?\.\.\.|\d+", line)), f"{line}\n{output}"
     files = [*work.rglob("*.h5")]
     assert files and not any(b"\x89HDF" in file.read_bytes() for file in files)
     assert not [*(folder / "account").rglob("*.pem")]

@@ -58,3 +58,8 @@ def test_a_short_message_is_rejected():
     elif dist.rank() == 1:
         with pytest.raises(CollectiveError, match="8 bytes"):
             dist.recv(np.zeros(2), src=0, sync_op=False).wait()
+
+
+@pytest.mark.slow
+def test_pytorch_tensors():
+    check_paddle_calls(pytest.importorskip("torch").tensor, [0, 2])
