@@ -16,7 +16,9 @@ def format_call(kind: type, arguments: Mapping[str, object]) -> str:
     parameters = inspect.signature(kind).parameters
     items = []
     for name, value in arguments.items():
-        if not _is_default(value, parameters[name].default):
+        if parameters[name].kind is inspect.Parameter.VAR_POSITIONAL and isinstance(value, tuple):
+            items += [_format_value(item) for item in value]
+        elif not _is_default(value, parameters[name].default):
             items.append(f"{name}={_format_value(value)}")
     return _enclose(f"{kind.__name__}(", items, ")")
 

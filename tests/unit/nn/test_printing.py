@@ -10,6 +10,8 @@ from mpidl import create_ops, nn
     "text",
     [
         "Dense(units=8, activation='gelu')",
+        "Flatten()",
+        "Reshape(2, 3)",
         "Dropout(rate=0.25)",
         "Residual(body=Sequential(layers=[Dense(units=4)], names=['inner']))",
     ],
