@@ -29,7 +29,7 @@ class IndexCommand(Command, frozen=True):
 
     Attributes:
         files: HDF5 or NetCDF-4 files in the order of their samples, and optionally a table with a
-            row for each sample.
+            row for each sample; or the folders of datasets to join.
         out: Output folder of the dataset.
         checksum: Store the SHA-256 of each file, which data.verify then checks.
         statistics: Store the mean and standard deviation of the features (if omitted, set data.mean

@@ -35,7 +35,7 @@ class SampleFlags(OptionGroup, frozen=True):
             fractions train,validation,test).
         stratify: With --split: preserve the class proportions in each split.
         group: With --split: keep samples with the same value in this column (patient, site) in one
-            split. Also takes file, group (of HDF5), row and trajectory.
+            split. Also takes file (or a dataset's folder), group (of HDF5), row and trajectory.
         seed: Seed of the random split and order.
         frames: Treat the data as time series, and make each sample a window of N steps.
         ahead: With --frames: forecast horizon; the label is taken N steps after the end of the

@@ -41,8 +41,8 @@ class ShardCommand(Command, frozen=True):
     """Options of `mpidl shard`.
 
     Attributes:
-        source: Raw files, a folder, a dataset to split, or a map-style Python dataset as in
-            data.py:Molecules.
+        source: Raw files, a folder, datasets to join or split, or a map-style Python dataset as
+            in data.py:Molecules.
         out: Output folder of the dataset.
         shards: Number of shard files (default: one per 256 MiB, from 4 to 1,024; at least one per
             rank, except for a Python dataset or --sample-per).

@@ -1,6 +1,6 @@
-"""Opens a dataset of mpidl as a source, so that it can be split or cut into windows.
+"""Opens datasets of mpidl as a source, so that they can be joined, split or cut into windows.
 
-Its manifest has the roles, axes and units of the fields, so nothing is guessed or converted.
+A manifest has the roles, axes and units of the fields, so nothing is guessed or converted.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 from msgspec import structs
 
+from mpidl.data.formats.joined import JoinedDatasets, require_equal_datasets
 from mpidl.data.formats.roles import (
     check_plan_applies,
     check_roles,
@@ -31,9 +32,10 @@ from mpidl.data.sources.grids.aligning import align_and_pick
 from mpidl.data.sources.labels import real_labels, without_missing
 from mpidl.data.sources.layout.places import SourcePlaces
 from mpidl.data.sources.series_windows import find_past_fields, with_past_fields
-from mpidl.data.sources.source import NO_ROLES, Roles, Source
+from mpidl.data.sources.source import NO_ROLES, Roles, Source, name_files
 from mpidl.data.sources.variables import calendar_of, to_seconds
 from mpidl.data.storage.reader import Reader
+from mpidl.data.storage.verification import ChecksumPolicy
 from mpidl.errors import DataError
 from mpidl.storage import MAGIC
 
@@ -47,25 +49,50 @@ def holds_dataset(path: Path) -> bool:
     return False
 
 
+def _open_readers(paths: Sequence[Path], *, by_position: bool) -> list[Reader]:
+    readers: dict[Path, Reader] = {}
+    # Each rank opens all folders, so their blocks are verified only when they are read.
+    verification = ChecksumPolicy(min_bytes=0) if len(paths) > 1 else None
+    for folder in paths:
+        if not holds_dataset(folder):
+            what = f"is no dataset, unlike {next(filter(holds_dataset, paths))}"
+            remedy = "leave it out; if its job has ended before the first commit, run that again"
+            raise DataError(what, file=folder, remedy=remedy)
+        if (resolved := folder.resolve()) in readers:
+            what = f"is the same dataset as {readers[resolved].folder}"
+            raise DataError(what, file=folder, remedy="name each folder once")
+        reader = readers[resolved] = Reader(folder, verification=verification)
+        fields = reader.fields.values()
+        if reader.manifest.in_place or any(field.ragged or is_cut(field) for field in fields):
+            what = "a dataset with windows, ragged fields or files in place cannot be a source"
+            raise DataError(what, file=folder, remedy="name the original files instead")
+        if len(readers) > 1:
+            require_equal_datasets(next(iter(readers.values())), reader, by_position=by_position)
+    return list(readers.values())
+
+
+def _with_series_by_folder(source: Source) -> Source:
+    """Return the source with a plan under which no window spans two datasets."""
+    plan = source.plan or OPEN
+    series = plan.series or SeriesPlan()
+    by = tuple(dict.fromkeys(("file", *series.by)))
+    return replace(source, plan=structs.replace(plan, series=structs.replace(series, by=by)))
+
+
 def open_stored_dataset(paths: Sequence[Path], roles: Roles, channels: Channels | None) -> Source:
-    """Return the samples of a dataset, with the roles and selections that the user has given."""
-    folder, *others = paths
-    where = str(folder)
-    if others:
-        remedy = "convert each on its own, and list the results in data.train"
-        raise DataError("is a dataset, so it must be the only input", file=folder, remedy=remedy)
-    reader = Reader(folder)
-    fields = reader.fields.values()
-    if reader.manifest.in_place or any(field.ragged or is_cut(field) for field in fields):
-        what = "a dataset with windows, ragged fields or files in place cannot be a source"
-        raise DataError(what, file=folder, remedy="name the original files instead")
+    """Return the samples of datasets, with the roles and selections that the user has given."""
+    reader, *others = _open_readers(paths, by_position=roles.by_position)
+    folder = paths[0]
+    where = name_files(paths)
     roles = replace(roles, labels=(*roles.labels, *user_roles(roles.plan, "label")))
     check_roles(roles, where)
     for name in {*roles.features, *roles.labels} - reader.fields.keys():
         what = f"has no field {name!r}, only {', '.join(reader.fields)}"
         raise DataError(what, file=folder, column=name, remedy="name one of these")
-    source = with_named_roles(describe_stored(reader, roles), Roles(plan=roles.plan), where)
+    source = with_named_roles(describe_stored(reader, roles, others), Roles(plan=roles.plan), where)
     source = with_user_plan(real_labels(source, roles.plan, where), roles.plan)
+    if others and roles.plan.series:
+        source = _with_series_by_folder(source)
     if not roles.in_place:
         source = without_missing(source, roles.plan)
     elif roles.plan.missing or any(array.missing for array in roles.plan.arrays.values()):
@@ -92,12 +119,17 @@ def _with_new_axes(source: Source, roles: Roles, channels: Channels | None, wher
     return channels_last(source, channels, where, roles.plan, in_place=roles.in_place)
 
 
-def describe_stored(reader: Reader, roles: Roles = NO_ROLES) -> Source:
-    """Return a source over the dense fields of a dataset in shards."""
+def describe_stored(
+    reader: Reader, roles: Roles = NO_ROLES, others: Sequence[Reader] = ()
+) -> Source:
+    """Return a source over the dense fields of a dataset in shards, followed by `others`."""
     manifest = reader.manifest
     fields = manifest.fields
-    paths = [reader.path(index) for index in range(len(manifest.shards))]
-    blocks = SampleBlocks.of(paths, [shard.samples for shard in manifest.shards])
+    readers = [reader, *others]
+    joined = JoinedDatasets(readers)
+    paths = [part.path(index) for part in readers for index in range(len(part.manifest.shards))]
+    sizes = [shard.samples for part in readers for shard in part.manifest.shards]
+    blocks = SampleBlocks.of(paths, sizes)
     metadata = {}
     for name, field in fields.items():
         metadata[name] = known = _list_metadata(field, _choose_role(name, field, roles))
@@ -107,13 +139,13 @@ def describe_stored(reader: Reader, roles: Roles = NO_ROLES) -> Source:
             known["grid"] = grid
 
     def read_field(name: str, start: int, stop: int) -> np.ndarray:
-        return np.asarray(reader.reopen([name]).read([(start, stop)])[name])
+        return np.asarray(joined.read(start, stop, [name])[name])
 
     @cache
     def read_column(name: str) -> np.ndarray:
         if fields[name].shape not in ((), (1,)):
             raise KeyError(name)
-        return read_field(name, 0, manifest.samples).ravel()
+        return read_field(name, 0, joined.samples).ravel()
 
     ids = [name for name, field in fields.items() if field.role == "other" and not field.shape]
     dates = [name for name in ids if calendar_of({"units": fields[name].units or ""})][:1]
@@ -122,13 +154,14 @@ def describe_stored(reader: Reader, roles: Roles = NO_ROLES) -> Source:
     if dates or (clock and roles.plan.series):
         series = SeriesPlan(order=tuple(clock), why=f"{clock[0]} is the time of each sample")
         ids.remove(clock[0])
-    # One block, since the borders between shards say nothing about the samples.
-    whole = SampleBlocks.of([reader.folder], [manifest.samples])
+    # One block per dataset, since the borders between shards say nothing about the samples.
+    whole = SampleBlocks.of([part.folder for part in readers], list(map(len, readers)))
     return Source(
-        manifest.samples,
-        lambda start, stop: reader.read([(start, stop)]),
+        joined.samples,
+        joined.read,
         metadata,
-        missing=roles.missing or any(field.instead for field in fields.values()),
+        missing=roles.missing
+        or any(f.instead for part in readers for f in part.manifest.fields.values()),
         column=read_field,
         values=lambda name: to_seconds(read_column(name), fields[name].units or "", ""),
         plan=structs.replace(manifest.plan or OPEN, series=series),

@@ -1,0 +1,93 @@
+"""`index` and `shard` join the datasets of a job array."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from mpidl.cli.main import main
+from mpidl.data import ShardWriter
+from tests.support.data.simulations import read_dataset
+
+pytestmark = pytest.mark.ci
+
+SIZES = (5, 3, 7, 4)
+DESCRIPTION = {"axes": {"u": ("r",)}, "units": {"u": "K"}, "coordinates": {"r": [0.0, 1.0, 2.0]}}
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_task(task, arrays=(), **description):
+    """Write samples whose values are 100 * task + step."""
+    values = 100.0 * task + np.arange(SIZES[task])
+    with ShardWriter(f"task{task}", labels="v") as writer:
+        writer.describe(**DESCRIPTION | description)
+        writer.append(**{"u": np.outer(values, np.ones(3)), "v": values} | dict(arrays))
+    return f"task{task}"
+
+
+@pytest.mark.core("index")
+@pytest.mark.parametrize("command", ["index", "shard"])
+def test_folders_keep_their_description_and_stay_in_one_split(command):
+    options = ["--split", "0.7,0.3", "--group", "file", "--out", "all"]
+    assert main([command, *map(write_task, range(4)), *options]) == 0
+    (train, manifest), (test, _) = (read_dataset(Path("all", name)) for name in ("train", "test"))
+    expected = [100 * task + step for task, size in enumerate(SIZES) for step in range(size)]
+    assert sorted([*train["v"], *test["v"]]) == expected
+    assert {*train["v"] // 100}.isdisjoint(test["v"] // 100)
+    np.testing.assert_array_equal(train["u"][:, 2], train["v"])
+    assert (manifest.fields["u"].units, manifest.fields["v"].role) == ("K", "label")
+    assert manifest.grids.fields["u"].array("r").tolist() == [0, 1, 2]
+    assert manifest.in_place == (command == "index")
+
+
+@pytest.mark.parametrize("command", ["index", "shard"])
+@pytest.mark.parametrize("column", ["", "time", "run"])
+def test_no_window_spans_two_folders(command, column):
+    folders = []
+    for task, size in enumerate(SIZES):
+        # Neither a time that continues nor a run number that repeats may connect two folders.
+        columns = {"time": sum(SIZES[:task]) + np.arange(float(size)), "run": np.zeros(size, int)}
+        arrays = {column: columns[column]} if column else {}
+        folders.append(write_task(task, arrays, others=list(arrays)))
+    options = "--frames 2 --ahead 1 --out all" + " --read run=series" * (column == "run")
+    assert main([command, *folders, *options.split()]) == 0
+    windows = read_dataset(Path("all"))[0]
+    assert len(windows["v"]) == sum(SIZES) - 2 * len(SIZES)
+    np.testing.assert_array_equal(windows["u"][..., 0], windows["v"][:, None] - [2, 1])
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"arrays": {"w": np.ones(7)}}, "the field 'w'"),
+        ({"arrays": {"v": np.ones((7, 2))}}, "float64[2]"),
+        ({"units": {"u": "degC"}}, "degC"),
+        ({"units": {}}, "units"),
+        ({"units": {"u": "K", "r": "km"}}, "km"),
+        ({"others": "u"}, "role"),
+        ({"axes": {"u": ("z",)}, "coordinates": {}}, "axes"),
+        ({"coordinates": {"r": [2.0, 1.0, 0.0]}}, "coordinate 'r'"),
+        ({"coordinates": {"r": [0.0, 1.0, 2.5]}}, "coordinate 'r'"),
+    ],
+)
+def test_a_difference_names_both_folders(change, text, capsys):
+    folders = write_task(0), write_task(1), write_task(2, **change)
+    assert main(["index", *folders, "--out", "all"]) != 0
+    message = capsys.readouterr().err
+    assert message.count("error") == 1 and all(part in message for part in ("task0", "task2", text))
+    assert not Path("all").exists()
+
+
+@pytest.mark.parametrize(
+    ("folders", "text"),
+    [("task0 empty", "is no dataset"), ("empty task0", "empty"), ("task0 ./task0", "the same")],
+)
+def test_other_folders_are_rejected(folders, text, capsys):
+    write_task(0)
+    Path("empty").mkdir()
+    assert main(["index", *folders.split(), "--out", "all"]) != 0
+    assert text in capsys.readouterr().err
