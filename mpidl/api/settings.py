@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import shlex
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypedDict
@@ -16,7 +16,7 @@ from msgspec.structs import asdict
 from mpidl.api.choices import choose_by_axis_names
 from mpidl.comm.binding import allowed_cores
 from mpidl.config import Config, LossConfig, ModelConfig, OptimConfig, build_config
-from mpidl.config.defaults import read_release
+from mpidl.config.defaults import asks_for_all_space, read_release
 from mpidl.config.inputs import EXPANDED, WRITER
 from mpidl.config.suggest import Block, Facts, suggest, write_toml
 from mpidl.config.suggest.collect import DataWish, collect, read_manifest
@@ -258,6 +258,7 @@ def choose_settings(
     features, labels = ((entry,) if isinstance(entry, str) else tuple(entry) for entry in names)
     task, model = (str(given.get(name, {}).get("name", "")) for name in ("task", "model"))
     wish = DataWish(task or AUTO, features, labels, ranks, joins=not is_code(model))
+    wish = replace(wish, has_any_space=asks_for_all_space(given))
 
     def inspect_data(wish: DataWish) -> Facts:
         if manifest is None:

@@ -20,7 +20,7 @@ from mpidl.data.custom.names import names_dataset, offer_objects
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.ranges import split_ranges
 from mpidl.data.sources.source import NO_ROLES, Roles, Source
-from mpidl.errors import DataError
+from mpidl.errors import ConfigError, DataError, ShapeError
 from mpidl.inference.inputs.datasets import DataChoice, DatasetSamples
 from mpidl.inference.inputs.samples import (
     RawSamples,
@@ -34,6 +34,7 @@ from mpidl.inference.outputs import Passed
 from mpidl.inference.predict import Predictor
 from mpidl.inference.results.grids import OutputGrids
 from mpidl.modeling.history.ranges import NO_RANGES, RangeWatch
+from mpidl.modeling.units import split_complex
 from mpidl.report.stored import RANGES
 from mpidl.task import FieldSpec, InputSpec
 
@@ -163,6 +164,7 @@ class Trained:
         stored = self._table_roles()
         x, y = take_column(pair)
         integers = task.gives_tokens or self.spec.apart
+        x = self._without_complex(x)
         features = read_features(x, stored.known, tokens=integers, stored=stored)
         remedy = 'train the model with missing="mean", or leave such samples out'
         check_complete(features, None, missing=bool(self.spec.missing), remedy=remedy)
@@ -187,7 +189,7 @@ class Trained:
                 for name in arrays
             },
         )
-        return RawSamples(source, task, "x", scored=scored)
+        return RawSamples(source, predictor.task, "x", scored=scored)
 
     def _table_roles(self) -> Roles:
         """Return the column names and types of the table that the model was trained on."""
@@ -216,7 +218,40 @@ class Trained:
                 )
         if features.columns:  # which are compared by their names
             return {field.name: given[field.name] for field in wanted}
-        return {field.name: _shaped(given[field.name], field) for field in wanted}
+        shapes = {field.name: given[field.name].shape[1:] for field in wanted}
+        first = self.spec.gridded_features[0]
+        shape = shapes[first.name]
+        if len(shape) == len(first.shape) and not _has_channels_first(shape, first.shape):
+            self._follow(shapes)
+        fields = self.predictor.spec.features
+        return {field.name: _shaped(given[field.name], field) for field in fields}
+
+    def _follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
+        """Adapt the model to the grid size of arrays."""
+        # `read_features` has given each number an axis.
+        numbers = {field.name: () for field in self.spec.features if not field.shape}
+        try:
+            self.predictor.follow({**shapes, **numbers})
+        except (ConfigError, ShapeError) as error:
+            first = self.spec.gridded_features[0]
+            raise DataError(
+                f"the samples have shape {shapes[first.name]}, but the model takes {first.shape}",
+                where="x",
+                remedy=f"give samples of that shape ({error.what})",
+            ) from error
+
+    def _without_complex(self, x: object) -> object:
+        """Return `x` with its complex arrays in the form in which a dataset stores them."""
+
+        def convert(value: object, field: FieldSpec | None) -> object:
+            if field and isinstance(value, np.ndarray) and value.dtype.kind == "c":
+                return split_complex(value, field)
+            return value
+
+        fields = {field.name: field for field in self.spec.features}
+        if isinstance(x, Mapping):
+            return {name: convert(value, fields.get(name)) for name, value in x.items()}
+        return convert(x, self.spec.features[0])
 
 
 def _is_empty(x: object) -> bool:

@@ -248,7 +248,9 @@ def _collect_facts(args: InitCommand) -> Facts:
     held_out = collect.choose_held_out(splits, args.validation, args.test)
     for split, folder in held_out.by_split().items():
         collect.check_test(folder, folders, split)
-    request = collect.DataWish(args.task, tuple(args.feature), tuple(args.label), args.ranks)
+    request = collect.DataWish(
+        args.task, tuple(args.feature), tuple(args.label), args.ranks, has_any_space=True
+    )
     return collect.collect(
         folders, held_out.test, request, len(allowed_cores()), held_out.validation
     )
@@ -279,7 +281,7 @@ def _suggest_built_in(args: InitCommand, notes: list[str]) -> tuple[Facts, Sugge
             f"--model {other}"
         )
     for name, field in facts.features.items():
-        if facts.layout == "series" and may_have_channels_first(field):
+        if facts.layout == "series" and not facts.follows_names and may_have_channels_first(field):
             notes.append(describe_series_order(name, field, is_module=False))
     model = args.model or refine.refine_model(facts)
     suggestion = suggest(facts, run_name(args.data[0], args.out), model)

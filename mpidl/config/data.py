@@ -88,6 +88,9 @@ class DataConfig(Section, frozen=True):
             model's channels, each with its own statistics, and a field without them gets one
             channel. By default, only inputs and labels that would be transposed against each other
             are corrected; false omits that too.
+        spatial_axes: With `named_axes`, which axes are space. "all": every axis of a field that
+            is not time and not named as channels, as r and z in (variable, r, z). "maps", or unset:
+            a built-in model relies on the names x and y (docs/reference/grids.md#named-axes).
         spatial_weights: Weights over space for the loss and the metrics of a regression or a
             rollout: "latitude" for its cosine, or a .npy file that broadcasts against the grid.
         tile: Spatial size of the overlapping tiles in which validation and prediction run the
@@ -195,6 +198,7 @@ class DataConfig(Section, frozen=True):
     by_position: bool | None = None
     aligned_axes: tuple[str, ...] | None = None
     ignore_rare_gaps: bool | None = None
+    spatial_axes: Literal["all", "maps"] | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

@@ -176,6 +176,14 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
     ),
     "0.11": (
         Default(
+            "data.spatial_axes",
+            "all",
+            "on fields with named axes, without a custom step",
+            "gives each named channel its own scale, and takes all other axes but time for space",
+            lambda config: _has_stored_data(config) and config.data.named_axes is not False,
+            depends_on_data=True,
+        ),
+        Default(
             "data.ignore_rare_gaps",
             True,
             "that forecast",
@@ -212,6 +220,16 @@ def asks_for_raw_targets(tree: Mapping[str, Any]) -> bool:
     return task.get("name", AUTO) == AUTO and task.get("normalize") is False
 
 
+def asks_for_all_space(tree: Mapping[str, Any]) -> bool:
+    """Return whether incomplete settings will have `data.spatial_axes = "all"` in effect."""
+    data = {
+        entry.setting.removeprefix("data."): entry.value
+        for entry in _list_entries(tree.get("defaults"))
+    }
+    data |= tree.get("data", {})
+    return bool(data.get("named_axes")) and data.get("spatial_axes") == "all"
+
+
 def _list_entries(release: str | None) -> list[Default]:
     releases = [*DEFAULTS]
     included = releases[: releases.index(release) + 1] if release else []
@@ -231,6 +249,16 @@ def apply_defaults(config: Config, written: Config | None = None) -> Config:
             applies = entry in selected and entry.is_relevant(config)
             config = entry.assign(config, entry.value if applies else entry.unset)
     return config
+
+
+def apply_axis_defaults(config: Config) -> Config:
+    """Apply only the defaults behind `data.spatial_axes`, for the checks that precede a run."""
+    applied = config
+    for entry in _list_entries(config.defaults):
+        is_wanted = entry.setting in ("data.named_axes", "data.spatial_axes")
+        if is_wanted and not entry.is_set(config) and entry.is_relevant(config):
+            applied = entry.assign(applied, entry.value)
+    return applied if applied.data.spatial_axes == "all" else config
 
 
 def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:

@@ -178,7 +178,10 @@ def _of_fields(spec: InputSpec, arrays: Arrays, dx: Floats) -> Arrays:
     gradients = {}
     for field, shape, part in zip(spec.features, shapes, _split(dx, widths), strict=True):
         raw = arrays[field.name]
-        gradient = field.from_model(part.reshape(len(dx), *shape) / field.std).reshape(raw.shape)
+        gradient = part.reshape(len(dx), *shape) / field.std
+        if field.repeated_over:
+            gradient = gradient.reshape(len(dx), -1, shape[-1]).sum(axis=1)
+        gradient = field.from_model(gradient).reshape(raw.shape)
         if spec.fitted.fills_forward and is_cut(field):
             sources = fill_forward(
                 _number_elements(raw.shape), find_imputed(raw, field.fill_values)

@@ -53,8 +53,9 @@ class TrainedModel:
     def _read(self, x: RawBatch) -> Arrays:
         fields = self._units.spec.features
         arrays = self._units.read(x, fields)
-        shape = arrays[fields[0].name].shape[1:]
-        if shape != fields[0].shape and len(shape) == len(fields[0].shape):
+        first = self._units.spec.gridded_features[0]
+        shape = arrays[first.name].shape[1:]
+        if shape != first.shape and len(shape) == len(first.shape):
             self._predictor.follow({name: array.shape[1:] for name, array in arrays.items()})
             # An optimizer may hold the parameters of the model for the previous size.
             self._predictor.model.parameters.use(self.model.parameters.storage)
@@ -156,8 +157,10 @@ class TrainedModel:
         results = {}
         for name, array in arrays.items():
             values = derivatives[name].astype(self._units.task.dtype)
+            given = x[name] if isinstance(x, Mapping) else x
             if array.size == len(array) > 0:  # a scalar may be given as (n,) or (n, 1)
-                given = host_array(x[name] if isinstance(x, Mapping) else x)
-                values = values.reshape(len(array), *outputs, *given.shape[1:])
+                values = values.reshape(len(array), *outputs, *host_array(given).shape[1:])
+            elif array is not given and np.iscomplexobj(host_array(given)):
+                values = values[..., 0] + 1j * values[..., 1]
             results[name] = array_module(array).asarray(values)
         return results if isinstance(x, Mapping) else next(iter(results.values()))

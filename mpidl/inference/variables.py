@@ -15,6 +15,7 @@ from mpidl.data.schema.plan import OPEN
 from mpidl.data.sources.axes import sample_axis
 from mpidl.inference.inputs.ids import Columns
 from mpidl.inference.outputs import Output, Passed
+from mpidl.log import logger
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import Segmentation
 from mpidl.task.regression import Regression
@@ -93,6 +94,9 @@ class Forecast(Output):
 
     def _check_feature(self, field: FieldSpec, predicted: list[slice | list[int]]) -> None:
         """Reject an input whose next window the predictions do not determine."""
+        if not predicted and field.repeated_over:
+            logger.info(f"{field.name!r} keeps its given values in all steps of the forecast")
+            return
         if not predicted and _is_static(self.predictor.task, field):
             return
         known = {column for part in predicted if isinstance(part, list) for column in part}
@@ -175,7 +179,7 @@ def _predict_variables(task: Regression, passed: Passed) -> dict[str, NDArray[An
 def _find_empty_points(task: Task, arrays: Arrays) -> NDArray[np.bool_] | None:
     """Return where the inputs that may have gaps have no value, as (n, *space, 1); or None."""
     masks = []
-    for field in task.spec.features:
+    for field in task.spec.gridded_features:
         shape = channel_shape(field.model_shape, task.spec.layout)
         if (mask := arrays.get(mask_name(field.name))) is not None and len(shape) > 2:
             masks.append(field.to_model(mask).reshape(-1, *shape).all(axis=-1, keepdims=True))

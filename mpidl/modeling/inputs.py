@@ -15,6 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.backend import Array, Ops
 from mpidl.config import Config, DataConfig
+from mpidl.config.defaults import apply_axis_defaults
 from mpidl.data.schema.axes import FieldAxes, channel_shape
 from mpidl.data.schema.field import Arrays, Field, Statistics, is_cut
 from mpidl.data.schema.grid import NO_GRIDS, StoredGrids
@@ -34,6 +35,8 @@ from mpidl.modeling.fields.arrangement import (
     Arrangement,
     arrange_fields,
     as_stack,
+    has_any_space,
+    rename_axes,
     takes_channels_first,
     takes_maps,
 )
@@ -43,6 +46,7 @@ from mpidl.models.arguments import FieldArguments
 from mpidl.nn import Model
 from mpidl.nn.layers.containers import FieldBatch
 from mpidl.task import AUTO, TASKS, FieldSpec, InputSpec, Task, TaskData, check_loss
+from mpidl.task.constants import find_common_space, find_constants, repeat_over
 from mpidl.task.spec import Tiles, normalization, one_hot_columns
 from mpidl.task.transforms import make_distinct
 from mpidl.task.variables import with_level_names
@@ -76,7 +80,8 @@ def choose_model_fields(
         what = f"{both[0]!r} cannot be both the feature and the label: a model would only copy it"
         remedy = "set data.feature and data.label to different fields"
         raise DataError(what, where=where, setting="data.label", column=both[0], remedy=remedy)
-    return features, labels
+    fields = rename_axes(config, manifest, features | labels)
+    return {name: fields[name] for name in features}, {name: fields[name] for name in labels}
 
 
 def choose_task(
@@ -103,9 +108,11 @@ def choose_task(
         DataError: The dataset lacks a field that the run needs.
         ConfigError: The model, the task or the loss does not fit the data.
     """
+    config = apply_axis_defaults(config)
     data = config.data
     where = ", ".join(data.folders)
     stored = choose_model_fields(manifest, config)
+    manifest = replace(manifest, fields=manifest.fields | stored[0] | stored[1])
     refuse_gaps(manifest, [*stored[0], *stored[1]], where)
     axes = arrange_fields(config, *stored, volumes=volumes)
     axes |= {name: as_stack(manifest.fields[name], axes.get(name)) for name in stacks}
@@ -113,18 +120,16 @@ def choose_task(
     features, labels = map(arrangement.view, stored)
     if config.augment.entries:
         _note_misplaced(features)
-    name, options = config.task.decide(config.loss.name, features, labels)
+    is_apart = getattr(config.model.chosen, "arguments", None) is not None
+    constants = [] if is_apart or config.task.name == "rollout" else find_constants(stored[0])
+    gridded = {name: field for name, field in features.items() if name not in constants}
+    name, options = config.task.decide(config.loss.name, gridded or features, labels)
     check_loss(name, config.loss.name)
     if config.task._has_open_options and name != "regression":
         logger.info(f"task.normalize has no effect: the task is {name}, not regression")
-    layout = _choose_layout(config, features, labels, arrangement)
-    specs = tuple(
-        _describe_feature(feature, field, data, layout, arrangement.axes.get(feature))
-        for feature, field in features.items()
-    )
+    layout, specs = _describe_features(config, features, labels, arrangement, constants)
     described = stored[0] if name == "rollout" else features  # a rollout arranges its own frames
     target = TASKS[name].describe_targets(options, TaskData(described, labels, layout, where))
-    is_apart = getattr(config.model.chosen, "arguments", None) is not None
     spec = InputSpec(name, specs, target, layout, is_apart, manifest.plan).with_grids(
         manifest.grids
     )
@@ -136,16 +141,16 @@ def choose_task(
     if name == "rollout":
         from mpidl.task.rollout import Rollout
 
-        spec = Rollout.with_axes(options, spec, stored[0], moves_channels=takes_maps(config))
+        spec = Rollout.with_axes(
+            options,
+            spec,
+            stored[0],
+            moves_channels=takes_maps(config),
+            trusts_names=has_any_space(config),
+        )
     spec = scale_targets(spec, data, are_normalized=name == "regression" and options.normalize)
     spec = _as_learned(spec, config)
-    if data.flag_missing is True or data.forward_fill is True:
-        marked = (replace(field, missing=make_distinct(field.missing)) for field in spec.features)
-        spec = replace(spec, features=tuple(marked))
-    _check_exact(data, spec, where)
-    if spec.apart and not data.legacy_inputs:
-        typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
-        spec = replace(spec, features=tuple(typed))
+    spec = _with_input_options(spec, data, features, where)
     task = TASKS[name](options, _name_targets(spec, manifest, reader))
     if data.spatial_weights and reader is not None:
         from mpidl.modeling.fields.spatial_weights import with_spatial_weights
@@ -160,12 +165,56 @@ def choose_task(
     return task
 
 
+def _with_input_options(
+    spec: InputSpec, data: DataConfig, features: Mapping[str, Field], where: str
+) -> InputSpec:
+    """Return `spec` with recognizable imputed values and with dtypes, if the run needs them."""
+    if data.flag_missing is True or data.forward_fill is True:
+        marked = (replace(field, missing=make_distinct(field.missing)) for field in spec.features)
+        spec = replace(spec, features=tuple(marked))
+    _check_exact(data, spec, where)
+    if spec.apart and not data.legacy_inputs:
+        typed = (_with_dtype(field, features[field.name], data) for field in spec.features)
+        spec = replace(spec, features=tuple(typed))
+    return spec
+
+
+def _describe_features(
+    config: Config,
+    features: dict[str, Field],
+    labels: dict[str, Field],
+    arrangement: Arrangement,
+    candidates: Collection[str],
+) -> tuple[Literal["image", "series"], tuple[FieldSpec, ...]]:
+    """Return the layout and the inputs, of which `candidates` may become constant channels."""
+    gridded = {name: field for name, field in features.items() if name not in candidates}
+    layout = _choose_layout(config, gridded, labels, arrangement)
+    space = find_common_space(gridded, {name: features[name] for name in candidates}, layout)
+    if not space:
+        layout = _choose_layout(config, features, labels, arrangement)
+    if config.data.layout == "image" and layout != "image":
+        logger.info('data.layout = "image" has no effect, because an axis is named as channels')
+    specs = []
+    for name, field in features.items():
+        if space and name in candidates:
+            spec = repeat_over(_describe_feature(name, field, config.data, "series", None), space)
+        else:
+            spec = _describe_feature(name, field, config.data, layout, arrangement.axes.get(name))
+        specs.append(spec)
+    return layout, tuple(specs)
+
+
 def _choose_layout(
     config: Config, features: dict[str, Field], labels: dict[str, Field], arrangement: Arrangement
 ) -> Literal["image", "series"]:
     """Return whether the fields with two axes are grayscale images, or series with channels."""
     takes, layout = config.model.chosen.samples, config.data.layout
     flat = {name: field for name, field in features.items() if len(field.shape) == 2}
+    if has_any_space(config) and config.task.name != "rollout":
+        has_lines = any(len(axes.space) == 1 for axes in arrangement.axes.values())
+        is_named = any(field.axis_names == ("time", "channel") for field in flat.values())
+        if has_lines or (is_named and "image" not in (layout, takes)):
+            return "series"
     if layout == "image":
         return "image"
     if takes_channels_first(config):

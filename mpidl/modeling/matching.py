@@ -22,6 +22,7 @@ from mpidl.log import logger, route_messages
 from mpidl.modeling.fields.arrangement import (
     arrange_fields,
     find_volumes,
+    has_any_space,
     takes_channels_first,
     takes_maps,
 )
@@ -56,6 +57,10 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
         if config.data.exact_levels:
             if stored := read_stored_levels(reader, unmeasured):
                 return stored
+            meanings = (reader.manifest.fields[name].axis_names or () for name in unmeasured)
+            if has_any_space(config) and not all("channel" in names for names in meanings):
+                logger.info("the scale of each channel is estimated from some samples")
+                return measure_levels(reader, unmeasured)
             logger.info(
                 "data.exact_levels has no effect, because the dataset has no statistics by level: "
                 "they are estimated from some samples; index or shard the files again"
@@ -63,6 +68,8 @@ def measure_run_levels(config: Config, reader: Reader | Mixture, context: Contex
             )
         return measure_levels(reader, unmeasured)
 
+    if config.data.spatial_axes == "all" and not config.data.named_axes:
+        logger.info("data.spatial_axes has no effect without data.named_axes = true")
     if not (config.data.named_axes or takes_channels_first(config)):
         if config.data.exact_levels:
             logger.info("data.exact_levels has no effect without data.named_axes = true")
@@ -296,7 +303,8 @@ def describe_shapes(task: Task, model: Model, fields: Mapping[str, Field]) -> st
     is_module = model.layers[0].kind == TORCH
 
     def describe(shape: tuple[int, ...], joined: Sequence[FieldSpec], last: str = "channel") -> str:
-        names = _name_axes(task, joined[0], fields, len(shape), last)
+        first = next(field for field in joined if not field.repeated_over)
+        names = _name_axes(task, first, fields, len(shape), last)
         order = ""
         if len(joined) > 1 and len(shape) > 1 and not isinstance(task, Rollout):
             if names and names[-1] not in MAP_AXES:
@@ -330,7 +338,7 @@ def _name_axes(
 ) -> tuple[str, ...]:
     """Return the meaning of each axis of a channels-last sample of this rank; () if unknown."""
     stored: tuple[str, ...] = fields[field.name].axis_names or ()
-    if not stored:
+    if not stored or field.repeated_over:
         return ()
     if isinstance(task, Rollout):
         names = [stored[axis] for axis in task.order_of(field.name)[1:]]

@@ -150,7 +150,7 @@ def find_local_rows(task: Task, samples: RankSamples) -> LocalRows | None:
     fields = [*spec.features, *(spec.target.fields if apart else ())]
     is_moved = any(field.order != tuple(sorted(field.order)) for field in fields)
     is_cut_evenly = all(field.shape[:1] == (parts.length,) for field in fields)
-    if (apart and not task.has_rows) or is_moved or not is_cut_evenly:
+    if (apart and not task.has_rows) or is_moved or spec.has_constants or not is_cut_evenly:
         return None
     local_task = type(task)(task.options, _cut(spec, parts.group.size, targets=apart))
     if apart:

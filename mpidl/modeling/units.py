@@ -45,10 +45,33 @@ def warn_of_unresolved_labels(task: Task, model: Model, remedy: str) -> None:
                 return
 
 
-def _as_array(value: object) -> np.ndarray:
+def split_complex(array: np.ndarray, field: FieldSpec) -> np.ndarray:
+    """Return complex samples as a dataset stores them, with a last axis (real, imaginary).
+
+    Raises:
+        DataError: The field has no such axis.
+    """
+    if field.shape[-1:] != (2,) or array.ndim != len(field.shape):
+        raise DataError(
+            f"{field.name!r} is complex with the shape {array.shape}, but the model takes real "
+            f"samples of shape {field.shape}",
+            column=field.name,
+            remedy="pass real values, or complex samples of the shape that the writer got",
+        )
+    parts: np.ndarray = array_module(array).stack([array.real, array.imag], axis=-1)
+    return parts
+
+
+def _as_array(value: object, name: str) -> np.ndarray:
     if isinstance(value, np.ma.MaskedArray):
         return np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
-    return cast(np.ndarray, value) if is_device(value) else np.asarray(value)
+    if is_device(value):
+        return cast(np.ndarray, value)
+    try:
+        return np.asarray(value)
+    except ValueError:
+        what = f"the samples of {name!r} must have one shape"
+        raise ShapeError(what, column=name, remedy="make one call for each size") from None
 
 
 def host_array(value: object) -> np.ndarray:
@@ -88,7 +111,12 @@ class UnitConverter:
     def _join_scales(self) -> Scale | None:
         """Return the normalization of all input channels; None if the fields need more."""
         spec = self.spec
-        if spec.transforms or self.model.takes_ids or not self.task.needs_label:
+        if (
+            spec.transforms
+            or spec.has_constants
+            or self.model.takes_ids
+            or not self.task.needs_label
+        ):
             return None
         if any(
             field.missing or field.is_integer or _is_transposed(field) for field in spec.features
@@ -146,7 +174,9 @@ class UnitConverter:
             if field.columns and tuple(getattr(value, "columns", field.columns)) != field.columns:
                 what = f"the table must have exactly the columns {', '.join(field.columns)}"
                 raise DataError(what, column=field.name, remedy="select them in this order")
-            array = value if type(value) is np.ndarray else _as_array(value)
+            array = value if type(value) is np.ndarray else _as_array(value, field.name)
+            if array.dtype.kind == "c":
+                array = split_complex(array, field)
             if array.dtype.kind not in "fiub" or not array.ndim:
                 what = f"{field.name!r} must be an array of real numbers, got {array.dtype}"
                 raise DataError(what, column=field.name, remedy="pass an array (n, ...)")
@@ -160,11 +190,11 @@ class UnitConverter:
         for field in fields:
             if (shape := arrays[field.name].shape) != (count, *field.shape):
                 expected = ", ".join(map(str, ("n", *field.shape)))
-                raise ShapeError(
-                    f"{field.name!r} must have the shape ({expected}), got {shape}",
-                    column=field.name,
-                    remedy="give all fields the same number of samples; for one sample, x[None]",
-                )
+                remedy = "give all fields the same number of samples; for one sample, x[None]"
+                if len(fields) > 1 and len(shape) <= min(2, len(field.shape)):
+                    remedy += "; Normalization(constants=...) declares a number beside a field"
+                what = f"{field.name!r} must have the shape ({expected}), got {shape}"
+                raise ShapeError(what, column=field.name, remedy=remedy)
         return count
 
     def impute(self, arrays: Arrays) -> Arrays:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from mpidl.compat import with_former_arguments
-from mpidl.errors import ShapeError
+from mpidl.errors import ConfigError, ShapeError
 from mpidl.models import model
 from mpidl.nn import (
     Activation,
@@ -17,6 +17,7 @@ from mpidl.nn import (
     Concat,
     Conv1D,
     Conv2D,
+    Conv3D,
     ConvTranspose2D,
     Coordinates,
     Dense,
@@ -35,7 +36,9 @@ from mpidl.nn import (
     Residual,
     Sequential,
 )
-from mpidl.options import Positive, Share
+from mpidl.options import NotNegative, Positive, Share
+
+PadMode = Literal["zeros", "circular", "reflect"]
 
 
 @model(samples="any", tiny={"hidden": (32,)})
@@ -222,46 +225,65 @@ def unet(
     return [*inner, Conv2D(outputs, 1)]
 
 
+def _choose_convolution(shape: tuple[int, ...], modes: int) -> type[Conv1D | Conv2D | Conv3D]:
+    if len(shape) == 2:
+        return Conv1D
+    if len(shape) == 3:
+        return Conv2D
+    if len(shape) == 4 and not modes:
+        return Conv3D
+    raise ShapeError(
+        "the model takes fields (size, channels) or (height, width, channels), but samples have "
+        f"the shape {shape}",
+        where="model.name = 'fno'",
+        setting="model.name",
+        remedy="for volumes set model.modes = 0 and model.stencil = 3; mlp takes any samples",
+    )
+
+
 @model(samples="any", tiny={"width": 16, "modes": 6, "depth": 3})
 def fno(
     input_shape: tuple[int, ...],
     outputs: int,
     *,
     width: Positive = 64,
-    modes: Positive = 16,
+    modes: NotNegative = 16,
     depth: Positive = 4,
     coordinates: bool = False,
+    stencil: Literal[1, 3, 5, 7, 9] = 1,
+    pad_mode: PadMode | tuple[PadMode, ...] = "zeros",
 ) -> list[Layer]:
-    """Fourier neural operator (Li et al., 2021) on fields (size, c) or (h, w, c).
+    """Fourier neural operator (Li et al., 2021) on lines, planes or volumes (*size, c).
 
-    Each block adds a spectral and a pointwise convolution; pointwise layers lift the input to the
+    Each block adds a spectral and a local convolution; pointwise layers lift the input to the
     channels of the blocks and project the result to the outputs.
 
     Args:
         width: Channels of the blocks.
-        modes: Fourier modes kept per axis; at most half of its size.
+        modes: Fourier modes kept per axis; at most half of its size. 0 leaves a residual network
+            of local convolutions, which is required for volumes.
         depth: Number of blocks.
         coordinates: Append the coordinates of each point (0 to 1 along each axis) as input
             channels, so that the model can locate boundaries. New runs default to true.
+        stencil: Points that each local convolution spans along an axis.
+        pad_mode: Boundary of the local convolutions: "zeros", "circular" (periodic) or "reflect";
+            or a list with one for each spatial axis.
 
     Raises:
-        ShapeError: The samples are not 1-D or 2-D fields.
+        ShapeError: The samples have too few or too many spatial axes.
     """
-    if len(input_shape) not in (2, 3):
-        raise ShapeError(
-            "the model takes fields (size, channels) or (height, width, channels), but samples "
-            "have the "
-            f"shape {input_shape}",
-            where="model.name = 'fno'",
-            setting="model.name",
-            remedy="choose another model: mlp takes any samples",
-        )
-    point = Conv1D if len(input_shape) == 2 else Conv2D
+    point = _choose_convolution(input_shape, modes)
+    if stencil == 1 and pad_mode != "zeros":
+        what = "model.pad_mode cannot apply to convolutions of one point"
+        raise ConfigError(what, setting="model.pad_mode", remedy="set model.stencil = 3")
 
     def block(*, last: bool) -> Layer:
         from mpidl.nn import SpectralConv
 
-        both = Residual(SpectralConv(width, modes), point(width, 1))
+        local = point(width, 1) if stencil == 1 else point(width, stencil, pad_mode=pad_mode)
+        if not modes:
+            return Residual([local, Activation("gelu")])
+        both = Residual(SpectralConv(width, modes), local)
         return both if last else Sequential([both, Activation("gelu")])
 
     blocks = [block(last=index == depth - 1) for index in range(depth)]

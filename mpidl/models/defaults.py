@@ -13,7 +13,7 @@ from mpidl.usercode.code import CAUSAL_LM, CLASSIFIER, IMAGE_CLASSIFIER
 
 # The options that each model gained in 0.3.0 or later, with the values that match the old behavior
 ADDED: Mapping[str, Mapping[str, Any]] = {
-    "fno": {"coordinates": False},
+    "fno": {"coordinates": False, "stencil": 1, "pad_mode": "zeros"},
     "gpt": {"context": 0, "eos_token_id": ()},
     CAUSAL_LM: {"legacy_loss": True, "recompute": False, "padding_free": False},
     CLASSIFIER: {"recompute": False},

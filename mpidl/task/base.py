@@ -300,7 +300,7 @@ class Task(ABC):
     def for_part(self, size: Shape) -> Task | None:
         """Return the task for parts of the samples with this spatial shape; None if it has none."""
         shapes = {}
-        for field in self.spec.features:
+        for field in self.spec.gridded_features:
             sizes = dict(zip(field.order, size, strict=False))
             shapes[field.name] = tuple(sizes.get(axis, n) for axis, n in enumerate(field.shape))
         part = regrid(self, shapes)
@@ -478,6 +478,8 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
     spec = task.spec
     if spec.fitted.fixes_shape:
         return task
+    if spec.has_constants:
+        return _regrid_constants(task, shapes)
     first = spec.features[0]
     new = shapes.get(first.name, ())
     axes = len(first.shape) - (len(first.shape) != 2 or spec.layout != "image")
@@ -501,6 +503,20 @@ def regrid(task: Task, shapes: Mapping[str, Shape]) -> Task:
         layout = spec.layout if len(labels) > 1 else "series"
         target = replace(target, shape=join_shapes([field.shape for field in labels], layout))
     return type(task)(task.options, replace(spec, features=features, target=target))
+
+
+def _regrid_constants(task: Task, shapes: Mapping[str, Shape]) -> Task:
+    """Implement `regrid` for inputs of which some are repeated over the grid of the others."""
+    gridded = type(task)(task.options, replace(task.spec, features=task.spec.gridded_features))
+    resized = regrid(gridded, shapes)
+    if resized is gridded:
+        return task
+    by_name = {field.name: field for field in resized.spec.features}
+    features = tuple(
+        by_name.get(field.name) or replace(field, repeated_over=resized.input_shape[:-1])
+        for field in task.spec.features
+    )
+    return type(task)(task.options, replace(resized.spec, features=features))
 
 
 def fit_sample(task: Task, shapes: Mapping[str, Shape], where: str) -> Task:
@@ -529,6 +545,8 @@ def _regrid_named(task: Task, shapes: Mapping[str, Shape]) -> Task:
         return task
     features = tuple(replace(field, shape=shapes[field.name]) for field in spec.features)
     rank = len(features[0].arrangement.space) if features[0].permutation else 2
+    if not features[0].axes and len(spec.shape) > 1 and task.needs_label:
+        rank = len(spec.shape) - 1
     old, new = (fields[0].model_shape[:rank] for fields in (spec.features, features))
 
     def resize(field: FieldSpec) -> FieldSpec:

@@ -327,12 +327,18 @@ class Rollout(Task):
 
     @staticmethod
     def with_axes(
-        options: Any, spec: InputSpec, fields: Mapping[str, Field], *, moves_channels: bool
+        options: Any,
+        spec: InputSpec,
+        fields: Mapping[str, Field],
+        *,
+        moves_channels: bool,
+        trusts_names: bool = False,
     ) -> InputSpec:
         """Return `spec` with the stored axis names, if the shapes alone would be misread.
 
         Args:
             moves_channels: False for a user's module, which keeps the channels where they are.
+            trusts_names: Whether the names decide even if the shapes alone could be read.
         """
         named = tuple(
             replace(
@@ -340,7 +346,7 @@ class Rollout(Task):
             )
             for f in spec.features
         )
-        if any(field.permutation for field in named):
+        if trusts_names or any(field.permutation for field in named):
             return replace(spec, features=named)
         try:
             arrange_fields(spec.features, _kinds(options), options.dimensions)

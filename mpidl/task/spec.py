@@ -58,6 +58,7 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
         levels: For a target, the name of each level or table column, which gets its own error.
         permutation: The stored axes in the model's order, if `data.named_axes` or a correction has
             arranged them. `missing` then has one value for each level.
+        repeated_over: The grid of the other inputs, if this one's values are constant channels.
     """
 
     name: str
@@ -75,6 +76,7 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     axis_names: AxisNames | UnsetType = UNSET
     levels: tuple[str, ...] | UnsetType = UNSET
     permutation: tuple[int, ...] | UnsetType = UNSET
+    repeated_over: Shape | UnsetType = UNSET
 
     @cached_property  # read for every batch
     def arrangement(self) -> FieldAxes:
@@ -89,10 +91,16 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
     @property
     def model_shape(self) -> Shape:
         """The shape of one sample after `to_model`."""
+        if self.repeated_over:
+            return (*self.repeated_over, math.prod(self.shape))
         return self.arrangement.model_shape
 
     def to_model(self, samples: NDArray[Any]) -> NDArray[Any]:
-        """Rearrange stored samples as `axes` requires."""
+        """Rearrange stored samples as `axes` requires, or repeat them over the grid."""
+        if self.repeated_over:
+            rows = samples.reshape(len(samples), 1, math.prod(self.shape))
+            points = rows.repeat(math.prod(self.repeated_over), axis=1)
+            return points.reshape(len(samples), *self.model_shape)
         return self.arrangement.to_model(samples)
 
     def from_model(self, samples: NDArray[Any]) -> NDArray[Any]:
@@ -324,6 +332,16 @@ class InputSpec(msgspec.Struct, frozen=True, dict=True):
         return msgspec.structs.replace(self, features=tuple(map(settle, self.features)))
 
     @property
+    def gridded_features(self) -> tuple[FieldSpec, ...]:
+        """The input fields that are no constant channels."""
+        return tuple(field for field in self.features if not field.repeated_over)
+
+    @property
+    def has_constants(self) -> bool:
+        """Whether a number or a vector is repeated over the grid of the other inputs."""
+        return any(field.repeated_over for field in self.features)
+
+    @property
     def has_permutations(self) -> bool:
         """Whether a field is arranged in a way that releases up to 0.7.0 did not know."""
         return any(field.permutation for field in (*self.features, *self.target.fields))
@@ -448,7 +466,8 @@ def join_shapes(shapes: list[Shape], layout: str) -> Shape:
         raise DataError(
             f"fields of the shapes {', '.join(map(str, shapes))} cannot be joined along their "
             "channels: the other axes differ",
-            remedy="select fields of the same size, or a single field",
+            remedy="select fields of the same size, or a single field; name the axes of a "
+            "vector that is as long as the grid",
         )
     return (*whole[0][:-1], sum(shape[-1] for shape in whole))
 

@@ -48,6 +48,7 @@ from mpidl.modeling.build import (
 from mpidl.modeling.custom_loss import (
     parameter_layers,
 )
+from mpidl.modeling.fields.former_axes import warn_of_former_axes
 from mpidl.modeling.inputs import Inputs, choose_task, read_learned_grids
 from mpidl.modeling.matching import (
     Levels,
@@ -414,6 +415,8 @@ def _build_standard_model(
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
+        if context.is_root:
+            warn_of_former_axes(task, config, readers_of(reader)[0].manifest)
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._with_spec(keep_saved_rounding(task.spec, saved.statistics, fields))

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from numbers import Number
 from pathlib import Path
 from typing import Any
 
@@ -166,6 +167,14 @@ def _named_folder(split: str, argument: Any) -> Path | None:
         return None
     if isinstance(argument, str | Path):
         return Path(argument)
+    if not isinstance(argument, Number):
+        raise ConfigError(
+            f"x is a stored dataset, so {split} must be a folder too, got a "
+            f"{type(argument).__name__}",
+            where=WHERE,
+            remedy="write these samples with mpidl.data.ShardWriter, or score them after the "
+            "training with run.evaluate(x, y)",
+        )
     raise ConfigError(
         f"{split} is {argument!r}, but x is a stored dataset, which cannot be split again",
         where=WHERE,

@@ -24,6 +24,7 @@ from mpidl.checkpoint.origin import JobOrigin
 from mpidl.data.schema.plan import has_grid_selection, has_parts_of_0_10, has_selection
 from mpidl.errors import CheckpointError, SecurityError
 from mpidl.files.decoding import decode_tree
+from mpidl.models.defaults import shorten
 from mpidl.optim import EMA, RunState
 from mpidl.privacy.section import Guarantee
 from mpidl.task import InputSpec
@@ -250,10 +251,17 @@ class UntrustedCheckpoint(SecurityError):
 _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
 _KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
 _KEYS_OF_10 = (("data", "aligned_axes"), ("train", "inspect_metrics"))
-_KEYS_OF_11 = (("data", "ignore_rare_gaps"),)
+_KEYS_OF_11 = (("data", "ignore_rare_gaps"), ("data", "spatial_axes"))
 
 
-def _needs_version_11(config: Mapping[str, Any]) -> bool:
+def _needs_version_11(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
+    if spec is not None and spec.has_constants:
+        return True
+    model = shorten(config.get("model", {}))
+    if model.get("name") == "fno" and (
+        model.get("modes") == 0 or {"stencil", "pad_mode"} & {*model}
+    ):
+        return True
     if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_11):
         return True
     return config.get("defaults") not in (None, "0.8", "0.9", "0.10")
@@ -298,11 +306,12 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
     Version 10 adds float64 runs, hand-built models, kept columns, series with their channels
     first, the defaults of 0.10, and `_KEYS_OF_10`.
-    Version 11 adds the defaults of 0.11, and `_KEYS_OF_11`.
+    Version 11 adds constant channels, the stencils of `fno`, the defaults of 0.11, and
+    `_KEYS_OF_11`.
     Earlier releases can still read the checkpoints of other runs.
     """
     plan = spec.plan if spec else None
-    if _needs_version_11(config):
+    if _needs_version_11(config, spec):
         return VERSION
     if _needs_version_10(config) or has_parts_of_0_10(plan):
         return HAND_BUILT_VERSION

@@ -12,16 +12,19 @@ from msgspec import UNSET, structs
 from numpy.typing import NDArray
 
 from mpidl.config.sections import Split
-from mpidl.config.suggest.facts import Facts
+from mpidl.config.suggest.facts import FEWEST, Facts
+from mpidl.config.suggest.fields import view_fields
 from mpidl.data.loading.training import count_class_samples
 from mpidl.data.schema.field import Field, is_cut, is_one_hot
 from mpidl.data.schema.manifest import NAME, Manifest, load_manifest
+from mpidl.data.sources.grids.space import name_space
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader, SurveyReader
 from mpidl.errors import ConfigError, DataError
 from mpidl.messages import MessageText, Option, Phrase
 from mpidl.options import Place
 from mpidl.task import AUTO, TASKS, TaskConfig
+from mpidl.task.constants import is_uniform
 from mpidl.task.spec import as_grid, join_shapes
 
 CLOSE = 1e-5  # tolerance relative to the std: inputs and labels may be rounded differently
@@ -87,6 +90,7 @@ class DataWish:
         joins: Whether the input fields must have shapes that can be concatenated. Custom code may
             instead take each field separately.
         uses_axis_names: If False, only the shapes of labeled data count, as in release 0.6.0.
+        has_any_space: Whether the run will have `data.spatial_axes = "all"`.
     """
 
     task: str = AUTO
@@ -95,6 +99,7 @@ class DataWish:
     ranks: int | None = None
     joins: bool = True
     uses_axis_names: bool = True
+    has_any_space: bool = False
 
 
 @dataclass(frozen=True)
@@ -183,17 +188,24 @@ def read_manifest(
         fields = {name: structs.replace(f, axis_names=UNSET) for name, f in manifest.fields.items()}
         manifest = structs.replace(manifest, fields=fields)
     features = _chosen(manifest, "feature", wish.features, where)
+    named = {}
+    if wish.has_any_space and wish.uses_axis_names:
+        others = {name: field for name, field in manifest.fields.items() if name not in features}
+        named = name_space(manifest, features | others)
+    features = {name: named.get(name, field) for name, field in features.items()}
     if wish.task == AUTO and not wish.labels and _are_trajectories(manifest, features):
         wish = replace(wish, task="rollout")
-    if wish.joins and wish.task != "rollout":  # a rollout places its fields on one grid itself
-        _check_joinable(features, "feature", where)
     labels = _labels(manifest, wish, features, where)
+    view = view_fields(manifest, features, labels, named, joins=wish.joins, task=wish.task)
+    features, labels = view.features, view.labels
+    if wish.joins and wish.task != "rollout":  # a rollout places its fields on one grid itself
+        _check_joinable(features, "feature", where, view.layout)
     if labels:
-        features, labels = ({n: as_grid(f) for n, f in part.items()} for part in (features, labels))
+        _check_joinable(labels, "label", where, view.layout)
     if wish.task == AUTO and [is_one_hot(field) for field in labels.values()] == [True]:
         wish = replace(wish, task="classification")
     task = TaskConfig.read({"name": wish.task}, Place()).decide(AUTO, features, labels)[0]
-    return Facts(
+    facts = Facts(
         tuple(map(str, folders)),
         None if test is None else str(test),
         manifest,
@@ -202,16 +214,31 @@ def read_manifest(
         task,
         cores=cores,
         ranks=wish.ranks,
+        given_layout=view.layout,
+        constants=view.constants,
+        space=view.space,
+        follows_names=view.follows_names,
     )
+    if wish.has_any_space and _are_unnamed_volumes(facts):
+        return replace(facts, space="grid")
+    return facts
+
+
+def _are_unnamed_volumes(facts: Facts) -> bool:
+    """Return whether inputs (d, h, w, channels) without axis names have a target at each point."""
+    if facts.space or facts.is_rollout or any(f.axis_names for f in facts.features.values()):
+        return False
+    return len(facts.shape) == 4 and min(facts.shape[:-1]) >= FEWEST and facts.has_field_targets
 
 
 def _are_trajectories(manifest: Manifest, features: Mapping[str, Field]) -> bool:
     """Return whether samples are unlabeled spatial fields with a time axis."""
     if any(field.role == "label" for field in manifest.fields.values()):
         return False
+    gridded = [field for field in features.values() if not is_uniform(field)]
     return all(
         (len(field.shape) > 2 and is_cut(field)) or {"time", "x"} <= set(field.axis_names or ())
-        for field in features.values()
+        for field in gridded or features.values()
     )
 
 
@@ -259,7 +286,6 @@ def _labels(
                 ", or several float labels; for labels of 0 and 1 choose --task multilabel",
             ),
         )
-    _check_joinable(labels, "label", where)
     both = [name for name in labels if name in features]
     if both:
         raise DataError(
@@ -273,10 +299,10 @@ def _labels(
     return labels
 
 
-def _check_joinable(fields: Mapping[str, Field], role: str, where: str) -> None:
+def _check_joinable(fields: Mapping[str, Field], role: str, where: str, layout: str | None) -> None:
     """Check that the fields can be concatenated along their channels."""
     try:
-        join_shapes([as_grid(field).shape for field in fields.values()], "image")
+        join_shapes([as_grid(field).shape for field in fields.values()], layout or "image")
     except DataError as error:
         raise error.replace(
             file=where,
@@ -325,6 +351,8 @@ def _look_at_labels(facts: Facts, readers: Sequence[Reader], where: str) -> Fact
 
 def _find_lead(facts: Facts, readers: Sequence[Reader], name: str, field: Field) -> int:
     """Return the forecast horizon: how many steps a time series' labels are ahead of its inputs."""
+    if facts.follows_names:  # the stored samples have other axes
+        return 0
     if facts.kind != "series" or not facts.has_field_targets or not facts.has_real_inputs:
         return 0
     # Inputs and labels must come from the same samples, whatever their sizes.

@@ -7,6 +7,7 @@ from mpidl.data.loading.training import UNEVEN
 from mpidl.data.schema.axes import FieldAxes
 from mpidl.data.schema.plan import OPEN
 from mpidl.storage import current_operation
+from mpidl.task.constants import lacks_time
 
 LISTED = 50  # maximum number of class weights to write
 WIDE = 20  # a wide table has at least this many columns, and fewer rows per column
@@ -19,7 +20,10 @@ def suggest_data(facts: Facts) -> Block:
     settings += _held_out(facts)
     settings += _names(facts)
     stored = [facts.manifest.fields[name] for name in (*facts.features, *facts.labels)]
-    if not facts.is_rollout and any(FieldAxes.of_map(field).names for field in stored):
+    if facts.follows_names:
+        why = "the model gets the spatial axes first, with variables and time steps as channels"
+        settings.append(Setting("layout", "axes", why))
+    elif not facts.is_rollout and any(FieldAxes.of_map(field).names for field in stored):
         why = "the model gets maps, with their time steps and levels as channels"
         settings.append(Setting("layout", "axes", why))
     elif facts.layout is not None:
@@ -53,11 +57,14 @@ def _held_out(facts: Facts) -> list[Setting]:
 def _names(facts: Facts) -> list[Setting]:
     """Return the `feature` and `label` settings if the dataset has several candidate fields."""
     settings = []
-    for key, chosen in (("feature", facts.features), ("label", facts.labels)):
+    inputs = [*facts.features, *facts.constants]
+    for key, chosen in (("feature", inputs), ("label", [*facts.labels])):
         others = [n for n, f in facts.manifest.fields.items() if f.role == key and n not in chosen]
         odd = [n for n in chosen if facts.manifest.fields[n].role != key]
         if len(chosen) > 1:
             why = "these fields are concatenated along the channel axis"
+            if key == "feature" and facts.constants:
+                why += f"; constant over the grid: {', '.join(facts.constants)}"
             settings.append(Setting(key, list(chosen), why))
         elif chosen and (others or odd):
             settings.append(Setting(key, next(iter(chosen)), "as requested"))
@@ -75,7 +82,7 @@ def _layout(facts: Facts) -> Setting:
 
 
 def _normalization(facts: Facts) -> Setting:
-    if facts.is_bytes:
+    if facts.is_bytes and not facts.constants:
         return Setting(
             "normalize", "field", "8-bit values: one mean and standard deviation for all channels"
         )
@@ -126,6 +133,12 @@ def _rollout(facts: Facts) -> list[Setting]:
     if frames >= 3:
         why = "autoregressive steps per sample: more are slower, but reduce drift"
         settings.append(Setting("steps", 2, why))
+    static = [name for name in facts.constants if lacks_time(facts.manifest.fields[name])]
+    if static:
+        settings.append(Setting("static", static, "parameters: given, and not predicted"))
+    if forcings := [name for name in facts.constants if name not in static]:
+        why = "numbers or vectors for each step: given, and not predicted"
+        settings.append(Setting("forcings", forcings, why))
     shapes = [feature.shape for feature in facts.features.values()]
     ambiguous = len(frame) == 2 or len(shapes) > 1 or facts.frame_axes != max(1, len(frame) - 1)
     if ambiguous and len(set(shapes)) == 1:  # fields of different shapes show their common grid

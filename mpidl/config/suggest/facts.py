@@ -64,6 +64,10 @@ class Facts:
         positives: Fraction of positive samples for each label of a multilabel task.
         lead: By how many steps the labels of a time series lead its inputs; 0 if they do not.
         given_layout: Replaces the guess of `layout`.
+        constants: The numbers and vectors beside `features`, which become constant channels.
+        space: What the names of the inputs' axes show under `data.spatial_axes = "all"`: a
+            regular "grid", or unstructured "points". None if they show no space.
+        follows_names: Whether that setting has arranged the inputs or the labels.
     """
 
     folders: tuple[str, ...]
@@ -81,6 +85,9 @@ class Facts:
     validation: str | None = None
     positives: tuple[float, ...] = ()
     given_layout: Layout | None = None
+    constants: tuple[str, ...] = ()
+    space: Literal["grid", "points"] | None = None
+    follows_names: bool = False
 
     @property
     def samples(self) -> int:

@@ -9,6 +9,7 @@ from mpidl.errors import ConfigError
 
 LARGE = 65_536  # numbers in a sample: wide dense layers on them would be too large
 SMOOTH = 16  # points of an axis, from which Fourier modes describe a field well
+SAMPLES_A_MODE = 16
 
 
 def suggest_model(facts: Facts, wanted: str = "") -> Block:
@@ -32,6 +33,10 @@ def _suited(facts: Facts) -> Block:
     """Return the [model] section that suits the data."""
     if facts.kind == "tokens":
         return Block("model", _gpt(facts))
+    if facts.space == "points":
+        return Block("model", _for_points(facts))
+    if takes_stencils(facts):
+        return Block("model", _stencils(facts))
     if facts.is_rollout and (facts.kind == "other" or min(facts.shape[:-1], default=9) < FEWEST):
         raise ConfigError(
             f"no built-in model can predict frames of shape {facts.shape}",
@@ -45,6 +50,47 @@ def _suited(facts: Facts) -> Block:
     else:
         settings = _mlp(facts)
     return Block("model", settings)
+
+
+def takes_stencils(facts: Facts) -> bool:
+    """Return whether a field on a named grid maps to a field, for which there is no better net."""
+    if facts.space != "grid" or not facts.has_field_targets or len(facts.shape) > 4:
+        return False
+    is_picture = facts.task == "segmentation" or not facts.has_real_inputs
+    return facts.kind != "image" or not is_picture
+
+
+def _stencils(facts: Facts) -> tuple[Setting, ...]:
+    space = facts.shape[:-1]
+    grid = " x ".join(map(str, space))
+    modes = Setting("modes", 0, "no Fourier modes: the model is local")
+    stencil = 5 if len(space) == 1 else 3
+    # A stencil learns from every point of a sample, but a Fourier mode from only one value.
+    is_local = facts.samples < 4 * SAMPLES_A_MODE and max(space) <= SMOOTH * (stencil - 1)
+    if len(space) < 3 and min(space) >= SMOOTH and not is_local:
+        affordable = max(4, facts.samples // SAMPLES_A_MODE)
+        why = f"Fourier modes for distant effects, at most {min(space) // 2}; 0: a local model"
+        modes = Setting("modes", min(12, min(space) // 4, affordable), why)
+    width = 24 if facts.samples < 5_000 else 32
+    return (
+        Setting("name", "fno", f"convolutions from a field to a field of {grid} points"),
+        Setting("width", 16 if len(space) == 3 else width, "channels of the blocks"),
+        modes,
+        Setting("depth", 4, "blocks, each with one local convolution"),
+        Setting("stencil", stencil, "points of a convolution along each axis"),
+        Setting("pad_mode", "zeros", '"circular" if periodic, or "reflect"; or a list by axis'),
+        Setting("coordinates", bool(modes.value), "whether the rule may depend on the position"),
+    )
+
+
+def _for_points(facts: Facts) -> tuple[Setting, ...]:
+    why = "the order of nodes, cells or stations means nothing to a convolution"
+    if facts.is_rollout:  # which needs a frame for its output
+        return (
+            Setting("name", "fno", f"{why}: the same dense layers at each point"),
+            Setting("modes", 0, "no Fourier modes"),
+        )
+    return Setting("name", "mlp", f"{why}: dense layers"), *_mlp(facts)[1:]
 
 
 def _mlp(facts: Facts) -> tuple[Setting, ...]:

@@ -37,6 +37,8 @@ def refine_model(facts: Facts) -> str:
     """Return the name of a model that suits the data better than the choice of `fit`, or ""."""
     if facts.kind != "series" or facts.is_rollout:
         return ""
+    if facts.space == "points" or (facts.space and facts.has_field_targets):
+        return ""
     if _is_forecast(facts):
         return "mlp"
     if facts.task in ("classification", "multilabel") and facts.shape[0] >= MIN_STEPS:
@@ -50,7 +52,7 @@ def refine_layout(facts: Facts, takes: str) -> Facts:
     Args:
         takes: The kind of samples of the model that the user has requested, or "any".
     """
-    if facts.layout is None:
+    if facts.layout is None or facts.follows_names:
         return facts
     if takes == "image":
         return replace(facts, given_layout="image")
@@ -63,6 +65,8 @@ def refine_layout(facts: Facts, takes: str) -> Facts:
 def is_layout_guessed(facts: Facts) -> bool:
     """Return whether only their shape tells if the samples are images or series."""
     features = facts.features.values()
+    if facts.follows_names:
+        return False
     if any(f.axis_names or is_cut(f) or len(f.shape) != 2 or 1 in f.shape for f in features):
         return False
     return not (facts.is_rollout or facts.is_bytes or facts.has_field_targets)
@@ -74,7 +78,7 @@ def add_transforms(
     """Return the sections with the settings that request transforms."""
     why = "a gap in a window takes the last known value, not the mean"
     added = {"data": [Setting("forward_fill", AUTO, why)], "task": []}
-    if not facts.is_bytes:
+    if not (facts.is_bytes or facts.space):
         added["data"] += _encode_table(advice)
     why = "predict the change since the last step, so that the level may drift"
     added["task"].append(Setting("predict_change", AUTO, why))

@@ -6,12 +6,14 @@ import math
 from dataclasses import dataclass
 
 from mpidl.config.suggest.facts import Block, Facts, Setting, power_below
+from mpidl.config.suggest.model import takes_stencils
 from mpidl.errors import ConfigError
 
 STEPS_A_PASS = 20  # minimum steps per epoch, so small datasets get small batches
 SAMPLES_A_RANK = 8  # minimum per step; below it, communication dominates
 NUMBERS = 1 << 24  # maximum input elements per step; activations need many times more
 LONGEST, SHORTEST = 100, 3  # epochs
+STENCIL_STEPS = 1_200  # at least, for a model from a field to a field
 NARROW = 128  # channels up to which a transformer bears a larger learning rate
 
 
@@ -116,6 +118,8 @@ def suggest_training(facts: Facts, model: str, name: str) -> tuple[Block, StepDi
     plan = divide(facts.samples, facts.elements, recipe.batch, facts.cores, facts.ranks)
     epochs = choose_epochs(facts.samples, plan.batch, recipe.steps)
     steps = math.ceil(facts.samples / plan.batch)
+    if takes_stencils(facts):  # a sweep has few samples, each with many points
+        epochs = max(epochs, min(5 * LONGEST, math.ceil(STENCIL_STEPS / steps)))
     ending = []
     if facts.validation or facts.test:
         why = "early stopping: stop after this many epochs without improvement"

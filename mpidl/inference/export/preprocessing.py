@@ -33,6 +33,8 @@ def list_outer_parts(predictor: Predictor) -> list[str]:
         parts.append("the imputation of missing values")
     if any(field.axes for field in (*spec.features, *spec.target.fields)):
         parts.append("the arrangement of the axes")
+    if spec.has_constants:
+        parts.append("the constant channels")
     if _is_scaled(spec.target.fields):
         parts.append("the scale of the targets")
     if spec.tiles:

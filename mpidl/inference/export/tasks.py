@@ -116,6 +116,9 @@ def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bo
             raw = convert_forward_fill(graph, raw, field)
         if field.axes:
             raw = Value(graph.transpose(raw.name, 0, *(axis + 1 for axis in field.order)), ())
+        if field.repeated_over:
+            parts.append(_repeated(graph, raw, field))
+            continue
         single = len(task.spec.features) == 1 and not task.spec.apart
         shape = task.input_shape if single else channel_shape(field.model_shape, task.spec.layout)
         part = graph.as_samples(raw, shape)
@@ -129,6 +132,14 @@ def _fields(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any], ids: bo
         return parts[0]
     joined = graph.node("Concat", [part.name for part in parts], axis=-1)
     return Value(joined, task.input_shape)
+
+
+def _repeated(graph: OperatorGraph, raw: Value, field: FieldSpec) -> Value:
+    """Normalize a number or a vector, and broadcast it over the grid."""
+    *space, channels = field.model_shape
+    point = _normalized(graph, graph.as_samples(raw, (*[1] * len(space), channels)), field)
+    zeros = graph.constant(np.zeros((*space, 1)))
+    return Value(graph.node("Add", [point.name, zeros]), field.model_shape)
 
 
 def _columns(graph: OperatorGraph, task: Task, dtypes: Mapping[str, Any]) -> Value:

@@ -50,7 +50,7 @@ class VolumeWork(ArrayWork):
         self._volumes = samples
         part = task.for_model()
         self._rank = len(part.input_shape) - 1
-        self._axes = {field.name: field.order[: self._rank] for field in task.spec.features}
+        self._axes = {field.name: field.order[: self._rank] for field in task.spec.gridded_features}
         # A target whose last axis is space has statistics by position, which a tile would misplace.
         has_channels = getattr(part, "channels", 0) == getattr(task, "channels", 0)
         self._streams = has_channels and loss is None and not any(each.steps for each in outputs)

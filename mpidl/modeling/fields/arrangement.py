@@ -13,7 +13,10 @@ from msgspec.structs import replace
 from mpidl.config import Config
 from mpidl.data.schema.axes import MAP_AXES, FieldAxes
 from mpidl.data.schema.field import Field, Statistics, is_cut
+from mpidl.data.schema.manifest import Manifest
+from mpidl.data.sources.grids.space import count_space, name_space
 from mpidl.errors import ConfigError
+from mpidl.task.constants import find_constants
 from mpidl.task.rollout import frame_order, trajectory_axes
 from mpidl.task.spec import FieldSpec, InputSpec, as_grid
 from mpidl.usercode.code import is_code
@@ -78,6 +81,24 @@ def has_stored_levels(field: Field, axes: FieldAxes) -> bool:
     """Return whether a dataset's statistics, which follow the last axis, are those by level."""
     is_last = axes.names[-1] == "channel" and axes.names.count("channel") == 1
     return is_last and bool(field.statistics and field.statistics.channel_means)
+
+
+def has_any_space(config: Config) -> bool:
+    """Return whether `data.spatial_axes = "all"` is in effect."""
+    return bool(config.data.named_axes) and config.data.spatial_axes == "all"
+
+
+def rename_axes(
+    config: Config, manifest: Manifest, fields: Mapping[str, Field]
+) -> dict[str, Field]:
+    """Return a run's fields with the meanings that `data.spatial_axes` gives their axes."""
+    if not has_any_space(config) or takes_channels_first(config):
+        return dict(fields)
+    named = name_space(manifest, fields)
+    has_volumes = any(count_space(field) > 2 for field in named.values())
+    if has_volumes and config.model.chosen.samples == "image" and not is_code(config.model.name):
+        return dict(fields)  # such a model can only take a volume as a stack of maps
+    return {**fields, **named}
 
 
 def takes_maps(config: Config) -> bool:
@@ -171,7 +192,13 @@ def _follow_names(
     # A run has one layout for all fields with two axes, which is "series" for (x, channels).
     lines = {name for name, axes in named.items() if len(axes.space) == 1}
     planes = {name for name, field in features.items() if len(field.shape) == 2} - named.keys()
-    if planes or lines.isdisjoint(features) or config.data.layout == "image":
+    is_unused = lines.isdisjoint(features)
+    is_image = config.data.layout == "image"
+    if has_any_space(config):
+        is_image = is_image and not any("channel" in named[name].names for name in lines)
+        planes -= set(find_constants(features))
+        is_unused = False
+    if planes or is_unused or is_image:
         named = {name: axes for name, axes in named.items() if name not in lines}
     first = next((named[name] for name in features if name in named), None)
     return {name: axes.aligned_with(first) if first else axes for name, axes in named.items()}
@@ -184,6 +211,8 @@ def _interpret(config: Config, field: Field) -> tuple[Any, ...]:
     has_space = not set(MAP_AXES).isdisjoint(names)
     layouts = ("series",) if {*names} == {*MAP_AXES} else ("image", "series")
     is_decided = len(names) == 2 and config.data.layout in layouts
+    if has_any_space(config) and "channel" in names:
+        is_decided = False
     if field.ragged or is_decided or (field.role == "feature" and field.classes):
         return ()
     if not has_space and ("channel" not in names[:-1] or {*names} == {"channel"}):

@@ -7,7 +7,7 @@ The model's shapes decide where the channels of a field are. For inputs (16, 16,
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ from mpidl.nn import Model, PerField
 from mpidl.nn.losses.base import squeeze
 from mpidl.nn.specs import Shape
 from mpidl.task import FieldSpec, InputSpec
+from mpidl.task.constants import is_uniform, repeat_over
 from mpidl.task.spec import TargetSpec, normalization
 
 # A field name, or the mean and std of each field by name. None leaves a field unchanged.
@@ -77,6 +78,16 @@ def read_dataset_field(name: str, field: Field, shape: Shape) -> FieldSpec:
     return replace(spec, mean=mean, std=std)
 
 
+def read_constant_field(name: str, field: Field, shape: Shape) -> FieldSpec | None:
+    """Return a dataset's number or vector as constant channels; None if it is on the grid."""
+    space = shape[:-1]
+    named = FieldAxes(field.shape, field.axis_names or ())
+    is_on_grid = space in (field.shape, field.shape[:-1], named.space)
+    if not space or is_on_grid or not is_uniform(field):
+        return None
+    return repeat_over(FieldSpec.of(name, field, *normalization(field, "series")), space)
+
+
 def _read_scales(name: str, scales: tuple[ArrayLike, ArrayLike] | None) -> list[np.ndarray]:
     try:
         mean, std = (0.0, 1.0) if scales is None else scales
@@ -99,19 +110,24 @@ def _read_scales(name: str, scales: tuple[ArrayLike, ArrayLike] | None) -> list[
 
 
 def read_given_fields(
-    given: FieldScales, shape: Shape, branches: Mapping[str, Shape]
+    given: FieldScales, shape: Shape, branches: Mapping[str, Shape], constants: Collection[str] = ()
 ) -> list[FieldSpec]:
     """Return the fields that a user has described by their mean and std."""
     scales = {given: None} if isinstance(given, str) else given
     if not (isinstance(scales, Mapping) and scales):
         what = "inputs and targets must be a field name, or a dict by field name"
         raise ConfigError(what, where=WHERE, remedy='write inputs={"x": (mean, std)}')
+    if constants and (branches or len(shape) < 2 or not {*constants} < {*scales}):
+        what = f"constants must be some of the inputs of a model of one grid, got {list(constants)}"
+        raise ConfigError(what, where=WHERE, option="constants", remedy="list only the parameters")
     specs = []
     for name in scales:
         mean, std = _read_scales(name, scales[name])
         spec = FieldSpec(name, shape, tuple(mean.ravel().tolist()), tuple(std.ravel().tolist()))
         if name in branches:
             spec = replace(spec, shape=branches[name])
+        elif name in constants:
+            spec = repeat_over(replace(spec, shape=mean.shape[-1:]), shape[:-1])
         elif len(scales) > 1:
             spec = _arrange(replace(spec, shape=(*shape[:-1], *mean.shape[-1:])), shape)
         if mean.size not in (1, _count_channels(spec)):

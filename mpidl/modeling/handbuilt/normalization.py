@@ -7,17 +7,19 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from mpidl.accelerator.process import this_process
 from mpidl.backend import Array
 from mpidl.data.schema.manifest import Manifest, load_manifest, require_dense
 from mpidl.data.storage.reader import Reader
-from mpidl.errors import DataError, nearest
+from mpidl.errors import ConfigError, DataError, nearest
+from mpidl.log import logger
 from mpidl.modeling.fields.levels import read_manifest_levels
 from mpidl.modeling.handbuilt import fields
 from mpidl.modeling.handbuilt.fields import FieldScales
 from mpidl.modeling.units import RawBatch, UnitConverter, warn_of_unresolved_labels
-from mpidl.nn import Model
+from mpidl.nn import Loss, Model
 from mpidl.nn.specs import Shape
-from mpidl.task import TASKS, FieldSpec, InputSpec
+from mpidl.task import TASKS, FieldSpec, InputSpec, Task
 
 FieldNames = str | Sequence[str] | None
 
@@ -34,6 +36,8 @@ class Normalization:
             a bare name leaves a field unchanged. Several fields are joined along the channels, and
             those with plain numbers then have no channel axis.
         targets: The fields of the output, in the same form as `inputs`.
+        constants: The inputs that have one number or vector for each sample, such as a viscosity.
+            The model gets them as channels that are constant over the grid.
 
     Raises:
         ConfigError: A mean or a standard deviation is invalid.
@@ -47,8 +51,17 @@ class Normalization:
         [[2.0, 0.5]]
     """
 
-    def __init__(self, model: Model, inputs: FieldScales = "x", targets: FieldScales = "y") -> None:
-        features = fields.read_given_fields(inputs, model.input_shape, fields.list_branches(model))
+    def __init__(
+        self,
+        model: Model,
+        inputs: FieldScales = "x",
+        targets: FieldScales = "y",
+        *,
+        constants: str | Sequence[str] = (),
+    ) -> None:
+        names = [constants] if isinstance(constants, str) else constants
+        branches = fields.list_branches(model)
+        features = fields.read_given_fields(inputs, model.input_shape, branches, names)
         labels = fields.read_given_fields(targets, model.output_shape, {})
         self._bind(model, fields.join_fields(model, features, labels))
 
@@ -70,21 +83,21 @@ class Normalization:
         dataset: Reader | Path | str,
         inputs: FieldNames = None,
         targets: FieldNames = None,
+        *,
+        loss: Loss | None = None,
     ) -> Normalization:
         """Take the fields, their units and their statistics by channel from a dataset.
 
         Args:
             model: The model, whose shapes the fields must fit.
             dataset: A reader, or the folder of a dataset.
-            inputs: The input fields, in the order of the channels (default: all features).
+            inputs: The input fields, in the order of the channels (default: all features). A
+                number or a vector beside a field becomes constant channels.
             targets: The target fields, in the order of the channels (default: all labels).
+            loss: The loss of the training loop. If targets are missing, it is changed to skip them.
         """
         manifest = dataset.manifest if isinstance(dataset, Reader) else load_manifest(str(dataset))
-        branches = fields.list_branches(model)
-        features = [
-            _read_field(manifest, name, branches.get(name, model.input_shape))
-            for name in _select(manifest, inputs or list(branches), "feature")
-        ]
+        features = _read_inputs(manifest, inputs, model)
         names = _select(manifest, targets, "label")
         shape = model.output_shape
         if len(names) == 1 and fields.holds_classes(label := manifest.fields[names[0]], shape):
@@ -97,6 +110,7 @@ class Normalization:
             spec = fields.join_fields(model, features, labels)
         normalization = cls.__new__(cls)
         normalization._bind(model, replace(spec, plan=manifest.plan).with_grids(manifest.grids))
+        _mask_targets(normalization._units.task, loss)
         return normalization
 
     def inputs(self, x: RawBatch) -> Array:
@@ -119,6 +133,39 @@ def _select(manifest: Manifest, wanted: FieldNames, role: str) -> list[str]:
             what = f"the dataset has no field {name!r}"
             raise DataError(what, column=name, remedy=nearest(name, manifest.fields))
     return names or [name for name, field in manifest.fields.items() if field.role == role]
+
+
+def _mask_targets(task: Task, loss: Loss | None) -> None:
+    """Make the loss skip missing targets, or warn on rank 0 if there is no loss."""
+    if loss is not None and not isinstance(loss, Loss):
+        what = f"loss must be a loss object, got {loss!r}"
+        raise ConfigError(
+            what, option="loss", remedy="pass the loop's own, such as nn.MSELoss(ops)"
+        )
+    masked = [field for field in task.spec.target.fields if field.present < 1]
+    if masked and loss is not None:
+        task.loss_of_sample(loss)
+    elif masked and not this_process.find_rank():
+        parts = (f"{100 * (1 - field.present):.3g} % of {field.name!r}" for field in masked)
+        logger.warning(
+            f"targets are missing ({', '.join(parts)}), and make a loss NaN unless it masks them\n"
+            "  what to do: pass the loss, as in Normalization.from_dataset(model, data, loss=loss)"
+        )
+
+
+def _read_inputs(manifest: Manifest, wanted: FieldNames, model: Model) -> list[FieldSpec]:
+    branches = fields.list_branches(model)
+    names = _select(manifest, wanted or list(branches), "feature")
+    shape = model.input_shape
+    constants = {
+        name: fields.read_constant_field(name, manifest.fields[name], shape) for name in names
+    }
+    if branches or all(constants.values()):
+        constants = {}
+    return [
+        constants.get(name) or _read_field(manifest, name, branches.get(name, shape))
+        for name in names
+    ]
 
 
 def _read_field(manifest: Manifest, name: str, shape: Shape) -> FieldSpec:

@@ -57,7 +57,7 @@ def find_transform_obstacle(setting: str, task: Task, fields: Mapping[str, Field
     if setting == FORWARD_FILL:
         if task.draws or not any(map(is_cut, features)):
             return "labeled windows of a series (--frames)"
-    elif task.draws or any(len(field.shape) > 1 or is_cut(field) for field in features):
+    elif task.draws or any(len(f.shape) > 1 or is_cut(f) or f.repeated_over for f in features):
         return "samples that are vectors, such as the rows of a table"
     return ""
 

@@ -48,7 +48,7 @@ def is_pointwise(task: Task) -> bool:
         return True
     if not isinstance(task, Regression) or len(task.input_shape) < 2:
         return False
-    if any(is_cut(field) and field.order[0] == 0 for field in task.spec.features):
+    if any(is_cut(field) and field.order[0] == 0 for field in task.spec.gridded_features):
         return False
     return is_on_input_grid(task)
 

@@ -209,9 +209,9 @@ def _outlier_scale(field: FieldSpec) -> tuple[tuple[float, ...], tuple[float, ..
         spread = np.sqrt(np.mean(np.square(field.std)) + np.var(field.mean))
         center = np.mean(field.mean)
         field = msgspec.structs.replace(field, mean=(center.item(),), std=(spread.item(),))
-    elif field.axes:  # requests have the stored axes, of which only the last has statistics
-        is_last = field.axes[-1] not in MAP_AXES
-        count = field.shape[-1] if is_last else 1
+    elif field.axes or field.repeated_over:  # only the last stored axis has statistics
+        is_last = not field.axes or field.axes[-1] not in MAP_AXES
+        count = field.shape[-1] if is_last and field.shape else 1
         field = msgspec.structs.replace(field, mean=field.mean[:count], std=field.std[:count])
     return field.mean, (2.0**64,) if field.is_integer else field.std
 

@@ -178,7 +178,10 @@ class AugmentedInputs:
         if self.of_patches is None:
             return None
         spec, size = self._inputs.spec, self._pipeline.samples.window
-        fields = [*spec.features, *(spec.target.fields if self._pipeline.moves_targets else ())]
+        fields = [
+            *spec.gridded_features,
+            *(spec.target.fields if self._pipeline.moves_targets else ()),
+        ]
         axes = {field.name: field.order[: len(size)] for field in fields}
         if isinstance(reader, VolumeReader):
             return VaryingPatches(axes, size, partial(_draw_corners, reader, axes, size))
@@ -190,7 +193,7 @@ class AugmentedInputs:
 
     def stage(self, batch: Batch, low: int, high: int) -> MicroBatch:
         """Return the inputs and targets of samples [low, high) of this rank's batch."""
-        first = self._inputs.spec.features[0]
+        first = self._inputs.spec.gridded_features[0]
         if self.of_patches is not None and batch.arrays[first.name].shape[1:] != first.shape:
             return self.of_patches.stage(batch, low, high)
         if self._pipeline.mixing is None:

@@ -41,7 +41,11 @@ def to_host_array(value: object) -> np.ndarray:
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         remedy = "pass array.filled(numpy.nan), and open the writer with missing=True"
         raise DataError("a masked array cannot be stored with its mask", remedy=remedy)
-    return np.asarray(value)
+    try:
+        return np.asarray(value)
+    except ValueError:
+        remedy = "pad them, or store samples of varying size with mpidl shard data.py:NAME"
+        raise DataError("the samples of a field must have one shape", remedy=remedy) from None
 
 
 def to_stored_values(array: np.ndarray) -> np.ndarray:

@@ -1,0 +1,68 @@
+"""Warns a run without `data.spatial_axes` if it misreads the channels of a field."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from mpidl.config import Config
+from mpidl.data.schema.axes import FieldAxes, channel_shape
+from mpidl.data.schema.field import Field
+from mpidl.data.schema.manifest import Manifest
+from mpidl.data.sources.grids.space import count_space, name_space
+from mpidl.log import logger
+from mpidl.modeling.fields.levels import read_manifest_levels
+from mpidl.task import FieldSpec, Task
+from mpidl.task.rollout import Rollout
+
+MAX_SCALE_RATIO = 30  # between a common standard deviation and that of one variable
+REMEDY = (
+    'begin a new run with defaults = "0.11", as in mpidl.fit(..., defaults="0.11") or at the top '
+    'of the settings; data.spatial_axes = "maps" keeps this run without the warning'
+)
+
+
+def warn_of_former_axes(task: Task, config: Config, manifest: Manifest) -> None:
+    """Log a warning for the first field whose channels the newest defaults would correct."""
+    spec, data = task.spec, config.data
+    if data.spatial_axes or data.named_axes is False or spec.series_channels_first:
+        return
+    specs = {field.name: field for field in (*spec.gridded_features, *spec.target.fields)}
+    fields: Mapping[str, Field] = {name: manifest.fields[name] for name in specs}
+    for name, field in name_space(manifest, fields).items():
+        if len(field.shape) < 2 or "channel" not in (field.axis_names or ()):
+            continue
+        problem = _compare_scales(task, specs[name], field, manifest)
+        if problem := problem or _compare_axes(task, specs[name], field):
+            logger.warning(f"{problem}\n  what to do: {REMEDY}")
+            return
+
+
+def _list_space(task: Task, spec: FieldSpec) -> tuple[int, ...]:
+    """Return the stored axes of a field that the model takes for space."""
+    if isinstance(task, Rollout):
+        has_time = spec.name in task.time_axes
+        return task.order_of(spec.name)[has_time:][: len(task.grid)]
+    return spec.order[: len(channel_shape(spec.model_shape, task.spec.layout)) - 1]
+
+
+def _compare_axes(task: Task, spec: FieldSpec, named: Field) -> str:
+    meanings = named.axis_names or ()
+    space = [meanings[axis] for axis in _list_space(task, spec) if meanings[axis] != "time"]
+    if "channel" in space:
+        return f"the channel axis of {spec.name!r} {spec.shape} is taken for a spatial axis"
+    if len(space) < count_space(named):
+        return f"a spatial axis of {spec.name!r} {spec.shape} is taken for channels"
+    return ""
+
+
+def _compare_scales(task: Task, spec: FieldSpec, named: Field, manifest: Manifest) -> str:
+    axes = FieldAxes(named.shape, named.axis_names or ())
+    levels = read_manifest_levels([manifest], {spec.name: axes})
+    stds = [std for std in levels[spec.name].channel_stds if std] if levels else []
+    is_normalized = set(spec.std) != {1.0}
+    if not (stds and is_normalized) or min(spec.std) <= MAX_SCALE_RATIO * min(stds):
+        return ""
+    return (
+        f"the variables of {spec.name!r} share the scale {min(spec.std):.3g}, but one varies by "
+        f"only {min(stds):.3g}, so the {task.spec.task} cannot resolve it"
+    )
