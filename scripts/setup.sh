@@ -430,7 +430,10 @@ install_apptainer() {  # link .venv/apptainer to conda-forge's build, since Debi
     ln -sfn "$folder" "$VENV/apptainer"
 }
 
-install_solver() {  # mpi4py-fft in .venv/solver; it has no wheel, and must not build mpi4py
+install_solver() {  # in .venv/solver; mpi4py-fft has no wheel, and must not build mpi4py
+    [ -d "$VENV/solver/fipy" ] ||
+        "$VENV/bin/python" -m pip install -qq --no-deps --target "$VENV/solver" fipy==4.0.3 ||
+        say "cannot install FiPy: the tests that need it will be skipped"
     [ ! -d "$VENV/solver/mpi4py_fft" ] || return 0
     system_packages libfftw3-dev
     say "building mpi4py-fft"

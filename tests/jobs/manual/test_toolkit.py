@@ -80,7 +80,7 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
 
 
 @pytest.mark.slow
-@shows(PAGE, "best baseline", "1,600 samples", "velocity: float64")
+@shows(PAGE, "44 predictions", "1,600 samples", "velocity: float64")
 @checks(
     PAGE, commits="writer.resume()", parts="writer.describe(", forecast="mpidl index data/plume"
 )
@@ -126,6 +126,19 @@ def test_a_batch_script_simulates_and_trains(terminal, submit, slurm_conf):
 def test_a_submitted_simulation_continues(terminal, submit, slurm_conf):
     output = simulate_across_the_limit(terminal, submit, slurm_conf)
     assert "without a PyTorch optimizer step" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@shows(PAGE, "then viscosity", "calibrated viscosity 0")
+@pytest.mark.slurm
+@checks(PAGE, array="--array 0-3", train="mpidl init data/sweep", calibrate="import draw_waves")
+def test_a_sweep_calibrates_a_parameter(terminal, array, train, calibrate, slurm_conf):
+    copy_examples(terminal)
+    terminal.env["SLURM_CONF"] = str(slurm_conf)
+    terminal.run(array)
+    terminal.run(train)
+    assert float(terminal.python(calibrate).split()[-1]) == pytest.approx(0.17, abs=0.01)
 
 
 def test_the_programs_import_only_public_names():

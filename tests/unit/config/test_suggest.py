@@ -322,7 +322,7 @@ def test_images_are_mirrored_only_where_that_is_harmless(
 def test_several_fields_are_joined_or_one_must_be_named() -> None:
     both = manifest(9, a=real(3), b=real(2), y=classes(2))
     assert list(read_manifest(both, [Path("d")], None, DataWish(), 1).features) == ["a", "b"]
-    other = manifest(9, a=real(3), b=real(5, 5, 2), y=classes(2))
+    other = manifest(9, a=real(3, 4), b=real(5, 5, 2), y=classes(2))
     with raises(DataError, match="joined", file="d") as caught:
         read_manifest(other, [Path("d")], None, DataWish(), 1)
     assert "--feature" in caught.value.remedy
