@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,6 +22,7 @@ from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.plan import OPEN, Axis
 from mpidl.data.sources.axes import CELLS, SAID
 
+_Meaning = Axis | Literal["class"]
 _CHANNELS = re.compile(
     r"(channel|component|comp|feature|variable|var|field|parameter|param)s?|species|quantity|"
     r"real_imag"
@@ -42,7 +43,7 @@ class _NamedAxis(NamedTuple):
     """A dimension, whose `meaning` is "channel", "time", or that of a spatial axis."""
 
     name: str
-    meaning: Axis
+    meaning: _Meaning
     size: int = 0  # 0 if the user has declared the meaning
 
     @property
@@ -63,7 +64,7 @@ def _lists_points(name: str) -> bool:
 
 def _read_axes(manifest: Manifest, name: str) -> list[_NamedAxis]:
     field = manifest.fields[name]
-    stored = field.axis_names or ("other",) * len(field.shape)
+    stored: list[_Meaning] = list(field.axis_names or ()) or ["other" for _ in field.shape]
     grid = (manifest.grids or NO_GRIDS).fields.get(name, NO_GRID)
     leading = len(field.shape) - len(grid.axes)  # the time of a window
     dimensions = [GridAxis("", size) for size in field.shape]
@@ -124,7 +125,7 @@ def _find_grid(read: dict[str, list[_NamedAxis]]) -> list[_NamedAxis]:
     return []
 
 
-def _choose_meanings(space: list[_NamedAxis]) -> list[Axis]:
+def _choose_meanings(space: list[_NamedAxis]) -> list[_Meaning]:
     meanings = [axis.meaning for axis in space]
     if sorted(meanings) == ["x", "y"]:
         return meanings
@@ -133,7 +134,7 @@ def _choose_meanings(space: list[_NamedAxis]) -> list[Axis]:
     return meanings[-len(space) :]
 
 
-def _match_space(space: list[_NamedAxis], first: list[_NamedAxis]) -> list[Axis]:
+def _match_space(space: list[_NamedAxis], first: list[_NamedAxis]) -> list[_Meaning]:
     """Return the meanings of spatial axes; an axis that `first` has too gets the same meaning."""
     by_name = [axis.name for axis in space], [axis.name for axis in first]
     by_meaning = [axis.meaning for axis in space], [axis.meaning for axis in first]
