@@ -57,8 +57,8 @@ if TYPE_CHECKING:
 Ranks: TypeAlias = "MPITypes.Comm | Context | Group"
 
 
-@with_former_arguments
 @on_its_gpu
+@with_former_arguments
 def send(buffer: Any, dest: int, *, comm: Ranks, tag: int = 0) -> None:
     """Send an array to another rank. Returns when the buffer can be reused.
 

@@ -344,8 +344,8 @@ def alltoall(array: Any, *, group: ProcessGroup | None = None, async_op: bool = 
 
 
 @with_paddle_arguments
-@with_former_arguments
 @on_its_gpu
+@with_former_arguments
 def send(array: Any, dest: int, *, tag: int = 0, group: ProcessGroup | None = None) -> None:
     """Send `array` to rank `dest` of the group. Returns when the array can be reused."""
     flat = checked_buffer(array, "send", writable=False).array

@@ -271,3 +271,11 @@ def test_reduce_leaves_the_arrays_of_other_ranks_unchanged(monkeypatch):
     monkeypatch.setattr(collectives, "reduce", reduce_with_partial_sums)
     array = dist.reduce(np.ones(4), 0)
     np.testing.assert_array_equal(array, 1 if dist.rank() else dist.size())
+
+
+def test_send_takes_its_deprecated_keyword() -> None:
+    if dist.rank() == 0:
+        with pytest.warns(DeprecationWarning, match="dest"):
+            dist.send(np.ones(1), to=1)
+    else:
+        assert dist.recv(np.zeros(1), 0) == 1
