@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 
@@ -15,6 +16,7 @@ from mpidl.data.schema.ranges import overlaps
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import DataError
 
+MAX_OPEN = 64  # datasets with open files
 Comparison = tuple[str, object, object]  # a property, and its value in each of two datasets
 
 
@@ -25,12 +27,21 @@ class JoinedDatasets:
         self._readers = readers
         self._starts = [0, *accumulate(map(len, readers))]
         self.samples = self._starts[-1]
+        self._opened: deque[int] = deque()
+
+    def _use(self, number: int) -> Reader:
+        """Return a reader, and close the files of an earlier one, which reopens them on demand."""
+        if number not in self._opened:
+            self._opened.append(number)
+            if len(self._opened) > MAX_OPEN:
+                self._readers[self._opened.popleft()].close()
+        return self._readers[number]
 
     def read(self, start: int, stop: int, names: Sequence[str] = ()) -> Arrays:
         """Return a range of samples, of some fields or of all."""
         parts = []
         for number, low, high in list(overlaps(self._starts, start, stop)) or [(0, 0, 0)]:
-            reader = self._readers[number]
+            reader = self._use(number)
             parts.append((reader.reopen(names) if names else reader).read([(low, high)]))
         order = names or self._readers[0].fields
         if len(parts) == 1:

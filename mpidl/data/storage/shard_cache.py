@@ -52,11 +52,14 @@ class DescriptorBudget:
         lock: Protects this object and the entries of every cache. It is never held during a call to
             HDF5 or a read, so a slow file does not block the users of other files.
         caches: Weak references to all caches, so that an abandoned reader's files get closed.
+        active: The caches that may have open files. A miss visits only these, because a join of
+            many datasets has thousands of idle readers.
     """
 
     def __init__(self) -> None:
         self.lock = Lock()
         self.caches: WeakSet[ShardCache] = WeakSet()
+        self.active: WeakSet[ShardCache] = WeakSet()
         self.clock = count()
         self._capacity = 0
         self._limit = 0
@@ -184,11 +187,13 @@ class ShardCache:
                 return
             idle = [entry for entry in self._entries.values() if not entry.users]
             self._entries.clear()
+            _budget.active.discard(self)
         _close_files(idle)
 
     def _make_room(self) -> list[CachedShard]:
         """Evict and return idle entries until one more file fits. The caller holds the lock."""
-        caches = list(_budget.caches)
+        _budget.active.add(self)
+        caches = list(_budget.active)
         open_files = sum(len(cache._entries) for cache in caches)
         excess = open_files + 1 - _budget.capacity(open_files)
         evicted: list[CachedShard] = []

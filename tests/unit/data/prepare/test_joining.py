@@ -31,7 +31,8 @@ def write_task(task, arrays=(), **description):
 
 @pytest.mark.core("index")
 @pytest.mark.parametrize("command", ["index", "shard"])
-def test_folders_keep_their_description_and_stay_in_one_split(command):
+def test_folders_keep_their_description_and_stay_in_one_split(command, monkeypatch):
+    monkeypatch.setattr("mpidl.data.formats.joined.MAX_OPEN", 1)
     options = ["--split", "0.7,0.3", "--group", "file", "--out", "all"]
     assert main([command, *map(write_task, range(4)), *options]) == 0
     (train, manifest), (test, _) = (read_dataset(Path("all", name)) for name in ("train", "test"))
