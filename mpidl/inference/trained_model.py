@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from threading import RLock
 from typing import cast, overload
 
 import numpy as np
@@ -22,12 +23,29 @@ from mpidl.nn.model import infer_outputs
 Derivatives = np.ndarray | dict[str, np.ndarray]
 
 
+class _CopyableLock:
+    """A reentrant lock, whose deep copy is a new one."""
+
+    def __init__(self) -> None:
+        self._lock = RLock()
+
+    def __enter__(self) -> None:
+        self._lock.acquire()
+
+    def __exit__(self, *error: object) -> None:
+        self._lock.release()
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return _CopyableLock, ()
+
+
 class TrainedModel:
     """The result of `load_model`: a function from raw inputs to outputs in the data's units.
 
     Inputs are an array (n, ...), or arrays by field name; n may be 0. Results are new arrays in
     the model's dtype: CuPy arrays for CuPy inputs, and otherwise NumPy arrays. No method
-    communicates. A fully convolutional model also takes other grid sizes.
+    communicates. A fully convolutional model also takes other grid sizes. Any thread may call the
+    methods, which then run one at a time.
 
     Attributes:
         model: The network alone, which works on normalized values and can be trained further.
@@ -37,6 +55,7 @@ class TrainedModel:
     def __init__(self, predictor: Predictor) -> None:
         predictor.reject_custom("pass arrays to")
         self._predictor = predictor
+        self._lock = _CopyableLock()  # all calls share one workspace and one grid size
         self._bind()
 
     def _bind(self) -> None:
@@ -68,6 +87,12 @@ class TrainedModel:
 
         Several targets are joined along the last axis.
         """
+        with self._lock:
+            return self._compute_outputs(x)
+
+    __call__ = predict
+
+    def _compute_outputs(self, x: RawBatch) -> np.ndarray:
         units = self._units
         # A solver may make this call for every cell, so the common case skips the general checks.
         if self._through is self.model and (inputs := units.scale_directly(x)) is not None:
@@ -80,8 +105,6 @@ class TrainedModel:
             return units.ops.to_host(values)
         on_device: np.ndarray = array_module(first).asarray(values)
         return on_device
-
-    __call__ = predict
 
     @overload
     def gradient(
@@ -106,15 +129,16 @@ class TrainedModel:
         Raises:
             ConfigError: The inputs are tokens, or the model is a PyTorch module.
         """
-        arrays = self._read(x)
-        shape = self._find_output_shape(arrays)
-        weights = host_array(dy).astype(np.float64)
-        try:
-            weights = np.broadcast_to(weights, shape)
-        except ValueError:
-            what = f"dy must have the shape of the outputs, {shape}, but has {weights.shape}"
-            raise ShapeError(what, option="dy", remedy="reshape it") from None
-        return self._in_form_of(x, arrays, self._differentiate(arrays, weights, accumulate), ())
+        with self._lock:
+            arrays = self._read(x)
+            shape = self._find_output_shape(arrays)
+            weights = host_array(dy).astype(np.float64)
+            try:
+                weights = np.broadcast_to(weights, shape)
+            except ValueError:
+                what = f"dy must have the shape of the outputs, {shape}, but has {weights.shape}"
+                raise ShapeError(what, option="dy", remedy="reshape it") from None
+            return self._in_form_of(x, arrays, self._differentiate(arrays, weights, accumulate), ())
 
     @overload
     def jacobian(self, x: Mapping[str, ArrayLike]) -> dict[str, np.ndarray]: ...
@@ -127,15 +151,16 @@ class TrainedModel:
 
         It costs one call of `gradient` for each output of a sample.
         """
-        arrays = self._read(x)
-        shape = self._find_output_shape(arrays)
-        jacobians = {name: np.empty(shape + array.shape[1:]) for name, array in arrays.items()}
-        for output in np.ndindex(shape[1:]):
-            dy = np.zeros(shape)
-            dy[:, *output] = 1
-            for name, gradient in self._differentiate(arrays, dy, False).items():
-                jacobians[name][:, *output] = gradient
-        return self._in_form_of(x, arrays, jacobians, shape[1:])
+        with self._lock:
+            arrays = self._read(x)
+            shape = self._find_output_shape(arrays)
+            jacobians = {name: np.empty(shape + array.shape[1:]) for name, array in arrays.items()}
+            for output in np.ndindex(shape[1:]):
+                dy = np.zeros(shape)
+                dy[:, *output] = 1
+                for name, gradient in self._differentiate(arrays, dy, False).items():
+                    jacobians[name][:, *output] = gradient
+            return self._in_form_of(x, arrays, jacobians, shape[1:])
 
     def _find_output_shape(self, arrays: Arrays) -> tuple[int, ...]:
         empty = self.model.ops.xp.empty((0, *self._through.output_shape), self._units.task.dtype)

@@ -1,0 +1,27 @@
+"""Threads that share a loaded model get the results of calls by themselves."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import mpidl
+from mpidl import nn
+
+
+@pytest.mark.ci("c")
+@pytest.mark.slow
+def test_calls_on_two_grids_do_not_disturb_each_other(ops, rng, tmp_path):
+    layers = [nn.Conv1D(8, 3), nn.Activation("tanh"), nn.Conv1D(1, 3)]
+    model = nn.Model(layers, (4, 1), mpidl.create_ops("numpy"))
+    model.parameters.initialize(0)
+    surrogate = mpidl.load_model(mpidl.save_model(tmp_path / "model.h5", model), ops)
+    names = rng.choice(["predict", "gradient", "jacobian"], 24)
+    inputs = [rng.normal(size=(16, rng.choice([4, 6]), 1)) for _ in names]
+
+    def call(name, x):
+        return getattr(surrogate, name)(x)
+
+    with ThreadPoolExecutor(4) as pool:
+        results = list(pool.map(call, names, inputs))
+    np.testing.assert_equal(results, list(map(call, names, inputs)))
