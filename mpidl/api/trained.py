@@ -219,9 +219,11 @@ class Trained:
         if features.columns:  # which are compared by their names
             return {field.name: given[field.name] for field in wanted}
         shapes = {field.name: given[field.name].shape[1:] for field in wanted}
+        for field in wanted:
+            if _has_channels_first(shapes[field.name], field.shape):
+                shapes[field.name] = field.shape
         first = self.spec.gridded_features[0]
-        shape = shapes[first.name]
-        if len(shape) == len(first.shape) and not _has_channels_first(shape, first.shape):
+        if len(shapes[first.name]) == len(first.shape):
             self._follow(shapes)
         fields = self.predictor.spec.features
         return {field.name: _shaped(given[field.name], field) for field in fields}

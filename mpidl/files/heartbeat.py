@@ -39,7 +39,9 @@ while not select.select([0], [], [], float(seconds))[0] and posix.getppid() == i
 def beating_without_gil(held: lock.LockFile) -> Iterator[None]:
     """Let a small child process back up the heartbeat of a lock within a `with` block."""
     arguments = held.directory / lock.LOCK_NAME, held.token, os.getpid(), lock.HEARTBEAT_SECONDS
-    command = [sys.executable or "", "-ISc", _PROGRAM, *map(str, arguments)]
+    # The executable of a frozen program is the program itself.
+    python = "" if getattr(sys, "frozen", False) else sys.executable
+    command = [python or "", "-ISc", _PROGRAM, *map(str, arguments)]
     child = None
     try:
         child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)

@@ -29,7 +29,7 @@ PAGES = [
         str(path.relative_to(ROOT))
         for pattern in ("guide/*.md", "reference/*.md", "reference/security/*.md")
         for path in (ROOT / "docs").glob(pattern)
-        if path.stem not in FRAGMENT_PAGES
+        if path.parent.name == "guide" or path.stem not in FRAGMENT_PAGES
     ),
 ]
 MARKER = re.compile(r"<!-- not tested:\s+(\S.*?)\s*-->\s*", re.DOTALL)

@@ -222,7 +222,7 @@ OTHER_ENTRY_POINTS = {
     *("Context", "DividedStep", "Division", "MpidlError", "ONNX_CONVERTERS", "ParallelConfig"),
     *("PIPELINE_SCHEDULES", "Run", "StepBatch", "StepOptions", "TrainingStep", "best_interval"),
     *("build_onnx", "create_ops", "describe_onnx", "distributed", "init", "nn", "optim"),
-    *("log_metrics", "parameter_array", "simulate_pipeline"),
+    *("collectives", "data", "errors", "log_metrics", "parameter_array", "simulate_pipeline"),
     "Run.baselines",
     *("Run.classes", "Run.metrics", "Run.plot", "Run.settings", "Run.test_metrics"),
 }

@@ -260,6 +260,17 @@ def test_a_loop_skips_masked_targets(capsys):
     assert np.isfinite(model.parameters.values).all()
 
 
+def test_channels_may_come_first_in_any_field_and_after_another_grid():
+    inputs = {"u": draw(5, 6, 2), "w": draw(5, 6, 3, seed=1)}
+    write("data", {}, **inputs, v=inputs["u"] ** 2)
+    run = fit("data", model=LOCAL, data={"feature": list(inputs)})
+    expected = run.predict(inputs)
+    for name in inputs:
+        run.predict({key: np.tile(array, (2, 1)) for key, array in inputs.items()})
+        turned = inputs | {name: np.moveaxis(inputs[name], -1, 1)}
+        np.testing.assert_array_equal(run.predict(turned), expected)
+
+
 def test_complex_and_unusual_inputs():
     u = draw(6) + 1j * draw(6, seed=1)
     parts = np.stack([u.real, u.imag], axis=-1)
