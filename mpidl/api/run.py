@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
+from threading import RLock
 from typing import TYPE_CHECKING, Any, Unpack
 
 import numpy as np
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 ASIDE = {"kind", "seen", "sent_bytes", "epsilon", "lr", "split"}  # record keys that are not metrics
+_loading = RLock()  # loading calls MPI, and changes the state of the process
 
 
 class Run:
@@ -143,8 +146,17 @@ class Run:
         if self._trained is None:
             from mpidl.api.trained import Trained
 
-            self._trained = Trained(self.path, single_rank())
+            with _loading:
+                self._trained = self._trained or Trained(self.path, single_rank())
         return self._trained
+
+    @contextmanager
+    def _using_model(self) -> Iterator[Trained]:
+        """Give one thread the trained model within a `with` block."""
+        with python_errors(single_rank=True):
+            trained = self._load()
+            with trained.predictor.loaded.lock:
+                yield trained
 
     @property
     def predictor(self) -> Predictor:
@@ -226,10 +238,10 @@ class Run:
         Raises:
             DataError: The samples do not match the model.
         """
-        with python_errors(single_rank=True):
-            if self._load().predictor.is_custom:
-                return self._load().predict_custom(x, self._objects)
-            predictions = self._load().predict(x)
+        with self._using_model() as trained:
+            if trained.predictor.is_custom:
+                return trained.predict_custom(x, self._objects)
+            predictions = trained.predict(x)
             name = next(name for name in predictions if name != "probability")
             classes = self.classes
             if name == LABEL and classes is not None:
@@ -246,9 +258,9 @@ class Run:
             ConfigError: The model does not predict classes.
             DataError: The samples do not fit the model.
         """
-        with python_errors(single_rank=True):
-            self._load().predictor.reject_custom("take class probabilities from")
-            predictions = self._load().predict(x)
+        with self._using_model() as trained:
+            trained.predictor.reject_custom("take class probabilities from")
+            predictions = trained.predict(x)
             if "probability" not in predictions:
                 raise ConfigError(
                     "this model predicts numbers, not classes",
@@ -267,8 +279,8 @@ class Run:
             x: An array (n, ...), or arrays by field name.
             dy: The gradient of your objective with respect to the outputs. It is broadcast.
         """
-        with python_errors(single_rank=True):
-            return self._load().gradient(x, dy)
+        with self._using_model() as trained:
+            return trained.gradient(x, dy)
 
     def evaluate(self, x: Any, y: Any = None) -> dict[str, float]:
         """Return the loss and metrics on labeled samples.
@@ -280,8 +292,8 @@ class Run:
         Raises:
             DataError: The samples or labels do not match the model.
         """
-        with python_errors(single_rank=True):
-            return self._load().evaluate(Pair(x, y), self._objects)
+        with self._using_model() as trained:
+            return trained.evaluate(Pair(x, y), self._objects)
 
     # --- further training ---
     def fit(

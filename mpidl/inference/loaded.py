@@ -41,6 +41,7 @@ from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.frozen import as_saved, build_for_inference
 from mpidl.modeling.handbuilt.rebuild import LayerClasses, rebuild_network
 from mpidl.modeling.inputs import Inputs
+from mpidl.modeling.lock import CopyableLock
 from mpidl.modeling.python_state import load_python_state, python_state_of
 from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.custom import is_in_pytorch
@@ -123,6 +124,7 @@ class LoadedModel(ABC):
 
     Attributes:
         files: The files that it was loaded from.
+        lock: Held during a user's call, because all calls share one workspace and one grid size.
         release: The release that wrote its checkpoint, or "".
         first_version: The version that the first job of its run has recorded, or "".
         decodes_images: Whether image files are decoded as `mpidl shard` does.
@@ -155,6 +157,7 @@ class LoadedModel(ABC):
     ) -> None:
         self.options = options or ModelOptions()
         self.placement = placement
+        self.lock = CopyableLock()
         self.position = StepContext(split="validation", rank=context.rank, ranks=context.size)
         if isinstance(backend, str):
             backend = create_ops_together(backend, context, pytorch=pytorch)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -138,6 +139,7 @@ class Predictor:
     own_inputs = _Loaded[Inputs]()
     through = _Loaded[Forward]()
     make_decoder: MakeDecoder | None = None
+    __lock: AbstractContextManager[None] = nullcontext()  # a subclass may skip `__init__`
 
     def __init__(
         self,
@@ -154,6 +156,7 @@ class Predictor:
             )
         # A subclass may use any name that is not public, so methods rely only on mangled names.
         self.__loaded = path
+        self.__lock = path.lock
         self.__replace_class_defaults()
 
     def __replace_class_defaults(self) -> None:
@@ -202,8 +205,9 @@ class Predictor:
         Raises:
             ShapeError: The model's parameters depend on the sample size.
         """
-        self.__loaded.follow(shapes)
-        self.__replace_class_defaults()
+        with self.__lock:
+            self.__loaded.follow(shapes)
+            self.__replace_class_defaults()
 
     @cached_property
     def digest(self) -> str:
@@ -230,14 +234,17 @@ class Predictor:
             out: Array to write the result to (default: a new array).
         """
         self.reject_custom("pass arrays to")
-        x = self.inputs.features(arrays)
-        if not len(x) and not self.model.parameters.gathers_in_passes:  # a module may fail on it
-            return np.empty((0, *self.shape), self.task.dtype) if out is None else out
-        outputs = self.ops.to_host(self.through.forward(x)[0])
-        if out is None:
-            return np.array(outputs, self.task.dtype)  # the next pass reuses the memory
-        out[...] = outputs
-        return out
+        with self.__lock:
+            x = self.inputs.features(arrays)
+            if (
+                not len(x) and not self.model.parameters.gathers_in_passes
+            ):  # a module may fail on it
+                return np.empty((0, *self.shape), self.task.dtype) if out is None else out
+            outputs = self.ops.to_host(self.through.forward(x)[0])
+            if out is None:
+                return np.array(outputs, self.task.dtype)  # the next pass reuses the memory
+            out[...] = outputs
+            return out
 
     def activations(self, arrays: Arrays, layer: str) -> NDArray[np.float32]:
         """Return the output of one layer, with shape (n, ...).
@@ -246,9 +253,10 @@ class Predictor:
             arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
             layer: Name of the layer.
         """
-        x = network_inputs(self.task.with_skip(self.model), self.inputs.features(arrays))
-        outputs = self.model.forward(x, until=layer)[0]
-        return np.array(self.ops.to_host(outputs), self.task.dtype)
+        with self.__lock:
+            x = network_inputs(self.task.with_skip(self.model), self.inputs.features(arrays))
+            outputs = self.model.forward(x, until=layer)[0]
+            return np.array(self.ops.to_host(outputs), self.task.dtype)
 
     def predict(self, arrays: Arrays) -> dict[str, NDArray[Any]]:
         """Return the task's predictions by name, such as "label" and "probability", or "value".
@@ -256,7 +264,8 @@ class Predictor:
         Args:
             arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
         """
-        return self.task.predictions(self.outputs(arrays))
+        with self.__lock:
+            return self.task.predictions(self.outputs(arrays))
 
     # --- PyTorch modules ---
     @property
@@ -408,26 +417,28 @@ class Predictor:
             return dict(self.task.predictions(np.empty((0, *self.shape), self.task.dtype)))
         if not self.is_custom:
             parts = {name: [item.inputs[name] for item in records] for name in records[0].inputs}
-            with preserving_key(self.model.runtime):
+            with self.__lock, preserving_key(self.model.runtime):
                 if samples is not None:
                     self.model.runtime.key = 0, EVALUATION, samples[0]
                 return dict(self.predict({name: np.concatenate(parts[name]) for name in parts}))
         samples = range(len(records)) if samples is None else samples
         batch, position = self.collate(records, samples), self._position_of(samples)
-        if self.__loaded.pretrained is not None:
-            return self.__loaded.runner.run(
-                self.__loaded.pretrained.predict_inputs, batch, position
+        with self.__lock:
+            if self.__loaded.pretrained is not None:
+                return self.__loaded.runner.run(
+                    self.__loaded.pretrained.predict_inputs, batch, position
+                )
+            return self.__loaded.runner.split_rows(
+                self.__loaded.runner.predict(batch, position), len(records)
             )
-        return self.__loaded.runner.split_rows(
-            self.__loaded.runner.predict(batch, position), len(records)
-        )
 
     def predict_batch(self, batch: Any, samples: Sequence[int]) -> dict[str, OutputColumn]:
         """Return the outputs of a model with `is_custom` for a collated batch of a dataset."""
         if not len(samples):
             return {}
         if self.processor is None:
-            return self.__loaded.runner.predict(batch, self._position_of(samples))
+            with self.__lock:
+                return self.__loaded.runner.predict(batch, self._position_of(samples))
         from mpidl.inference.runner import split_fields
 
         return self.predict_records(list(map(self.prepare, split_fields(batch))), samples)

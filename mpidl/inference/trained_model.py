@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from threading import RLock
 from typing import cast, overload
 
 import numpy as np
@@ -23,22 +22,6 @@ from mpidl.nn.model import infer_outputs
 Derivatives = np.ndarray | dict[str, np.ndarray]
 
 
-class _CopyableLock:
-    """A reentrant lock, whose deep copy is a new one."""
-
-    def __init__(self) -> None:
-        self._lock = RLock()
-
-    def __enter__(self) -> None:
-        self._lock.acquire()
-
-    def __exit__(self, *error: object) -> None:
-        self._lock.release()
-
-    def __reduce__(self) -> tuple[type, tuple[()]]:
-        return _CopyableLock, ()
-
-
 class TrainedModel:
     """The result of `load_model`: a function from raw inputs to outputs in the data's units.
 
@@ -55,14 +38,14 @@ class TrainedModel:
     def __init__(self, predictor: Predictor) -> None:
         predictor.reject_custom("pass arrays to")
         self._predictor = predictor
-        self._lock = _CopyableLock()  # all calls share one workspace and one grid size
+        self._lock = predictor.loaded.lock
         self._bind()
 
     def _bind(self) -> None:
         self.model: Model = self._predictor.model
         self.model.parameters.untouched = False
         self._through = self._predictor.through
-        self._units = UnitConverter(self._predictor.task, self.model)
+        self._units = UnitConverter(self._predictor.task, self.model, self._lock)
         self.normalization = Normalization._of(self._units)
         if not is_in_pytorch(self.model.parameters.slots):
             self.model.input_gradient = True

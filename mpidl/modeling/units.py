@@ -17,6 +17,7 @@ from mpidl.data.schema.field import Arrays
 from mpidl.errors import DataError, ShapeError
 from mpidl.log import logger
 from mpidl.modeling.inputs import Inputs, Scale
+from mpidl.modeling.lock import CopyableLock
 from mpidl.nn import Model
 from mpidl.task import FieldSpec, Task
 from mpidl.task.classification import softmax
@@ -89,7 +90,8 @@ class UnitConverter:
     Fields that only need scaling stay on their device. All others pass through the host.
     """
 
-    def __init__(self, task: Task, model: Model) -> None:
+    def __init__(self, task: Task, model: Model, lock: CopyableLock | None = None) -> None:
+        self.lock = lock or CopyableLock()  # for the result of `to_inputs`
         self.task = task
         self.spec = spec = task.spec
         self.model = model

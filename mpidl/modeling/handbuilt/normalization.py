@@ -115,7 +115,8 @@ class Normalization:
 
     def inputs(self, x: RawBatch) -> Array:
         """Return the model's input for raw values: an array (n, ...), or arrays by field name."""
-        return self._units.to_inputs(self._units.read(x, self._units.spec.features)).copy()
+        with self._units.lock:
+            return self._units.to_inputs(self._units.read(x, self._units.spec.features)).copy()
 
     def targets(self, y: RawBatch) -> Array:
         """Return the targets of the loss for raw values: an array, or arrays by field name."""

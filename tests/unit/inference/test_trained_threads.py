@@ -25,3 +25,21 @@ def test_calls_on_two_grids_do_not_disturb_each_other(ops, rng, tmp_path):
     with ThreadPoolExecutor(4) as pool:
         results = list(pool.map(call, names, inputs))
     np.testing.assert_equal(results, list(map(call, names, inputs)))
+
+
+@pytest.mark.ci
+def test_runs_predictors_and_normalizations(rng, tmp_path):
+    x = rng.normal(size=(8, 2000, 6)).astype("f4")
+    settings = {"data": {"robust": True}, "train": {"global_batch": 2000}}
+    mpidl.fit(x[0], x[0, :, 0] ** 2, epochs=1, output=tmp_path / "run", verbose=False, **settings)
+    run, surrogate = mpidl.load(tmp_path / "run"), mpidl.load_model(tmp_path / "run")
+    calls = [
+        *(run.predict, run.gradient, surrogate, surrogate.normalization.inputs),
+        lambda rows: run.evaluate(rows, rows[:, 0]),
+        lambda rows: run.predictor.predict({"features": rows}),
+    ]
+    cases = [(call, rows) for call in calls for rows in x]
+    with ThreadPoolExecutor(4) as pool:
+        futures = [pool.submit(*case) for case in cases]
+    for future, (call, rows) in zip(futures, cases, strict=True):
+        np.testing.assert_equal(future.result(), call(rows))
