@@ -40,6 +40,7 @@ WORK = ".writing"  # a folder with its unpublished files
 COMMIT = "commit.bin"  # in that folder
 FORMAT = "mpidl-shards"
 VERSION = 11  # earlier ones: see mpidl.migrations
+DIRECT_VERSION = 11  # written if a shard `is_direct_shard`
 KEPT_COLUMNS_VERSION = 10  # written if `has_parts_of_0_10`
 GRIDS_VERSION = 9  # written for grids, and for statistics by level
 SELECTED_VERSION = 8  # written for selections without grids
@@ -281,7 +282,7 @@ def with_described_version(manifest: Manifest) -> Manifest:
     if has_parts_of_0_10(manifest.plan):
         version = KEPT_COLUMNS_VERSION
     if any(map(is_direct_shard, manifest.shards)):
-        version = VERSION
+        version = DIRECT_VERSION
     return msgspec.structs.replace(manifest, version=version)
 
 
@@ -404,6 +405,8 @@ def _find_problems(path: Path, manifest: Manifest) -> Iterator[str]:
         yield "it names a shard file twice"
     for shard in manifest.shards:
         yield from (_in_place_problems if manifest.in_place else _shard_problems)(shard)
+        if manifest.version < DIRECT_VERSION and is_direct_shard(shard):
+            yield f"shard {shard.file!r} has no SHA-256"
         if shard.datasets is not None and not manifest.table:
             yield from _datasets_problems(manifest, shard)
     if manifest.table:
