@@ -415,8 +415,8 @@ def _build_standard_model(
         task, model = _match_task_and_model(
             config, reader, division, ops, loss, levels, transforms, saved.label_orders
         )
-        if context.is_root:
-            warn_of_former_axes(task, config, readers_of(reader)[0].manifest)
+        if context.is_root and not config.data.spatial_axes and config.data.named_axes is not False:
+            warn_of_former_axes(task, readers_of(reader)[0].manifest)
     if saved.statistics is not None:
         fields = reader.manifest.fields
         task = task._with_spec(keep_saved_rounding(task.spec, saved.statistics, fields))

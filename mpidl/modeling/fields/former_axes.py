@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mpidl.config import Config
 from mpidl.data.schema.axes import FieldAxes, channel_shape
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest
@@ -21,10 +20,10 @@ REMEDY = (
 )
 
 
-def warn_of_former_axes(task: Task, config: Config, manifest: Manifest) -> None:
+def warn_of_former_axes(task: Task, manifest: Manifest) -> None:
     """Log a warning for the first field whose channels the newest defaults would correct."""
-    spec, data = task.spec, config.data
-    if data.spatial_axes or data.named_axes is False or spec.series_channels_first:
+    spec = task.spec
+    if spec.series_channels_first:
         return
     specs = {field.name: field for field in (*spec.gridded_features, *spec.target.fields)}
     fields: Mapping[str, Field] = {name: manifest.fields[name] for name in specs}
