@@ -19,6 +19,7 @@ from mpidl.modeling.units import UnitConverter, host_array
 from mpidl.nn import Forward, Model, Unrolled
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.nn.layers.tiled import Tiled
+from mpidl.nn.model import forward_for_gradient
 from mpidl.task import InputSpec, Task
 from mpidl.task.classification import ClassTask, Multilabel, Segmentation
 from mpidl.task.regression import Regression
@@ -26,6 +27,22 @@ from mpidl.task.rollout import Rollout, join_scales
 from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, fill_forward, find_imputed
 
 Floats = NDArray[np.floating]
+BLOCK_ELEMENTS = 1 << 20  # in the widest layer of one pass
+
+
+def _takes_blocks(model: Model) -> bool:
+    """Return whether a model runs on the C kernels, and no sample can affect another one."""
+    return model.ops.folds_norms and model._has_local_passes
+
+
+def choose_block(units: UnitConverter) -> int | None:
+    """Return how many samples to differentiate at once; None for the whole batch."""
+    model = units.model
+    if not _takes_blocks(model):
+        return None
+    widest = max(map(math.prod, [units.task.input_shape, *model._layer_shapes]))
+    elements = max(BLOCK_ELEMENTS, model.parameters.length)  # each pass packs the weights again
+    return max(elements // widest, 1)
 
 
 def differentiate(
@@ -84,6 +101,7 @@ class _Network:
     def __init__(self, model: Model, accumulate: bool) -> None:
         self._ops = model.ops
         self._accumulate = accumulate
+        self._has_separate_samples = _takes_blocks(model)
 
     def run(self, stage: Forward, x: Floats) -> Floats:
         return np.array(self._ops.to_host(stage.forward(self._ops.to_device(x))[0]))
@@ -96,10 +114,10 @@ class _Network:
         if isinstance(stage, Unrolled):
             return self._pull_steps(stage, x, dy)
         assert isinstance(stage, Model)
-        y, backward = stage.forward(self._ops.to_device(x))
-        # The data's units may put dy outside the range of float32.
-        scale = 1.0 if self._accumulate else 2.0 ** math.frexp(abs(dy).max())[1]
-        scaled = self._ops.to_device(np.ascontiguousarray(dy / scale, y.dtype))
+        y, backward = forward_for_gradient(stage, self._ops.to_device(x))
+        rows = dy.reshape(len(dy), -1)
+        scale = self._choose_scale(rows)
+        scaled = self._ops.to_device(np.ascontiguousarray(rows / scale, y.dtype).reshape(dy.shape))
         weight = stage.runtime.sample_weight
         stage.runtime.sample_weight = 0.0  # an auxiliary loss is no part of the predictions
         try:
@@ -109,7 +127,16 @@ class _Network:
         if dx is None:
             what = "a layer of the model returns no input gradient"
             raise ConfigError(what, remedy="return it from the backward pass of each layer")
-        return self._ops.to_host(dx).astype(np.float64).reshape(x.shape) * scale
+        rows = self._ops.to_host(dx).astype(np.float64).reshape(len(x), -1)
+        return (rows * scale).reshape(x.shape)
+
+    def _choose_scale(self, dy: Floats) -> Floats | float:
+        """Return powers of two that bring the rows of dy from the data's units into float32."""
+        if self._accumulate:
+            return 1.0
+        # The rows of a Jacobian belong to different outputs, which may differ by any factor.
+        largest = abs(dy).max(axis=1 if self._has_separate_samples else None, keepdims=True)
+        return np.ldexp(1.0, np.frexp(largest)[1])
 
     def _pull_skip(self, path: SkipPath, x: Floats, dy: Floats) -> Floats:
         ops = self._ops

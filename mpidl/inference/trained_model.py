@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterator, Mapping
 from typing import cast, overload
 
 import numpy as np
@@ -11,7 +12,7 @@ from numpy.typing import ArrayLike
 from mpidl.comm.transport import array_module
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.inference.derivatives import differentiate
+from mpidl.inference.derivatives import choose_block, differentiate
 from mpidl.inference.predict import Predictor
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.units import RawBatch, UnitConverter, host_array
@@ -47,6 +48,7 @@ class TrainedModel:
         self._through = self._predictor.through
         self._units = UnitConverter(self._predictor.task, self.model, self._lock)
         self.normalization = Normalization._of(self._units)
+        self._block = choose_block(self._units)
         if not is_in_pytorch(self.model.parameters.slots):
             self.model.input_gradient = True
             for layer in self.model.walk():
@@ -115,13 +117,19 @@ class TrainedModel:
         with self._lock:
             arrays = self._read(x)
             shape = self._find_output_shape(arrays)
-            weights = host_array(dy).astype(np.float64)
+            weights = host_array(dy)
             try:
                 weights = np.broadcast_to(weights, shape)
             except ValueError:
                 what = f"dy must have the shape of the outputs, {shape}, but has {weights.shape}"
                 raise ShapeError(what, option="dy", remedy="reshape it") from None
-            return self._in_form_of(x, arrays, self._differentiate(arrays, weights, accumulate), ())
+            self._require_derivatives()
+            gradients = self._allocate(arrays, ())
+            for rows, block in self._split(arrays, None if accumulate else self._block):
+                part = weights[rows].astype(np.float64, order="C")
+                for name, gradient in self._differentiate(block, part, accumulate).items():
+                    gradients[name][rows] = gradient
+            return self._in_form_of(x, arrays, gradients, ())
 
     @overload
     def jacobian(self, x: Mapping[str, ArrayLike]) -> dict[str, np.ndarray]: ...
@@ -132,31 +140,64 @@ class TrainedModel:
     def jacobian(self, x: RawBatch) -> Derivatives:
         """Return each output's derivative by each input, as (n, *output shape, *input shape).
 
-        It costs one call of `gradient` for each output of a sample.
+        It costs at most one call of `gradient` for each output of a sample.
         """
         with self._lock:
             arrays = self._read(x)
             shape = self._find_output_shape(arrays)
-            jacobians = {name: np.empty(shape + array.shape[1:]) for name, array in arrays.items()}
-            for output in np.ndindex(shape[1:]):
-                dy = np.zeros(shape)
-                dy[:, *output] = 1
-                for name, gradient in self._differentiate(arrays, dy, False).items():
-                    jacobians[name][:, *output] = gradient
+            self._require_derivatives()
+            jacobians = self._allocate(arrays, (math.prod(shape[1:]),))
+            for rows, block in self._split(arrays, self._block):
+                parts = {name: jacobian[rows] for name, jacobian in jacobians.items()}
+                self._fill_jacobians(block, parts, shape[1:])
             return self._in_form_of(x, arrays, jacobians, shape[1:])
+
+    def _fill_jacobians(self, arrays: Arrays, jacobians: Arrays, shape: tuple[int, ...]) -> None:
+        """Fill arrays (n, outputs, ...). Few samples are repeated, once for each output."""
+        count, outputs = next(iter(jacobians.values())).shape[:2]
+        group = self._block // count if self._block else 1
+        for first in range(0, outputs, group):
+            unit_vectors = np.eye(min(group, outputs - first), outputs, first)
+            dy = np.tile(unit_vectors, (count, 1)).reshape(-1, *shape)
+            copies = arrays
+            if group > 1:
+                copies = {
+                    name: array.repeat(len(unit_vectors), 0) for name, array in arrays.items()
+                }
+            for name, gradient in self._differentiate(copies, dy, False).items():
+                part = jacobians[name][:, first : first + group]
+                part[...] = gradient.reshape(part.shape)
+
+    def _allocate(self, arrays: Arrays, outputs: tuple[int, ...]) -> Arrays:
+        return {
+            name: np.empty((len(array), *outputs, *array.shape[1:]), self._units.task.dtype)
+            for name, array in arrays.items()
+        }
+
+    def _split(self, arrays: Arrays, size: int | None) -> Iterator[tuple[slice, Arrays]]:
+        """Yield the rows and the arrays of each block of `size` samples, or of all samples."""
+        if not any(map(len, arrays.values())):
+            return
+        count = self._units._count_samples(arrays, self._units.spec.features)
+        if size is None or count <= size:
+            yield slice(None), arrays
+            return
+        for first in range(0, count, size):
+            rows = slice(first, first + size)
+            yield rows, {name: array[rows] for name, array in arrays.items()}
 
     def _find_output_shape(self, arrays: Arrays) -> tuple[int, ...]:
         empty = self.model.ops.xp.empty((0, *self._through.output_shape), self._units.task.dtype)
         return len(next(iter(arrays.values()))), *self._units.from_outputs(empty).shape[1:]
 
-    def _differentiate(self, arrays: Arrays, dy: np.ndarray, accumulate: bool) -> Arrays:
+    def _require_derivatives(self) -> None:
         if not self.model.input_gradient:
             what = "the model is a PyTorch module, which autograd differentiates"
             raise ConfigError(what, remedy="use mpidl.load(RUN).to_torch()")
         if self.model.takes_ids or self._units.task.gives_tokens:
             raise ConfigError("integer ids have no gradient", remedy="use a model of real inputs")
-        if not len(dy):
-            return {name: np.zeros(array.shape) for name, array in arrays.items()}
+
+    def _differentiate(self, arrays: Arrays, dy: np.ndarray, accumulate: bool) -> Arrays:
         return differentiate(self._units, self._through, arrays, dy, accumulate=accumulate)
 
     def _in_form_of(
@@ -164,7 +205,7 @@ class TrainedModel:
     ) -> Derivatives:
         results = {}
         for name, array in arrays.items():
-            values = derivatives[name].astype(self._units.task.dtype)
+            values = derivatives[name].reshape(len(array), *outputs, *array.shape[1:])
             given = x[name] if isinstance(x, Mapping) else x
             if array.size == len(array) > 0:  # a scalar may be given as (n,) or (n, 1)
                 values = values.reshape(len(array), *outputs, *host_array(given).shape[1:])

@@ -265,6 +265,7 @@ class Model:
         self._is_pure = part is None and all(map(is_builtin, self.walk()))
         self._packed: PackedWeights | None = None
         self._is_whole = part is None
+        self._layer_shapes = shapes  # of a sample before each layer, and after the last
         can_skip = self._is_pure and self.defers_gradients
         self._gradient_modes = GradientModes(self.parameters, self.runtime, can_skip=can_skip)
 
@@ -356,6 +357,11 @@ class Model:
         Raises:
             ShapeError: The shape or the dtype of the samples does not fit the model.
         """
+        return self._forward(x, until, chunk, train=train, expects_backward=train)
+
+    def _forward(
+        self, x: Array, until: str | None, chunk: int, *, train: bool, expects_backward: bool
+    ) -> tuple[Array, BackwardPass]:
         x = self._prepare_input(x, takes_ids=self.chunks[chunk].takes_ids)
         if tuple(x.shape[1:]) not in self._shapes:
             raise ShapeError(
@@ -373,7 +379,7 @@ class Model:
         last = until and next((layer for layer in layers if layer.name == until), None)
         if last:
             layers = layers[: layers.index(last) + 1]
-        recomputes = not train and self.ops.folds_norms and self._has_local_passes
+        recomputes = not expects_backward and self.ops.folds_norms and self._has_local_passes
         y, get_steps = self._run_layers(layers, x, train=train, recomputes=recomputes)
         if not train:
             current.release()
@@ -596,6 +602,11 @@ def infer_outputs(model: Model, x: Array) -> Array:
         return infer_layers(model.layers, x)
     finally:
         activations.is_transient = False
+
+
+def forward_for_gradient(model: Model, x: Array) -> tuple[Array, BackwardPass]:
+    """Return `model.forward(x)`, but keep the activations that its backward would recompute."""
+    return model._forward(x, None, 0, train=False, expects_backward=True)
 
 
 def release_activations(model: Model) -> None:

@@ -30,7 +30,7 @@ def test_calls_on_two_grids_do_not_disturb_each_other(ops, rng, tmp_path):
 @pytest.mark.ci
 def test_runs_predictors_and_normalizations(rng, tmp_path):
     x = rng.normal(size=(8, 2000, 6)).astype("f4")
-    settings = {"data": {"robust": True}, "train": {"global_batch": 2000}}
+    settings = {"data": {"robust": True}, "train": {"global_batch": 1000}}
     mpidl.fit(x[0], x[0, :, 0] ** 2, epochs=1, output=tmp_path / "run", verbose=False, **settings)
     run, surrogate = mpidl.load(tmp_path / "run"), mpidl.load_model(tmp_path / "run")
     calls = [
