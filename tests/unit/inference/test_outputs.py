@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -24,18 +23,15 @@ def predictor(spec: InputSpec, layers: list[Any], shape: tuple[int, ...]) -> Any
     rng = np.random.default_rng(0)
     model.parameters.values[...] = rng.standard_normal(model.parameters.values.shape)
     task = TASKS[spec.task](TASKS[spec.task].Options(), spec)
-    found: Any = SimpleNamespace(
+    found = Predictor.__new__(Predictor)  # without a checkpoint
+    vars(found).update(
         spec=spec,
         task=task,
         model=model,
         ops=model.ops,
         inputs=Inputs(task, model),
         through=model,
-        shape=model.output_shape,
-        reject_custom=lambda action: None,
     )
-    found.outputs = lambda arrays, out=None: Predictor.outputs(found, arrays, out)
-    found.activations = lambda arrays, layer: Predictor.activations(found, arrays, layer)
     return found
 
 
