@@ -19,7 +19,6 @@ from mpidl.modeling.units import UnitConverter, host_array
 from mpidl.nn import Forward, Model, Unrolled
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.nn.layers.tiled import Tiled
-from mpidl.nn.model import forward_for_gradient
 from mpidl.task import InputSpec, Task
 from mpidl.task.classification import ClassTask, Multilabel, Segmentation
 from mpidl.task.regression import Regression
@@ -114,7 +113,8 @@ class _Network:
         if isinstance(stage, Unrolled):
             return self._pull_steps(stage, x, dy)
         assert isinstance(stage, Model)
-        y, backward = forward_for_gradient(stage, self._ops.to_device(x))
+        inputs = self._ops.to_device(x)
+        y, backward = stage._forward(inputs, None, 0, train=False, expects_backward=True)
         rows = dy.reshape(len(dy), -1)
         scale = self._choose_scale(rows)
         scaled = self._ops.to_device(np.ascontiguousarray(rows / scale, y.dtype).reshape(dy.shape))
@@ -136,7 +136,7 @@ class _Network:
             return 1.0
         # The rows of a Jacobian belong to different outputs, which may differ by any factor.
         largest = abs(dy).max(axis=1 if self._has_separate_samples else None, keepdims=True)
-        return np.ldexp(1.0, np.frexp(largest)[1])
+        return np.asarray(np.ldexp(1.0, np.frexp(largest)[1]))
 
     def _pull_skip(self, path: SkipPath, x: Floats, dy: Floats) -> Floats:
         ops = self._ops

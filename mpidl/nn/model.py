@@ -265,7 +265,6 @@ class Model:
         self._is_pure = part is None and all(map(is_builtin, self.walk()))
         self._packed: PackedWeights | None = None
         self._is_whole = part is None
-        self._layer_shapes = shapes  # of a sample before each layer, and after the last
         can_skip = self._is_pure and self.defers_gradients
         self._gradient_modes = GradientModes(self.parameters, self.runtime, can_skip=can_skip)
 
@@ -280,6 +279,7 @@ class Model:
     def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
         """Record the properties of the full model, of which this rank may hold a part."""
         layers = [layer for top in all_layers for layer in top.walk()]
+        self._layer_shapes = shapes  # of a sample before each layer, and after the last
         self.ends = Ends(shapes[0], shapes[-1], any(layer.takes_ids for layer in layers))
         self.field_dtypes = dict(all_layers[0].field_dtypes) if all_layers else {}
         self.needs_collective = any(layer.needs_collective for layer in layers)
@@ -602,11 +602,6 @@ def infer_outputs(model: Model, x: Array) -> Array:
         return infer_layers(model.layers, x)
     finally:
         activations.is_transient = False
-
-
-def forward_for_gradient(model: Model, x: Array) -> tuple[Array, BackwardPass]:
-    """Return `model.forward(x)`, but keep the activations that its backward would recompute."""
-    return model._forward(x, None, 0, train=False, expects_backward=True)
 
 
 def release_activations(model: Model) -> None:
