@@ -1,8 +1,8 @@
 """Messages that refer to options and settings, for both the command line and the Python API.
 
 A `MessageText` is a string whose value is the command-line wording. It also keeps the parts that it
-was built from, so that `mpidl.api.progress` can render the message with the argument names of the
-Python API instead.
+was built from, so that `mpidl.api.rendering` can render the message with the argument names of
+the Python API instead.
 
 Example:
     >>> MessageText("fill the gaps, or add ", Option("--missing", "mean"))

@@ -15,7 +15,8 @@ from mpidl.api.inputs.given import GivenData, place
 from mpidl.api.inputs.samples import SampleOptions, is_streamed
 from mpidl.api.inputs.storing import SampleFolders, SampleStorage
 from mpidl.api.instance import NewFiles, store_instance
-from mpidl.api.progress import python_errors, show_messages
+from mpidl.api.progress import show_messages
+from mpidl.api.rendering import python_errors
 from mpidl.api.saved import look_at
 from mpidl.api.settings import (
     WHERE,

@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mpidl import checkpoint as ckpt
-from mpidl.api.progress import python_errors
-from mpidl.api.saved import taking_turns
+from mpidl.api.rendering import python_errors
 from mpidl.backend import Ops
 from mpidl.checkpoint.origin import JobOrigin
 from mpidl.checkpoint.snapshot.run_arrays import describe_parameters
@@ -18,13 +17,15 @@ from mpidl.comm import launcher
 from mpidl.comm.context import Context, single_rank, using_ranks
 from mpidl.config import Config, DataConfig
 from mpidl.errors import ConfigError, NumericsError
+from mpidl.files.lock import taking_turns
+from mpidl.files.outages import retrying
 from mpidl.files.paths import expand_path
-from mpidl.inference.loaded import Replicated, open_loaded_model
-from mpidl.inference.predict import Predictor
+from mpidl.inference.loaded import Replicated, open_run
 from mpidl.inference.trained_model import TrainedModel
 from mpidl.modeling.handbuilt.metadata import ModelDescriber, check_normalization
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.nn import Layer, Loss, Model
+from mpidl.storage import current_operation
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
@@ -135,5 +136,6 @@ def load_model(
     with python_errors(single_rank=True):
         context = single_rank()
         file = ckpt.find(Path(expand_path(str(path), "path")))
-        loaded = open_loaded_model(file, context, backend, None, Replicated(layers))
-        return TrainedModel(Predictor(loaded))
+        authorize = partial(current_operation().authorize_model, file, (file,))
+        context.on_root(retrying(authorize), f"loading {file}")
+        return TrainedModel(open_run(file, file, context, backend, Replicated(layers)))

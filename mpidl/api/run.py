@@ -15,7 +15,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from mpidl.api.inputs.labels import LABEL
 from mpidl.api.inputs.samples import Pair
-from mpidl.api.progress import notebook, python_errors
+from mpidl.api.progress import notebook
+from mpidl.api.rendering import python_errors
 from mpidl.api.saved import About, copy_run, copy_run_once, look_at, read_records, wait_for_copy
 from mpidl.api.settings import FitSettings
 from mpidl.api.training import Records

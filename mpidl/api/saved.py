@@ -7,8 +7,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,9 +16,9 @@ from mpidl.api.settings import Tree, essential, merge_settings, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
-from mpidl.errors import CheckpointError, ConfigError, RunLockError
+from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, sharedfs, write_file
-from mpidl.files.lock import POLL_SECONDS, acquire_lock
+from mpidl.files.lock import taking_turns
 from mpidl.observe.metrics import read_metrics
 from mpidl.report.stored import RESULT_FILES
 from mpidl.storage import is_sealed, signature_path
@@ -35,25 +34,6 @@ def copy_run_once(source: Path, target: Path, about: About, *, overwrite: bool) 
     with taking_turns(target):
         if not _is_copy(source, target):
             copy_run(source, target, about, overwrite=overwrite)
-
-
-@contextmanager
-def taking_turns(target: Path) -> Iterator[None]:
-    """Let one process at a time into a `with` block that writes `target`."""
-    turn = target.absolute().with_name(f".{target.name}.saving")
-    target.parent.mkdir(parents=True, exist_ok=True)
-    while True:
-        # The process before may remove the directory while this one locks it.
-        with suppress(RunLockError, FileNotFoundError):
-            lock = acquire_lock(turn, os.urandom(8).hex())
-            break
-        time.sleep(POLL_SECONDS)
-    try:
-        yield
-    finally:
-        lock.release()
-        with suppress(OSError):
-            turn.rmdir()
 
 
 def _is_copy(source: Path, target: Path) -> bool:

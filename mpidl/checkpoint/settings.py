@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -9,9 +10,9 @@ from mpidl.checkpoint.file.format import Meta
 from mpidl.comm.context import Context
 from mpidl.config.inputs import locate_inputs, run_directory
 from mpidl.config.load import Config, build_config
-from mpidl.errors import CheckpointError
+from mpidl.errors import CheckpointError, MpidlError
 from mpidl.usercode.allowed import distrust, offer_copies
-from mpidl.usercode.code import is_code
+from mpidl.usercode.code import CAUSAL_LM, is_code
 
 
 def stored_settings(meta: Meta, checkpoint: Path) -> dict[str, Any]:
@@ -48,3 +49,19 @@ def compare_model_files(config: Config, meta: Meta, context: Context) -> None:
     """Warn on rank 0 if the model that was just built has read files that changed since `meta`."""
     if context.is_root and meta.opened_files and is_code(config.model.name):
         config.model.chosen.compare_files(meta.opened_files)
+
+
+def was_trained_with_template(meta: Meta, config: Config) -> bool:
+    """Return what a checkpoint records, or else what its settings and their code imply."""
+    if meta.uses_chat_template is not None:
+        return meta.uses_chat_template
+    if config.model.name == CAUSAL_LM:
+        return set(meta.config["model"].get("fields") or ()) != {"text"}
+    if meta.release in ("0.3.0", "0.4.0"):  # their users write the template into the prompt
+        return False
+    codes = [*filter(None, [config.model.found()])]
+    with suppress(MpidlError):  # inference does not need the code of the datasets
+        codes = config.list_code()
+    sources = [code.content for code in codes]
+    sources += [file.content for code in codes for file in code.imports]
+    return any(b"apply_chat_template" in text or b"mpidl.finetune" in text for text in sources)

@@ -4,7 +4,7 @@
 _ROWS = """
 mpidl.api.inputs.columns mpidl.api.inputs.arrays
 mpidl.api.inputs.ranks mpidl.api.inputs.storing
-mpidl.api.words mpidl.api.progress
+mpidl.api.words mpidl.api.rendering
 mpidl.assembly mpidl.modeling
 mpidl.assembly.build mpidl.modeling.build
 mpidl.assembly.divided_forward mpidl.modeling.model_parallel

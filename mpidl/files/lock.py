@@ -570,3 +570,22 @@ def _disown_all() -> None:
 
 
 os.register_at_fork(after_in_child=_disown_all)
+
+
+@contextmanager
+def taking_turns(target: Path) -> Iterator[None]:
+    """Let one process at a time into a `with` block that writes `target`."""
+    turn = target.absolute().with_name(f".{target.name}.saving")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    while True:
+        # The process before may remove the directory while this one locks it.
+        with suppress(RunLockError, FileNotFoundError):
+            lock = acquire_lock(turn, os.urandom(8).hex())
+            break
+        time.sleep(POLL_SECONDS)
+    try:
+        yield
+    finally:
+        lock.release()
+        with suppress(OSError):
+            turn.rmdir()

@@ -10,9 +10,10 @@ from mpidl.data.formats.text import BYTES as AS_BYTES
 from mpidl.data.formats.text import load_tokenizer, name_vocabulary
 from mpidl.data.schema.field import Reference
 from mpidl.errors import ConfigError
+from mpidl.files.weight_index import read_json_config
 from mpidl.log import logger
 from mpidl.models.weights.formats import parse_token_ids
-from mpidl.pretrained.hub import find_file, read_json_config
+from mpidl.pretrained.hub import find_file
 from mpidl.pretrained.limits import check_characters
 from mpidl.pretrained.processor import Messages, Processor, missing_template
 

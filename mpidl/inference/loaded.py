@@ -1,11 +1,11 @@
-"""The models behind a `Predictor`: a run, or a PyTorch module without one."""
+"""The model behind a `Predictor` or a `TrainedModel`, and its loading from a checkpoint."""
 
 from __future__ import annotations
 
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -18,25 +18,19 @@ from mpidl import checkpoint as ckpt
 from mpidl.backend import Ops
 from mpidl.checkpoint.file.format import compute_digest
 from mpidl.checkpoint.retention import warn_if_best_is_lost
-from mpidl.checkpoint.settings import compare_model_files
+from mpidl.checkpoint.settings import compare_model_files, was_trained_with_template
 from mpidl.checkpoint.snapshot.pieces import Dataset
 from mpidl.collectives.backend import announce_gpus, create_ops_together
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
 from mpidl.data.admission import DataAccess
-from mpidl.data.schema.plan import OPEN, is_up_to_0_9
+from mpidl.data.schema.plan import is_up_to_0_9
 from mpidl.errors import ConfigError
-from mpidl.extras import load_extra
-from mpidl.files.outages import (
-    retrying,
-)
-from mpidl.inference.code_choice import check_trained_layout, choose_config, untrained_config
-from mpidl.inference.inputs.axes_up_to_0_8 import with_former_dimensions
+from mpidl.inference.code_choice import check_trained_layout, choose_config
 from mpidl.inference.quantization import quantized
-from mpidl.inference.source import ModelOptions, ModelSource, SourceKind, locate_model
-from mpidl.log import logger
+from mpidl.inference.source import ModelOptions, ModelSource
+from mpidl.inference.trained_spec import read_trained_spec, with_former_dimensions
 from mpidl.modeling.build import check_same_parameters, rebuild_for_data
-from mpidl.modeling.chat_template import was_trained_with_template
 from mpidl.modeling.custom.build import build_step_model, step_layer
 from mpidl.modeling.frozen import as_saved, build_for_inference
 from mpidl.modeling.handbuilt.rebuild import LayerClasses, rebuild_network
@@ -47,12 +41,8 @@ from mpidl.modeling.units import warn_of_unresolved_labels
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Forward, Model
 from mpidl.optim import RunState
-from mpidl.pretrained.folder import digest_files
-from mpidl.pretrained.processor import Processor
 from mpidl.step import StepContext
-from mpidl.storage import current_operation
 from mpidl.task import InputSpec, Task, regrid
-from mpidl.task.custom import SPEC
 from mpidl.task.spec import CUSTOM
 from mpidl.usercode.code import SHIPPED, is_code
 from mpidl.usercode.stored_models import StoredModels, using_stored
@@ -62,8 +52,7 @@ if TYPE_CHECKING:
     from mpidl.inference.runner import ModuleRunner
     from mpidl.nn.torch.device import TorchDevice
     from mpidl.pretrained.model import PretrainedModule
-
-BATCH = 32  # records of a forward pass, if there is no run to take them from
+    from mpidl.pretrained.processor import Processor
 
 
 class Replicated:
@@ -263,7 +252,7 @@ class LoadedRun(LoadedModel):
             if tiles := self.options.tiles:
                 self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
             self.task = self.config.task.create(self.spec)
-            with as_saved(meta), _sparing_memory(bool(meta.pretrained)):
+            with as_saved(meta), sparing_memory(bool(meta.pretrained)):
                 build = partial(placement.build_model, self.config, self.task, self.ops)
                 if meta.is_hand_built:
                     self.model = placement.build_network(meta, self.task, self.ops)
@@ -346,102 +335,19 @@ class LoadedRun(LoadedModel):
         return model
 
 
-class LoadedModule(LoadedModel):
-    """A PyTorch module or a Hugging Face model, without a run. Collective."""
-
-    has_run = False
-    spec = SPEC
-    batch_size = BATCH
-
-    def __init__(
-        self,
-        name: Path | str,
-        context: Context,
-        backend: Ops | str,
-        placement: Replicated,
-        options: ModelOptions | None,
-    ) -> None:
-        with context.fail_together(f"loading {name}"):
-            load_extra("torch", f"the model {name}")
-        super().__init__(context, backend, options, placement, pytorch=True)
-        with context.fail_together(f"loading {name} for inference"), ExitStack() as verified:
-            source = self._source = locate_model(name, self.options)
-            for file in source.files if context.is_root else ():
-                verified.enter_context(_verify_signature(file))
-            self.config = untrained_config(source.code, self.options.model_arg)
-            self.task = self.config.task.create(self.spec)
-            with _sparing_memory(bool(self.options.dtype)):
-                self._module = self._open()
-        self.path = source.path
-        self.files = source.files
-        self.title = self.config.model.name if source.folder is None else source.folder.name
-        self.stored_models = {}
-        self.decodes_images = not isinstance(getattr(self._module, "processor", None), Processor)
-        pooling = self.describe().get("pooling")
-        if context.is_root and pooling and not self.options.pooling:
-            logger.notice(f"embeddings of {name}: {pooling} (see --pooling)")
-        if context.is_root and source.code and not source.weights:
-            logger.notice(f"{name} has the weights that its constructor sets (see --weights)")
-
-    def _open(self) -> Any:
-        return self.placement.open_module(self._source, self.options, self.config.model, self.ops)
-
-    @property
-    def network(self) -> Any:
-        return self._module
-
-    @property
-    def sole_argument(self) -> str:
-        return "" if self.processor else self.runner.sole_argument
-
-    def _create_runner(self) -> ModuleRunner:
-        from mpidl.inference.runner import ModuleRunner
-
-        return ModuleRunner(self._module, self.device, self.title)
-
-    def compute_digest(self) -> str:
-        return digest_files(self.files)
-
-    def step_model(self) -> Model:
-        self.placement.check_rebuilding("run the validation_step of a module without a run")
-        if self.processor is not None:
-            what = "a Hugging Face model without a run cannot be evaluated on a stored dataset"
-            remedy = "give the file of records, or the folder of images"
-            raise ConfigError(what, where=self.title, remedy=remedy)
-        from mpidl.inference.loading import wrap_for_evaluation
-
-        return wrap_for_evaluation(self._module, self._open, self.config.model, self.ops)
-
-    def describe(self) -> dict[str, str]:
-        about = super().describe() | {"model": self.title}
-        if (folder := self._source.folder) is not None:
-            about["code"] = f"{type(self._module.model).__name__} of transformers"
-            about |= {"revision": folder.revision} if folder.revision else {}
-            about |= {"pooling": self._module.head.describe()} if self._module.head else {}
-        return about
-
-
-def open_loaded_model(
+def open_run(
     name: Path | str,
+    file: Path,
     context: Context,
     backend: Ops | str,
-    options: ModelOptions | None,
     placement: Replicated,
+    options: ModelOptions | None = None,
+    code: str = "",
     *,
     ema: bool = True,
-) -> LoadedModel:
-    """Load any model with its weights; `Predictor` describes the arguments. Collective."""
-
-    @retrying
-    def find() -> tuple[SourceKind, Path, str]:
-        source = locate_model(name, options)  # only this rank downloads
-        current_operation().authorize_model(source.path, source.files)
-        return source.kind, source.path, source.code
-
-    kind, file, code = context.on_root(find, f"loading {name}", tuple[SourceKind, Path, str])
-    if kind != "checkpoint":
-        return LoadedModule(name, context, backend, placement, options)
-    with ckpt.open_weights(file, context, _verify_signature, ema=ema) as saved:
+) -> LoadedRun:
+    """Load the checkpoint `file` of the model `name`, after it has been authorized. Collective."""
+    with ckpt.open_weights(file, context, verify_signature, ema=ema) as saved:
         placement.check(saved)
         if context.is_root and file.name not in (Path(name).name, ckpt.BEST):
             warn_if_best_is_lost(file, saved.meta.best_score)
@@ -462,7 +368,7 @@ def with_stored_precision(meta: ckpt.Meta, datasets: Mapping[str, Dataset]) -> c
     return msgspec.structs.replace(meta, config=meta.config | {"train": train})
 
 
-def _sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
+def sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
     """Return a context in which `from_pretrained` converts weights without keeping both copies."""
     if not is_pretrained:
         return nullcontext()
@@ -471,19 +377,15 @@ def _sparing_memory(is_pretrained: bool) -> AbstractContextManager[None]:
     return releasing_mapped_pages()
 
 
-def _verify_signature(file: Path) -> AbstractContextManager[None]:
+def verify_signature(file: Path) -> AbstractContextManager[None]:
     return DataAccess.of_site().file(file)
 
 
-def read_trained_spec(meta: ckpt.Meta, path: Path) -> InputSpec:
-    """Return the input schema (`InputSpec`) of a checkpoint, with a fix for mpidl 0.3.0.
-
-    In 0.3.0, `mpidl index` stored no reading plan (the options with which files are parsed).
-    Without a plan, readers ignore the `valid_range` attribute, although such models were trained
-    with out-of-range values replaced by the mean. These checkpoints therefore get an empty plan.
-    Checkpoints from before 0.3.0 have no "plan" key, and are left unchanged.
-    """
-    spec = ckpt.read_input_spec(meta, str(path))
-    if spec.plan is None and spec.missing and "plan" in meta.inputs:
-        return msgspec.structs.replace(spec, plan=OPEN)
-    return spec
+def custom_step_error(action: str, path: Path) -> ConfigError:
+    """Return the error for an action that needs a model with fixed input arrays."""
+    return ConfigError(
+        f"cannot {action} a module with training_step: its inputs have no fixed form",
+        file=path,
+        remedy="use 'mpidl predict', or get the module with mpidl.load(RUN).module, or "
+        "its weights with 'mpidl export RUN weights.safetensors'",
+    )

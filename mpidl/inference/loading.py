@@ -14,6 +14,7 @@ from torch.nn.parameter import is_lazy
 from mpidl.backend import Ops
 from mpidl.config import ModelConfig
 from mpidl.errors import CheckpointError, ConfigError
+from mpidl.files.weight_index import list_shards
 from mpidl.inference.source import ModelOptions, ModelSource
 from mpidl.modeling.build import model_of_layers
 from mpidl.models.weights.safetensors import PYTHON_STATE, SUFFIX, open_tensors, reject_problems
@@ -28,7 +29,6 @@ from mpidl.nn.torch.tensors import find_aliases
 from mpidl.nn.torch.tracking.attributes import Attributes, decode_state
 from mpidl.nn.torch.tracking.factory import move_module
 from mpidl.pretrained.folder import loading
-from mpidl.pretrained.hub import list_shards
 from mpidl.pretrained.model import load_pretrained
 from mpidl.pretrained.processor import find_tokenizer
 from mpidl.storage import decrypted_path

@@ -26,7 +26,8 @@ from mpidl.generation.completion import TextGenerator, find_language_model
 from mpidl.generation.decoder import CacheKind
 from mpidl.generation.engine import Engine, MakeDecoder
 from mpidl.generation.text import Coder, model_eos_tokens
-from mpidl.inference.loaded import LoadedModel, Replicated, open_loaded_model
+from mpidl.inference.any_model import open_loaded_model
+from mpidl.inference.loaded import LoadedModel, Replicated, custom_step_error
 from mpidl.inference.source import ModelOptions
 from mpidl.modeling.build import build_loss
 from mpidl.modeling.datasets import open_collate
@@ -189,12 +190,7 @@ class Predictor:
             ConfigError: The model has a custom step.
         """
         if self.is_custom:
-            raise ConfigError(
-                f"cannot {action} a module with training_step: its inputs have no fixed form",
-                file=self.path,
-                remedy="use 'mpidl predict', or get the module with mpidl.load(RUN).module, or "
-                "its weights with 'mpidl export RUN weights.safetensors'",
-            )
+            raise custom_step_error(action, self.path)
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         """Rebuild the model for samples of another grid size, keeping its parameters.
@@ -236,9 +232,8 @@ class Predictor:
         self.reject_custom("pass arrays to")
         with self.__lock:
             x = self.inputs.features(arrays)
-            if (
-                not len(x) and not self.model.parameters.gathers_in_passes
-            ):  # a module may fail on it
+            # A module may fail on an empty batch.
+            if not len(x) and not self.model.parameters.gathers_in_passes:
                 return np.empty((0, *self.shape), self.task.dtype) if out is None else out
             outputs = self.ops.to_host(self.through.forward(x)[0])
             if out is None:

@@ -27,7 +27,8 @@ from mpidl.config import ModelConfig
 from mpidl.errors import ConfigError, MpidlError
 from mpidl.generation.paged_engine import advise_split, compute_plain_logits
 from mpidl.generation.paged_model import PagedModel, StageTask, TaskResult
-from mpidl.inference.loaded import Replicated, open_loaded_model
+from mpidl.inference.any_model import open_loaded_model
+from mpidl.inference.loaded import Replicated
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, ModelSource
 from mpidl.parallel.pretrained.loading import loading_part

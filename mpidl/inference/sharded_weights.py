@@ -19,7 +19,8 @@ from mpidl.backend import Ops
 from mpidl.comm.context import Context
 from mpidl.config import Config, ModelConfig
 from mpidl.errors import ConfigError
-from mpidl.inference.loaded import Replicated, open_loaded_model
+from mpidl.inference.any_model import open_loaded_model
+from mpidl.inference.loaded import Replicated
 from mpidl.inference.loading import load_module
 from mpidl.inference.predict import Predictor
 from mpidl.inference.source import ModelOptions, ModelSource

@@ -191,8 +191,9 @@ def _locate(path: Path, options: ModelOptions) -> ModelSource:
 
 
 def _locate_code(name: str, options: ModelOptions) -> ModelSource:
+    from mpidl.files.weight_index import list_shards
     from mpidl.pretrained.folder import pickle_error
-    from mpidl.pretrained.hub import WEIGHTS, find_file, list_shards
+    from mpidl.pretrained.hub import WEIGHTS, find_file
     from mpidl.usercode.code import split_name
 
     code, weights = Path(split_name(name, "the model")[0]), Path(options.weights)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from typing import cast, overload
+from typing import TYPE_CHECKING, cast, overload
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -13,12 +13,16 @@ from mpidl.comm.transport import array_module
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError, ShapeError
 from mpidl.inference.derivatives import choose_block, differentiate
-from mpidl.inference.predict import Predictor
+from mpidl.inference.loaded import LoadedRun, custom_step_error
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.units import RawBatch, UnitConverter, host_array
 from mpidl.models.custom import is_in_pytorch
 from mpidl.nn import Model
 from mpidl.nn.model import infer_outputs
+from mpidl.task.spec import CUSTOM
+
+if TYPE_CHECKING:
+    from mpidl.inference.predict import Predictor
 
 Derivatives = np.ndarray | dict[str, np.ndarray]
 
@@ -36,10 +40,15 @@ class TrainedModel:
         normalization: The conversions around `model`.
     """
 
-    def __init__(self, predictor: Predictor) -> None:
-        predictor.reject_custom("pass arrays to")
+    def __init__(self, predictor: Predictor | LoadedRun) -> None:
+        if predictor.spec.task == CUSTOM:
+            raise custom_step_error("pass arrays to", predictor.path)
         self._predictor = predictor
-        self._lock = predictor.loaded.lock
+        if isinstance(predictor, LoadedRun):
+            self._run = predictor
+        else:
+            self._run = cast(LoadedRun, predictor.loaded)
+        self._lock = self._run.lock
         self._bind()
 
     def _bind(self) -> None:

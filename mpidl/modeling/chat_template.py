@@ -5,15 +5,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from typing import Any
 
-from mpidl.checkpoint import Meta
-from mpidl.config import Config
 from mpidl.data.custom.hashes import sample_leaves
-from mpidl.errors import MpidlError
 from mpidl.pretrained.processor import Processor, find_tokenizer
-from mpidl.usercode.code import CAUSAL_LM
 from mpidl.usercode.stored_models import StoredModels
 
 _QUESTION = "mpidl question"
@@ -89,19 +84,3 @@ def _decode_rows(tokenizer: Any, value: Any) -> Iterator[str]:
 def _occurs(part: str, strings: list[str]) -> bool:
     """Return whether a string contains `part`, ignoring the whitespace that decoding changes."""
     return any("".join(part.split()) in "".join(text.split()) for text in strings)
-
-
-def was_trained_with_template(meta: Meta, config: Config) -> bool:
-    """Return what a checkpoint records, or else what its settings and their code imply."""
-    if meta.uses_chat_template is not None:
-        return meta.uses_chat_template
-    if config.model.name == CAUSAL_LM:
-        return set(meta.config["model"].get("fields") or ()) != {"text"}
-    if meta.release in ("0.3.0", "0.4.0"):  # their users write the template into the prompt
-        return False
-    codes = [*filter(None, [config.model.found()])]
-    with suppress(MpidlError):  # inference does not need the code of the datasets
-        codes = config.list_code()
-    sources = [code.content for code in codes]
-    sources += [file.content for code in codes for file in code.imports]
-    return any(b"apply_chat_template" in text or b"mpidl.finetune" in text for text in sources)

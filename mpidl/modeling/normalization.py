@@ -70,7 +70,8 @@ def _read_normalization(
     names: list[str], weights: str
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and std of pixels in [0, 255]; empty unless the models declare one pair."""
-    from mpidl.pretrained.hub import find_file, read_json_config
+    from mpidl.files.weight_index import read_json_config
+    from mpidl.pretrained.hub import find_file
 
     declared: list[Any] = []
     if weights:  # as timm writes it

@@ -12,14 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.errors import ConfigError, MpidlError, SecurityError
-from mpidl.pretrained.hub import (
-    INDEX,
-    WEIGHTS,
-    find_snapshot,
-    list_shards,
-    read_json_config,
-    weight_files,
-)
+from mpidl.files.weight_index import INDEX, list_shards, read_json_config
+from mpidl.pretrained.hub import WEIGHTS, find_snapshot, weight_files
 from mpidl.usercode.stored_models import stored_folder
 
 CONFIG, ADAPTER = "config.json", "adapter_config.json"

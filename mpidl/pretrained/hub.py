@@ -10,16 +10,14 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 from mpidl.errors import CheckpointError, ConfigError, MpidlError
 from mpidl.extras import load_extra
+from mpidl.files.weight_index import INDEX, read_json_config
 from mpidl.log import logger
 
 MODEL = re.compile(r"[\w-][\w.-]*/[\w-][\w.-]*(@[\w-][\w./-]*)?")  # owner/model[@revision]
-MAX_CONFIG = 32 << 20  # bytes of a JSON file; the index of a large model has several MiB
 WEIGHTS = "model.safetensors"
-INDEX = ".index.json"  # appended to the name of a weights file that is stored in shards
 # Seconds to wait for the list of a repository's files, if the cache can stand in for it or not
 PROBE_TIMEOUT, LIST_TIMEOUT = 3.0, 30.0
 # The folders, in a model's cache, with the file list of each commit: mpidl's and `hf download`'s
@@ -158,46 +156,3 @@ def _fetching(name: str) -> Iterator[None]:
             "login'. If compute nodes have no internet, download the model on a login node first "
             "('hf download NAME'): it stays in ~/.cache/huggingface",
         ) from error
-
-
-def list_shards(path: Path) -> list[Path]:
-    """Return the files that the index of sharded weights names, or `[path]` for any other file.
-
-    Raises:
-        CheckpointError: The index is invalid, or one of its files is missing.
-    """
-    if not path.name.endswith(INDEX):
-        return [path]
-    places = read_json_config(path).get("weight_map")
-    names = sorted(set(map(str, places.values()))) if isinstance(places, dict) else []
-    suffix = Path(path.name.removesuffix(INDEX)).suffix
-    for name in names or [""]:
-        if "/" in name or not name.endswith(suffix) or not (path.parent / name).is_file():
-            raise CheckpointError(
-                f"weight_map must name {suffix} files in the same folder, but names {name!r}",
-                file=path,
-                remedy="download or copy all shards of the model",
-            )
-    return [path.with_name(name) for name in names]
-
-
-def read_json_config(path: Path, kind: type = dict) -> Any:
-    """Read a Hugging Face configuration file. Return an empty `kind` if it does not exist.
-
-    Raises:
-        CheckpointError: The file exists but cannot be parsed.
-    """
-    try:
-        if not path.is_file():
-            return kind()
-        if path.stat().st_size > MAX_CONFIG:
-            raise ValueError(f"it is larger than {MAX_CONFIG:,} bytes")
-        settings = json.loads(path.read_text("utf-8"))
-    except (OSError, ValueError, RecursionError) as error:
-        raise CheckpointError(
-            f"the file cannot be read: {error}",
-            file=path,
-            remedy="download it again; this configuration file is needed to load the weights in "
-            "the same folder",
-        ) from error
-    return settings if isinstance(settings, kind) else kind()

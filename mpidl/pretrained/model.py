@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from mpidl.errors import ConfigError
 from mpidl.extras import load_extra
+from mpidl.files.weight_index import read_json_config
 from mpidl.pretrained.embedding import EmbeddingHead
 from mpidl.pretrained.folder import (
     ADAPTER,
@@ -26,7 +27,6 @@ from mpidl.pretrained.folder import (
     remote_code_error,
     unsupported_model,
 )
-from mpidl.pretrained.hub import read_json_config
 from mpidl.pretrained.packing import packing, supports_packing
 from mpidl.pretrained.positions import (
     find_rotary_switch,

@@ -19,9 +19,9 @@ from mpidl.comm import launcher
 from mpidl.errors import ConfigError, DataError
 from mpidl.extras import load_extra
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.files.weight_index import read_json_config
 from mpidl.log import logger
 from mpidl.pretrained.folder import ModelFolder, loading, open_folder, unsupported_model
-from mpidl.pretrained.hub import read_json_config
 from mpidl.pretrained.limits import SHORT_TEXT, clip_text, find_nesting_problem, find_shorter
 from mpidl.usercode.stored_models import stored_folder
 

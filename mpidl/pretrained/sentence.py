@@ -10,7 +10,7 @@ import msgspec
 
 from mpidl.errors import ConfigError
 from mpidl.files.decoding import decode_tree
-from mpidl.pretrained.hub import read_json_config
+from mpidl.files.weight_index import read_json_config
 
 MODULES = "modules.json"
 # The key in a pooling configuration -> the mode, in the order in which modes are concatenated

@@ -4,7 +4,7 @@ import ast
 
 import pytest
 
-from mpidl.api.progress import ARGUMENTS, PHRASES
+from mpidl.api.rendering import ARGUMENTS, PHRASES
 from tests.paths import ROOT
 from tests.static.source_tree import parse
 

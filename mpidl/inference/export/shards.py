@@ -10,8 +10,8 @@ from typing import Any
 import torch
 
 from mpidl.files import sync
+from mpidl.files.weight_index import INDEX
 from mpidl.nn.torch.tensors import host_bytes
-from mpidl.pretrained.hub import INDEX
 
 WEIGHTS = "model.safetensors"
 _CODES = {

@@ -10,47 +10,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from msgspec.structs import replace
-
-from mpidl.checkpoint import Meta
-from mpidl.comm.context import Context
 from mpidl.data.formats import open_source
 from mpidl.data.prepare.recall import Options, recall_options
-from mpidl.data.schema.manifest import load_manifest
-from mpidl.data.schema.plan import FilePlan
 from mpidl.data.sources.source import Source
-from mpidl.data.storage.described.origins_file import find_grids
-from mpidl.errors import DataError, MpidlError
-from mpidl.files.outages import ignoring_all_but_outages
+from mpidl.errors import DataError
+from mpidl.inference.trained_spec import find_ambiguous_plan
 from mpidl.log import WarningText
 from mpidl.task import InputSpec
-
-_Dimensions = dict[str, tuple[str, ...]]
-
-
-def _find_ambiguous_plan(spec: InputSpec) -> FilePlan | None:
-    """Return the stored options if they name axes of equal length, and the model has no grids."""
-    files = spec.plan.files if spec.plan else None
-    if spec.grids or files is None or not files.axes:
-        return None
-    return files if any(len({*shape}) < len(shape) for shape in files.shapes.values()) else None
-
-
-def with_former_dimensions(spec: InputSpec, meta: Meta, context: Context) -> InputSpec:
-    """Add the dimensions of the training set, if they matter and it still exists. Collective."""
-    if _find_ambiguous_plan(spec) is None or not meta.origins:
-        return spec
-
-    def read() -> _Dimensions:
-        for place in meta.origins[-1].data:
-            with ignoring_all_but_outages(MpidlError, OSError):
-                manifest = load_manifest(Path(place))
-                if manifest.plan == spec.plan:
-                    grids = find_grids(Path(place), manifest).fields
-                    return {name: grid.names for name, grid in grids.items()}
-        return {}
-
-    return replace(spec, former_dimensions=context.on_root(read, "reading the axes", _Dimensions))
 
 
 def settle_axis_order(
@@ -67,7 +33,7 @@ def settle_axis_order(
     Otherwise return `source`, with a warning if the order is unknown. See `open_as_planned` for
     the other arguments.
     """
-    files = _find_ambiguous_plan(spec)
+    files = find_ambiguous_plan(spec)
     if files is None or not any(any(source.grid(name).names) for name in source.fields):
         return source
     stored = source

@@ -18,6 +18,7 @@ from mpidl.errors import UNDECODABLE, CheckpointError, ConfigError, errno_of, os
 from mpidl.extras import load_extra
 from mpidl.files import check_folder, write_atomically
 from mpidl.files.decoding import decode_json, decode_tree
+from mpidl.files.weight_index import list_shards, read_json_config
 from mpidl.models.weights.formats import (
     Format,
     OwnFormat,
@@ -30,7 +31,6 @@ from mpidl.models.weights.formats import (
 from mpidl.models.weights.module import adopt_module_names, find_module_source
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
-from mpidl.pretrained.hub import list_shards, read_json_config
 from mpidl.storage import choose_protection, decrypted_path, write_output
 from mpidl.usercode.python_state import PythonState
 

@@ -7,7 +7,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from mpidl.api.progress import python_errors, render_note
+from mpidl.api.rendering import python_errors, render_note
 from mpidl.checkpoint.file.loader import _reporting_untrusted
 from mpidl.comm import objects
 from mpidl.data.sources.series_windows import _with_past

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import mpidl
-from mpidl.api.progress import python_errors, python_name, render_note
+from mpidl.api.rendering import python_errors, python_name, render_note
 from mpidl.errors import ConfigError, DataError, MpidlError
 from mpidl.messages import MessageText, Option, Phrase, SettingName
 from tests.support.raising import raises

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 from mpidl.checkpoint import Meta
+from mpidl.checkpoint.settings import was_trained_with_template
 from mpidl.inference.inputs.prompt_lines import read_prompt_lines
-from mpidl.modeling.chat_template import trains_with_template, was_trained_with_template
+from mpidl.modeling.chat_template import trains_with_template
 from mpidl.pretrained.processor import Processor, ProcessorSettings
 from mpidl.usercode.code import CAUSAL_LM, Code
 from tests.support.tiny_models import make_tokenizer
