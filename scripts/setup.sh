@@ -415,19 +415,18 @@ mpi_environment() {  # mpi_environment NAME: another MPI in .venv/mpi/NAME, all 
     printf '%s' "$want" >"$folder/.complete"
 }
 
-install_apptainer() {  # link .venv/apptainer to conda-forge's build, since Debian 12 has none
-    local folder=${CACHE%/wheels}/apptainer
-    ! hash apptainer 2>/dev/null || return 0
+install_conda() {  # install_conda NAME PACKAGE: link .venv/NAME to a build that Debian 12 lacks
+    local folder=${CACHE%/wheels}/$1
     if [ ! -e "$folder/.complete" ]; then
-        say "installing Apptainer into $folder"
+        say "installing $1 into $folder"
         rm -rf "$folder"
-        if ! micromamba create -q -y -p "$folder" --override-channels -c conda-forge apptainer; then
+        if ! micromamba create -q -y -p "$folder" --override-channels -c conda-forge "$2"; then
             say "cannot install it with micromamba: the tests that need it will be skipped"
             return
         fi
         touch "$folder/.complete"
     fi
-    ln -sfn "$folder" "$VENV/apptainer"
+    ln -sfn "$folder" "$VENV/$1"
 }
 
 install_solver() {  # in .venv/solver; mpi4py-fft has no wheel, and must not build mpi4py
@@ -446,7 +445,8 @@ more=()
 case ${1:-} in # optional parts, on request
 cuda) cached_environment cuda "$(contract_packages)"; exit 0 ;;
 mpi) for name in "${@:2}"; do mpi_environment "$name"; done; exit 0 ;;
-apptainer) install_apptainer; exit 0 ;;
+apptainer) hash apptainer 2>/dev/null || install_conda apptainer apptainer; exit 0 ;;
+onnxruntime) install_conda onnxruntime 'onnxruntime-cpp=*=*cpu*'; exit 0 ;; # with its C header
 version) # another PyTorch, in .venv/version/VERSION
     folder=$(scripts/setup_version.sh "${2:-}") || exit $EXPLAINED
     mkdir -p "$VENV/version"

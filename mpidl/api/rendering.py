@@ -13,6 +13,7 @@ from mpidl.messages import Option, Phrase, Reference, SettingName, parts_of, ren
 ARGUMENTS: dict[Reference, str] = {
     Option("--feature"): "the columns of x",
     Option("--feature", "NAME"): "the columns of x",
+    Option("--grid"): "grid",
     Option("--label"): "y",
     Option("--label", "NAME"): "y",
     Option("--label", "{}"): 'y="{}"',

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from threading import RLock
@@ -187,22 +187,30 @@ class Run:
             )
         return refresh_module(self.predictor.model).eval()
 
-    def to_torch(self) -> Module:
+    def to_torch(self, *, grid: Sequence[int] | int | None = None) -> Module:
         """Return the whole model as a new PyTorch module, in evaluation mode.
 
         It takes one tensor of raw values for each input field, and returns values in the data's
         units, or class probabilities (docs/reference/export.md). A module with its own
         `training_step` is already whole, and is returned as it is.
 
+        Args:
+            grid: For a convolutional model, the points along each spatial axis, such as (36, 68)
+                for a subdomain with its halo (default: the training grid).
+
         Raises:
-            ConfigError: The model is not a PyTorch module, or the run has `data.tile`.
+            ConfigError: The model is not a PyTorch module, or has `data.tile` and no `grid`.
+            ShapeError: The model does not support this grid.
         """
+        from mpidl.inference.export.grid import resize_grid
         from mpidl.inference.predict import Predictor
         from mpidl.models.weights.module import refresh_module
 
         with python_errors(single_rank=True):
             predictor = Predictor(self.path, single_rank())  # the caller may change its module
             self._require_module(predictor, "Run.to_torch")
+            if grid is not None:
+                resize_grid(predictor.loaded, np.atleast_1d(grid).tolist())
             if predictor.is_custom:
                 return refresh_module(predictor.model).eval()
             from mpidl.inference.export.whole_module import build_whole_module

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import math
+import os
 from collections import defaultdict
 from collections.abc import Callable
 from copy import copy
@@ -172,6 +173,21 @@ _C_NUMBERS = {
 }
 # Current global state of the C library: thread count, Winograd on or off, bfloat16 implementation
 _settings: tuple[int, bool, int] = 0, True, 0
+_threads_owner = 0  # the id of the process that first gave the kernels several threads
+
+
+def _limit_threads(threads: int) -> int:
+    """Return 1 in a forked process, where OpenMP would wait forever for its parent's threads."""
+    global _threads_owner
+    if threads > 1 and not _threads_owner:
+        _threads_owner = os.getpid()
+        os.register_at_fork(after_in_child=_use_one_thread)
+    return threads if _threads_owner == os.getpid() else 1
+
+
+def _use_one_thread() -> None:
+    if loaded := kernels.load_library():
+        loaded[0].mpidl_set_threads(1)
 
 
 class NumpyOps(FastPaths):
@@ -273,7 +289,7 @@ class NumpyOps(FastPaths):
         global _settings
         if self._library is None or self._settings is None or _settings == self._settings:
             return
-        self._library.mpidl_set_threads(self._settings[0])
+        self._library.mpidl_set_threads(_limit_threads(self._settings[0]))
         self._library.mpidl_set_winograd(self._settings[1])
         if self._settings[2] != _settings[2]:
             self._library.mpidl_set_bfloat16(self._settings[2])

@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated
 
+from msgspec import Meta
+
 from mpidl.cli.arguments import Checkpoint, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
@@ -41,6 +43,8 @@ class ExportCommand(Command, frozen=True):
         dtype: Dtype of the weights in a model's folder (default: the widest dtype of the trained
             model, so float32 with a merged adapter).
         shard_mib: Maximum size of each safetensors file in a model's folder, in MiB.
+        grid: Export a convolutional model to ONNX for this many points along each spatial axis, as
+            in 36,68 for a subdomain with its halo (default: the training grid).
     """
 
     ACCESS = Duty(("checkpoint",), right="export", data=("samples",), writes="output", ranks=True)
@@ -58,6 +62,7 @@ class ExportCommand(Command, frozen=True):
     merge: bool = False
     dtype: Annotated[str, OneOf(FOLDER_DTYPES, AUTO)] = AUTO
     shard_mib: Rate = SHARD_MIB
+    grid: Annotated[str, Meta(pattern=r"^([1-9]\d{0,8}(,[1-9]\d{0,8})*)?$")] = ""
 
     def run(self) -> JsonObject:
         """Export the model on rank 0. Collective."""
@@ -68,6 +73,8 @@ class ExportCommand(Command, frozen=True):
         with context.fail_together("checking the output"):
             folder = FolderLayout(self.merge, self.dtype, self.shard_mib)
             exporter = choose_exporter(self.output, self.input_dtype, folder)
+            if self.grid:
+                exporter.set_grid(tuple(map(int, self.grid.split(","))))
             exporter.names, exporter.samples = self.names, self.samples
         context.on_root(exporter.check, "checking the output")
         context.on_root(

@@ -12,6 +12,8 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl import nn
+from mpidl.backend import Array
 from mpidl.data.schema.axes import channel_shape
 from mpidl.data.schema.field import Arrays, is_cut
 from mpidl.errors import ConfigError
@@ -19,6 +21,7 @@ from mpidl.modeling.units import UnitConverter, host_array
 from mpidl.nn import Forward, Model, Unrolled
 from mpidl.nn.layers.skip_path import SkipArrays, SkipPath
 from mpidl.nn.layers.tiled import Tiled
+from mpidl.nn.model import BackwardPass
 from mpidl.task import InputSpec, Task
 from mpidl.task.classification import ClassTask, Multilabel, Segmentation
 from mpidl.task.regression import Regression
@@ -27,49 +30,80 @@ from mpidl.task.transforms import RAMP_HEIGHT, SMOOTH_LIMIT, fill_forward, find_
 
 Floats = NDArray[np.floating]
 BLOCK_ELEMENTS = 1 << 20  # in the widest layer of one pass
-
-
-def _takes_blocks(model: Model) -> bool:
-    """Return whether a model runs on the C kernels, and no sample can affect another one."""
-    return model.ops.folds_norms and model._has_local_passes
+FEW_SAMPLES = 16  # a block, divided by this, is large enough to hide the overhead of a pass
+# The layers whose backward pass only reads its activations, so that it can run several times
+REPEATABLE = frozenset(
+    {nn.Dense, nn.Conv1D, nn.Conv2D, nn.Conv3D, nn.Activation, nn.ReLU, nn.Dropout, nn.Affine}
+    | {nn.Sequential, nn.Residual, nn.Identity, nn.Flatten, nn.Reshape, nn.LayerNorm, nn.Softmax}
+)
 
 
 def choose_block(units: UnitConverter) -> int | None:
     """Return how many samples to differentiate at once; None for the whole batch."""
     model = units.model
-    if not _takes_blocks(model):
+    if not model._has_plain_cpu_passes:
         return None
     widest = max(map(math.prod, [units.task.input_shape, *model._layer_shapes]))
     elements = max(BLOCK_ELEMENTS, model.parameters.length)  # each pass packs the weights again
     return max(elements // widest, 1)
 
 
-def differentiate(
-    units: UnitConverter, through: Forward, arrays: Arrays, dy: Floats, *, accumulate: bool
-) -> Arrays:
-    """Return the gradient of sum(dy * predictions) with respect to each input field.
+def _can_repeat_backward(through: Forward) -> bool:
+    """Return whether one forward pass can serve several backward passes."""
+    model = through.model if isinstance(through, SkipPath) else through
+    if not isinstance(model, Model) or not model._has_plain_cpu_passes:
+        return False
+    return all(type(layer) in REPEATABLE for layer in model.walk())
+
+
+def choose_repeats(through: Forward, block: int | None, samples: int, outputs: int) -> int:
+    """Return for how many outputs of a Jacobian each sample is repeated within one pass."""
+    if block is None:
+        return 1
+    if _can_repeat_backward(through):  # repeated samples would only add to the forward pass
+        block //= FEW_SAMPLES
+    passes = math.ceil(outputs / max(block // samples, 1))
+    return math.ceil(outputs / passes)
+
+
+class Linearization:
+    """The derivatives of a model at some samples. It is valid until the model's next other call.
 
     Args:
         accumulate: Also add to the parameter gradients.
     """
-    task = units.task
-    network = _Network(units.model, accumulate)
-    x = np.array(units.ops.to_host(units.to_inputs(arrays)))
-    if isinstance(task, ClassTask | Multilabel):
-        doutputs = _of_probabilities(task, network.run(through, x).astype(np.float64), dy)
-    else:
-        doutputs = _of_values(task, dy)
-    dx = network.pull(through, x, doutputs.reshape(len(x), *through.output_shape))
-    if isinstance(task, Rollout):
-        gradients = _of_frames(task, dx)
-    elif task.spec.fitted.table:
-        gradients = _of_table(task.spec, units.impute(arrays), dx)
-    else:
-        gradients = _of_fields(task.spec, units.impute(arrays), dx)
-    for field in task.spec.features:
-        if field.missing:
-            gradients[field.name][np.isnan(host_array(arrays[field.name]))] = 0
-    return gradients
+
+    def __init__(
+        self, units: UnitConverter, through: Forward, arrays: Arrays, *, accumulate: bool
+    ) -> None:
+        self._units = units
+        self._through = through
+        self._arrays = arrays
+        self._network = _Network(units.model, accumulate, _can_repeat_backward(through))
+        self._x = np.array(units.ops.to_host(units.to_inputs(arrays)))
+        self._logits: Floats | None = None
+        if isinstance(units.task, ClassTask | Multilabel):
+            self._logits = self._network.run(through, self._x).astype(np.float64)
+
+    def pull(self, dy: Floats) -> Arrays:
+        """Return the gradient of sum(dy * predictions) with respect to each input field."""
+        task = self._units.task
+        if self._logits is not None:
+            doutputs = _of_probabilities(task, self._logits, dy)
+        else:
+            doutputs = _of_values(task, dy)
+        doutputs = doutputs.reshape(len(dy), *self._through.output_shape)
+        dx = self._network.pull(self._through, self._x, doutputs)
+        if isinstance(task, Rollout):
+            gradients = _of_frames(task, dx)
+        elif task.spec.fitted.table:
+            gradients = _of_table(task.spec, self._units.impute(self._arrays), dx)
+        else:
+            gradients = _of_fields(task.spec, self._units.impute(self._arrays), dx)
+        for field in task.spec.features:
+            if field.missing:
+                gradients[field.name][np.isnan(host_array(self._arrays[field.name]))] = 0
+        return gradients
 
 
 def _of_probabilities(task: Task, logits: Floats, dy: Floats) -> Floats:
@@ -95,14 +129,29 @@ def _of_values(task: Task, dy: Floats) -> Floats:
 
 
 class _Network:
-    """Differentiates a model within its wrappers. It keeps no activations between its calls."""
+    """Differentiates a model within its wrappers.
 
-    def __init__(self, model: Model, accumulate: bool) -> None:
+    Args:
+        keeps_pass: All calls give the model the same input, and may share its forward pass.
+    """
+
+    def __init__(self, model: Model, accumulate: bool, keeps_pass: bool) -> None:
+        self._keeps_pass = keeps_pass
+        self._pass: tuple[Array, BackwardPass] | None = None  # for the next backward pass
         self._ops = model.ops
         self._accumulate = accumulate
-        self._has_separate_samples = _takes_blocks(model)
+        self._has_separate_samples = model._has_plain_cpu_passes
+
+    def _begin_pass(self, model: Model, x: Floats) -> tuple[Array, BackwardPass]:
+        if self._pass is None:
+            inputs = self._ops.to_device(x)
+            self._pass = model._forward(inputs, None, 0, train=False, expects_backward=True)
+        return self._pass
 
     def run(self, stage: Forward, x: Floats) -> Floats:
+        """Return the outputs, before a `pull` with the same arguments."""
+        if isinstance(stage, Model):
+            return np.array(self._ops.to_host(self._begin_pass(stage, x)[0]))
         return np.array(self._ops.to_host(stage.forward(self._ops.to_device(x))[0]))
 
     def pull(self, stage: Forward, x: Floats, dy: Floats) -> Floats:
@@ -113,8 +162,9 @@ class _Network:
         if isinstance(stage, Unrolled):
             return self._pull_steps(stage, x, dy)
         assert isinstance(stage, Model)
-        inputs = self._ops.to_device(x)
-        y, backward = stage._forward(inputs, None, 0, train=False, expects_backward=True)
+        y, backward = self._begin_pass(stage, x)
+        if not self._keeps_pass:
+            self._pass = None
         rows = dy.reshape(len(dy), -1)
         scale = self._choose_scale(rows)
         scaled = self._ops.to_device(np.ascontiguousarray(rows / scale, y.dtype).reshape(dy.shape))
@@ -128,14 +178,17 @@ class _Network:
             what = "a layer of the model returns no input gradient"
             raise ConfigError(what, remedy="return it from the backward pass of each layer")
         rows = self._ops.to_host(dx).astype(np.float64).reshape(len(x), -1)
-        return (rows * scale).reshape(x.shape)
+        rows *= scale
+        return rows.reshape(x.shape)
 
     def _choose_scale(self, dy: Floats) -> Floats | float:
         """Return powers of two that bring the rows of dy from the data's units into float32."""
         if self._accumulate:
             return 1.0
         # The rows of a Jacobian belong to different outputs, which may differ by any factor.
-        largest = abs(dy).max(axis=1 if self._has_separate_samples else None, keepdims=True)
+        # NumPy reduces many short rows much faster if they are stored by column.
+        sizes = np.abs(dy, order="F" if dy.shape[1] < 32 else "C")
+        largest = sizes.max(axis=1 if self._has_separate_samples else None, keepdims=True)
         return np.asarray(np.ldexp(1.0, np.frexp(largest)[1]))
 
     def _pull_skip(self, path: SkipPath, x: Floats, dy: Floats) -> Floats:

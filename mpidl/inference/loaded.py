@@ -247,23 +247,14 @@ class LoadedRun(LoadedModel):
         if self.spec.plan is not None and is_up_to_0_9(meta.release):
             self.spec = msgspec.structs.replace(self.spec, has_former_plan=True)
         self.spec = with_former_dimensions(self.spec, meta, context)
-        with context.fail_together(activity), using_stored(meta.pretrained):
-            self.config = choose_config(meta, path, code, announce=context.is_root)
-            if tiles := self.options.tiles:
-                self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
-            self.task = self.config.task.create(self.spec)
-            with as_saved(meta), sparing_memory(bool(meta.pretrained)):
-                build = partial(placement.build_model, self.config, self.task, self.ops)
-                if meta.is_hand_built:
-                    self.model = placement.build_network(meta, self.task, self.ops)
-                else:
-                    self.model = build_for_inference(build, None if code else meta.module_call)
-            if code:
-                check_trained_layout(meta, self.model, path)
-            compare_model_files(self.config, meta, context)
-            self.inputs = self.own_inputs = Inputs(self.task, self.model)
-            self.through: Forward = self.task.through_samples(self.model)
+        if tiles := self.options.tiles:
+            self.spec = msgspec.structs.replace(self.spec, tiles=tiles)
         self.path = path
+        self._code = code
+        with context.fail_together(activity), using_stored(meta.pretrained):
+            self.build(meta, path, announce=context.is_root)
+            compare_model_files(self.config, meta, context)
+        self.absolute_path = path.absolute()  # a copy may have another working directory
         self.files = (path,)
         self.meta = meta
         self.title = "custom" if meta.is_hand_built else self.config.model.name
@@ -272,6 +263,26 @@ class LoadedRun(LoadedModel):
         self.first_version = str(meta.origins[0].environment.get("mpidl")) if meta.origins else ""
         self.batch_size = max(self.config.train.global_batch // self.config.train.micro_batches, 1)
         self.position = self._find_position()
+
+    def build(self, meta: ckpt.Meta, path: Path, *, announce: bool) -> None:
+        """Create the settings, the task and the model for `spec`. Not collective."""
+        code = self._code
+        self.config = choose_config(meta, path, code, announce=announce)
+        task = self.config.task.create(self.spec)
+        with as_saved(meta), sparing_memory(bool(meta.pretrained)):
+            if meta.is_hand_built:
+                self.model = self.placement.build_network(meta, task, self.ops)
+            else:
+                build = partial(self.placement.build_model, self.config, task, self.ops)
+                self.model = build_for_inference(build, None if code else meta.module_call)
+        if code:
+            check_trained_layout(meta, self.model, path)
+        self._wrap_model(task)
+
+    def _wrap_model(self, task: Task) -> None:
+        self.task = task
+        self.inputs = self.own_inputs = Inputs(task, self.model)
+        self.through: Forward = task.through_samples(self.model)
 
     def _find_position(self) -> StepContext:
         meta, epochs = self.meta, self.config.train.epochs
@@ -309,14 +320,16 @@ class LoadedRun(LoadedModel):
 
     def follow(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         task = regrid(self.task, shapes)
-        if task is self.task or self.meta.quantized is not None:
-            return
+        if task is not self.task and self.meta.quantized is None:
+            self.use_task(task)
+
+    def use_task(self, task: Task) -> None:
+        """Adapt the model to a task that differs only in its grid size and its tiles."""
         self.placement.check_rebuilding("take another grid size than that of the training data")
         if not task.spec.tiles or task.for_model().input_shape != self.model.input_shape:
             self.model = self._rebuild(task)
-        self.task, self.spec = task, task.spec
-        self.inputs = self.own_inputs = Inputs(task, self.model)
-        self.through = task.through_samples(self.model)
+        self.spec = task.spec
+        self._wrap_model(task)
 
     def _rebuild(self, task: Task) -> Model:
         """Return the model for another grid size, with the same parameters and state."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, cast, overload
+from typing import TYPE_CHECKING, Self, cast, overload
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -12,7 +12,8 @@ from numpy.typing import ArrayLike
 from mpidl.comm.transport import array_module
 from mpidl.data.schema.field import Arrays
 from mpidl.errors import ConfigError, ShapeError
-from mpidl.inference.derivatives import choose_block, differentiate
+from mpidl.inference.copies import RunCopy
+from mpidl.inference.derivatives import Linearization, choose_block, choose_repeats
 from mpidl.inference.loaded import LoadedRun, custom_step_error
 from mpidl.modeling.handbuilt.normalization import Normalization
 from mpidl.modeling.units import RawBatch, UnitConverter, host_array
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 Derivatives = np.ndarray | dict[str, np.ndarray]
+# The attributes that `TrainedModel.__init__` sets
+_BOUND = ("_predictor", "_run", "_lock", "model", "_through", "_units", "normalization", "_block")
 
 
 class TrainedModel:
@@ -33,7 +36,8 @@ class TrainedModel:
     Inputs are an array (n, ...), or arrays by field name; n may be 0. Results are new arrays in
     the model's dtype: CuPy arrays for CuPy inputs, and otherwise NumPy arrays. No method
     communicates. A fully convolutional model also takes other grid sizes. Any thread may call the
-    methods, which then run one at a time.
+    methods, which then run one at a time. `copy.deepcopy` and `pickle` give an independent model
+    with the current weights.
 
     Attributes:
         model: The network alone, which works on normalized values and can be trained further.
@@ -50,6 +54,22 @@ class TrainedModel:
             self._run = cast(LoadedRun, predictor.loaded)
         self._lock = self._run.lock
         self._bind()
+
+    def __getstate__(self) -> dict[str, object]:
+        with self._lock:
+            added = {name: value for name, value in vars(self).items() if name not in _BOUND}
+            return added | {"_run": RunCopy.of(self._run)}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state)
+        if isinstance(run := state.get("_run"), RunCopy):  # a subclass may have its own state
+            TrainedModel.__init__(self, run.restore())
+
+    def __copy__(self) -> Self:
+        """Return an object that shares the weights and the lock."""
+        twin = type(self).__new__(type(self))
+        vars(twin).update(vars(self))
+        return twin
 
     def _bind(self) -> None:
         self.model: Model = self._predictor.model
@@ -136,7 +156,8 @@ class TrainedModel:
             gradients = self._allocate(arrays, ())
             for rows, block in self._split(arrays, None if accumulate else self._block):
                 part = weights[rows].astype(np.float64, order="C")
-                for name, gradient in self._differentiate(block, part, accumulate).items():
+                point = Linearization(self._units, self._through, block, accumulate=accumulate)
+                for name, gradient in point.pull(part).items():
                     gradients[name][rows] = gradient
             return self._in_form_of(x, arrays, gradients, ())
 
@@ -162,20 +183,18 @@ class TrainedModel:
             return self._in_form_of(x, arrays, jacobians, shape[1:])
 
     def _fill_jacobians(self, arrays: Arrays, jacobians: Arrays, shape: tuple[int, ...]) -> None:
-        """Fill arrays (n, outputs, ...). Few samples are repeated, once for each output."""
+        """Fill arrays (n, outputs, ...). Few samples are repeated, for several outputs at once."""
         count, outputs = next(iter(jacobians.values())).shape[:2]
-        group = self._block // count if self._block else 1
+        group = choose_repeats(self._through, self._block, count, outputs)
+        if group > 1:
+            arrays = {name: array.repeat(group, 0) for name, array in arrays.items()}
+        point = Linearization(self._units, self._through, arrays, accumulate=False)
         for first in range(0, outputs, group):
-            unit_vectors = np.eye(min(group, outputs - first), outputs, first)
+            unit_vectors = np.eye(group, outputs, first)  # the last group may end with zeros
             dy = np.tile(unit_vectors, (count, 1)).reshape(-1, *shape)
-            copies = arrays
-            if group > 1:
-                copies = {
-                    name: array.repeat(len(unit_vectors), 0) for name, array in arrays.items()
-                }
-            for name, gradient in self._differentiate(copies, dy, False).items():
+            for name, gradient in point.pull(dy).items():
                 part = jacobians[name][:, first : first + group]
-                part[...] = gradient.reshape(part.shape)
+                part[...] = gradient.reshape(count, group, *part.shape[2:])[:, : outputs - first]
 
     def _allocate(self, arrays: Arrays, outputs: tuple[int, ...]) -> Arrays:
         return {
@@ -205,9 +224,6 @@ class TrainedModel:
             raise ConfigError(what, remedy="use mpidl.load(RUN).to_torch()")
         if self.model.takes_ids or self._units.task.gives_tokens:
             raise ConfigError("integer ids have no gradient", remedy="use a model of real inputs")
-
-    def _differentiate(self, arrays: Arrays, dy: np.ndarray, accumulate: bool) -> Arrays:
-        return differentiate(self._units, self._through, arrays, dy, accumulate=accumulate)
 
     def _in_form_of(
         self, x: RawBatch, arrays: Arrays, derivatives: Arrays, outputs: tuple[int, ...]

@@ -16,8 +16,9 @@ from numpy.typing import DTypeLike
 from mpidl.backend import Array, Ops
 from mpidl.backend.host_memory import PackedWeights
 from mpidl.compat import with_former_names
-from mpidl.errors import BackendError, ConfigError, ShapeError
+from mpidl.errors import ConfigError, ShapeError
 from mpidl.nn.arguments import accept_gradient, accept_input, move_to_backend
+from mpidl.nn.dtypes import choose_types
 from mpidl.nn.frozen import LOSS, check_patterns, freeze, is_learned, need_gradients
 from mpidl.nn.gradient_modes import GradientModes, Propagate
 from mpidl.nn.gradient_modes import GradientsReady as GradientsReady
@@ -207,7 +208,7 @@ class Model:
         frozen: Sequence[str] = (),
         part: Sequence[range] | None = None,
     ) -> None:
-        ops, compute_dtype = _choose_types(ops, dtype, compute_dtype)
+        ops, compute_dtype = choose_types(ops, dtype, compute_dtype)
         all_layers = list(layers)
         self.description = None
         if not part:  # a description stands for the whole model
@@ -373,13 +374,14 @@ class Model:
         if train:
             self.runtime._follow_updates(self.parameters._updates.steps)
         current = self._passes.begin(self.runtime._key, until)
+        current.is_repeatable = expects_backward and not train  # for the rows of a Jacobian
         self.runtime.activations = current.activations
         start, stop = self.chunks[chunk].layers
         layers = self.layers[start:stop]
         last = until and next((layer for layer in layers if layer.name == until), None)
         if last:
             layers = layers[: layers.index(last) + 1]
-        recomputes = not expects_backward and self.ops.folds_norms and self._has_local_passes
+        recomputes = not expects_backward and self._has_plain_cpu_passes
         y, get_steps = self._run_layers(layers, x, train=train, recomputes=recomputes)
         if not train:
             current.release()
@@ -502,6 +504,11 @@ class Model:
         """Return whether a pass runs only built-in layers, on parameters that stay in place."""
         return self._is_pure and not (self.always_collective or self.parameters.gathers_in_passes)
 
+    @property
+    def _has_plain_cpu_passes(self) -> bool:
+        """Return whether local passes run on the C kernels, where no sample affects another one."""
+        return self.ops.folds_norms and self._has_local_passes
+
     def _enter(self, layer: Layer) -> None:
         """All-gather the parameters of a layer before it runs, if ZeRO stage 3 shards them."""
         self.parameters.storage.enter(layer.name, *self._tied.get(layer.name, ()))
@@ -592,7 +599,7 @@ def constant_weights(model: Model, *, unchanged: bool = False) -> AbstractContex
 
 def infer_outputs(model: Model, x: Array) -> Array:
     """Return `model.forward(x)[0]` with less overhead, for an input that needs no conversion."""
-    if not (model.ops.folds_norms and model._has_local_passes and model._passes.free):
+    if not (model._has_plain_cpu_passes and model._passes.free):
         return model.forward(x)[0]
     activations = model.runtime.activations = model._passes.free[-1]
     activations.uses += 1
@@ -668,30 +675,3 @@ def _range(specs: Sequence[ParameterSpec]) -> tuple[str, str] | None:
     if trained:
         return (trained[0], trained[-1])
     return None
-
-
-def _choose_types(
-    ops: Ops, dtype: DTypeLike, compute_dtype: DTypeLike | None
-) -> tuple[Ops, DTypeLike]:
-    """Return the backend configured for the compute dtype, and the dtype of activations."""
-    compute = np.dtype(dtype if compute_dtype is None else compute_dtype)
-    dtype = np.dtype(dtype)
-    if dtype not in (np.float32, np.float64):
-        raise BackendError(f"unsupported parameter dtype {dtype}", remedy="use float32 or float64")
-    known = (*ops.half_types, *ops.factor_types)
-    if compute != dtype and (dtype != np.float32 or compute not in known):
-        remedy = (
-            "use bfloat16 or float32 (train.precision); float16 needs a GPU (backend.name = "
-            "'cupy'), and mixed precision needs float32 parameters"
-        )
-        if dtype == np.float32 and ops.half_types:
-            remedy = (
-                f"use {' or '.join(map(str, ops.half_types))}; bfloat16 needs a GPU of compute "
-                "capability 8.0, CuPy 14 and NumPy 2.1.2"
-            )
-        raise BackendError(
-            f"the {ops.name} backend cannot compute a {dtype} model in {compute}", remedy=remedy
-        )
-    if compute in ops.factor_types:
-        return (ops.rounding(compute), dtype)
-    return (ops, compute)

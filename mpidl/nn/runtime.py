@@ -132,6 +132,7 @@ class Pass:
         self._pool = pool
         self._holds_memory = True
         self._done = False
+        self.is_repeatable = False  # whether the backward pass may run several times
 
     def begin_backward(self) -> None:
         """Start the backward pass, which may use the stored activations only once.
@@ -151,7 +152,7 @@ class Pass:
                 where="model",
                 remedy="call forward again, with train=True if several passes are in flight",
             )
-        self._done = True
+        self._done = not self.is_repeatable
 
     def release(self) -> None:
         """Return the activation memory of this pass to the pool, for reuse by a later pass."""

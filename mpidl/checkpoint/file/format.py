@@ -41,6 +41,7 @@ NAMED_AXES_VERSION = 7
 SHARED_FILES_VERSION = 6  # also written for sample orders and custom loops
 CUSTOM_CODE_VERSION = 5
 BUILT_IN_VERSION = 4  # written for models and losses without custom code
+SPATIAL_VERSION = 11  # for the settings of `defaults = "0.11"`, and constant channels
 COMPATIBLE_VERSIONS = range(BUILT_IN_VERSION, VERSION + 1)  # read without a migration
 SUFFIX = ".h5"
 BEST = f"best{SUFFIX}"
@@ -312,7 +313,7 @@ def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int
     """
     plan = spec.plan if spec else None
     if _needs_version_11(config, spec):
-        return VERSION
+        return SPATIAL_VERSION
     if _needs_version_10(config) or has_parts_of_0_10(plan):
         return HAND_BUILT_VERSION
     if _needs_version_9(config, spec):

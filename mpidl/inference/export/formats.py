@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from mpidl.errors import ConfigError
 from mpidl.files import check_folder
 from mpidl.registry import Registry
 
@@ -50,6 +51,11 @@ class Exporter(ABC):
     def __init__(self, path: Path, input_dtype: str = AUTO) -> None:
         self.path = path
         self.input_dtype = input_dtype
+
+    def set_grid(self, grid: tuple[int, ...]) -> None:
+        """Choose the spatial shape of the exported model's inputs."""
+        what = "exported weights have no grid size"
+        raise ConfigError(what, option="--grid", remedy="omit it, or export to an .onnx file")
 
     def check(self) -> None:
         """Validate the path and options before the checkpoint is read.

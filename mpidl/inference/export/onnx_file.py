@@ -20,6 +20,7 @@ from mpidl.extras import load_extra
 from mpidl.files import writing
 from mpidl.inference.export.formats import AUTO, DTYPES, Exporter
 from mpidl.inference.export.graph import ACTIVITY, OPSET, OnnxGraph, Value
+from mpidl.inference.export.grid import resize_grid
 from mpidl.inference.export.layers import convert
 from mpidl.inference.export.tasks import (
     RAW,
@@ -48,6 +49,11 @@ MAX_BYTES = (2 << 30) - (16 << 20)  # a protobuf message cannot be larger than 2
 class Onnx(Exporter):
     """Exports the model together with its input normalization and the task's postprocessing."""
 
+    _grid: tuple[int, ...] = ()
+
+    def set_grid(self, grid: tuple[int, ...]) -> None:
+        self._grid = grid
+
     def check(self) -> None:
         super().check()
         if self.names != AUTO:
@@ -65,6 +71,8 @@ class Onnx(Exporter):
                 file=predictor.path,
                 remedy="export the original, unquantized run, and quantize the ONNX model",
             )
+        if self._grid:
+            resize_grid(predictor.loaded, self._grid)
         fields = _stored_fields(predictor.config.data.folders)
         names = [field.name for field in predictor.spec.features]
         ids = predictor.model.takes_ids

@@ -41,7 +41,7 @@ def convert_inputs(
         ids: Whether the model takes integer IDs.
     """
     if task.spec.tiles:
-        remedy = "export the weights, or resume the run without data.tile"
+        remedy = "choose the size of its inputs with --grid or to_torch(grid=...)"
         raise ConfigError(
             "an exported graph cannot work in tiles", setting="data.tile", remedy=remedy
         )

@@ -34,6 +34,11 @@ def use_int8(layer: Layer, w: Array, known: Int8Weights) -> None:
     cast(Int8Products, layer.ops).add(w, known)
 
 
+def find_int8(layer: Layer, w: Array) -> Int8Weights | None:
+    """Return the packed form of a weight, for a layer that uses int8 kernels."""
+    return cast(Int8Products, layer.ops)._weights.get(id(w))
+
+
 def multiplies_int8(layer: Layer) -> bool:
     """Return whether a layer uses int8 kernels."""
     return isinstance(layer.ops, Int8Products)

@@ -19,11 +19,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl import checkpoint as ckpt
-from mpidl.backend.contract.int8 import MAX_INPUTS, pack_int8, quantize_columns
+from mpidl.backend import Array
+from mpidl.backend.contract.int8 import MAX_INPUTS, Int8Weights, pack_int8, quantize_columns
 from mpidl.checkpoint.file.format import EXTERNAL
 from mpidl.checkpoint.snapshot.pieces import ArrayPiece
 from mpidl.errors import CheckpointError
-from mpidl.inference.quantization.fold import join_convolutions, use_int8
+from mpidl.inference.quantization.fold import (
+    find_int8,
+    join_convolutions,
+    multiplies_int8,
+    use_int8,
+)
 from mpidl.modeling.frozen import has_same_external, load_by_name, locate_external
 from mpidl.modeling.python_state import load_python_state
 from mpidl.nn import Conv1D, Conv2D, Conv3D, Dense, Layer, Model, SelfAttention
@@ -256,8 +262,30 @@ def _fill(buffers: ckpt.Buffers, about: ckpt.QuantizedStorage, model: Model) -> 
         value[...] = model.ops.to_device((whole * steps).astype(np.float32).reshape(shape))
         if fast:
             layer = owners[name]
-            view = layer.value(name.removeprefix(f"{layer.name}."))
-            use_int8(layer, view, pack_int8(whole, steps, _runs(layer)))
+            use_int8(layer, _view(layer, name), pack_int8(whole, steps, _runs(layer)))
+
+
+def _view(layer: Layer, name: str) -> Array:
+    return layer.value(name.removeprefix(f"{layer.name}."))
+
+
+def find_int8_weights(model: Model) -> dict[str, Int8Weights]:
+    """Return the packed matrices of the layers that use int8 kernels, by parameter name."""
+    weights = {}
+    for layer, name in matrices(model):
+        if multiplies_int8(layer) and (packed := find_int8(layer, _view(layer, name))):
+            weights[name] = packed
+    return weights
+
+
+def use_int8_weights(
+    model: Model, weights: dict[str, Int8Weights], about: ckpt.QuantizedStorage
+) -> None:
+    """Give a new model the result of `find_int8_weights`, and fuse its layers as `load` does."""
+    for layer, name in matrices(model):
+        if name in weights:
+            use_int8(layer, _view(layer, name), weights[name])
+    join_convolutions(model, norms=about.folded)
 
 
 def _runs(layer: Layer) -> int:

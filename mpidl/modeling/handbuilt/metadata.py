@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from mpidl.checkpoint.file.format import HAND_BUILT_VERSION, VERSION, Meta, read_input_spec
+from mpidl.checkpoint.file.format import HAND_BUILT_VERSION, SPATIAL_VERSION, Meta, read_input_spec
 from mpidl.checkpoint.file.network import StoredNetwork
 from mpidl.config.inputs import run_directory
 from mpidl.errors import ConfigError, ShapeError
@@ -97,7 +97,7 @@ class ModelDescriber:
             config["task"] = {"name": spec.task, **msgspec.to_builtins(task.options)}
         network = self._with_sources(network, run_directory(path) / "code")
         inputs = msgspec.to_builtins(spec)
-        version = VERSION if spec.has_constants else HAND_BUILT_VERSION
+        version = SPATIAL_VERSION if spec.has_constants else HAND_BUILT_VERSION
         return replace(meta, version=version, config=config, inputs=inputs, network=network)
 
     def _with_sources(self, network: StoredNetwork, folder: Path) -> StoredNetwork:

@@ -62,11 +62,20 @@ assert len(reader) == 4000 and len(set(job.comm.allgather(model.parameters.value
 """
 
 
+IMPORTS_ONLY_THE_CORE = """
+import sys, mpidl
+scaling = mpidl.Normalization.from_dataset(model, "shards")
+mpidl.load_model(mpidl.save_model("model.h5", model, scaling, loss=loss, comm=job)).gradient(x[:2])
+for name in "train report observe generation pretrained data.formats".split():
+    assert f"mpidl.{name}" not in sys.modules, f"python -X importtime shows what imports {name}"
+"""
+
+
 @pytest.mark.core
 @shows("README.md", "step 30")
 @checks("README.md", program="ShardWriter")
 def test_core(terminal, program):
-    terminal.python(program, HAS_LEARNED, ranks=2)
+    terminal.python(program, HAS_LEARNED + IMPORTS_ONLY_THE_CORE, ranks=2)
 
 
 EQUAL_TO_PREDICT = """

@@ -1,10 +1,12 @@
 """The page on saving, loading and differentiating a hand-built model."""
 
 import re
+import sys
+from pathlib import Path
 
 import pytest
 
-from tests.jobs.manual.pages import checks, shows
+from tests.jobs.manual.pages import checks, find_block, shows
 
 CHECK = """
 assert abs(pressure - pascal[:2]).max() < 100
@@ -29,3 +31,26 @@ def test_the_page(terminal, save, slopes, load, unroll, commands):
     (terminal.folder / "page.py").write_text(program)
     terminal.run("python page.py")
     assert float(re.search(r"rmse ([\d.]+)", terminal.run_pooled(commands))[1]) < 30
+
+
+EQUAL_TO_WHOLE_GRID = """
+import numpy as np, mpidl
+kelvin = np.resize([305.0, 300, 290, 295, 310, 300, 280], (1, 16))
+expected = mpidl.load_model("pressure.h5")(kelvin)[0, 1:5]
+np.testing.assert_allclose(np.loadtxt("printed.txt"), expected, rtol=0, atol=0.05)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.needs("onnxruntime")
+@checks("docs/reference/surrogates.md", export="--grid 6", source="int main", build="cc solver.c")
+def test_the_c_program(terminal, export, source, build):
+    prefix = Path(sys.prefix, "onnxruntime")
+    if not prefix.exists():
+        pytest.skip("needs scripts/setup.sh onnxruntime")
+    terminal.python(find_block("docs/guide/mpi4py.md", "Conv1D"))
+    terminal.run(export)
+    terminal.save("solver.c", source)
+    variables = f"export CONDA_PREFIX={prefix} ORT_DISABLE_TELEMETRY=1"
+    terminal.run(f"{variables}\n{terminal.text(build).strip()} > printed.txt")
+    terminal.python(EQUAL_TO_WHOLE_GRID)

@@ -1,6 +1,7 @@
 """Derivatives in blocks equal those of the whole batch, and need a fixed amount of memory."""
 
 import tracemalloc
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -8,6 +9,8 @@ import pytest
 import mpidl
 from mpidl import nn
 from mpidl.inference import derivatives
+from mpidl.nn.layers.containers import as_layer
+from tests.support.models.layers import LAYERS
 
 pytestmark = pytest.mark.ci
 
@@ -67,3 +70,35 @@ def test_ten_times_the_samples_need_the_same_memory(method, rng, tmp_path):
             tracemalloc.stop()
 
     assert measure(1000) + 100_000 > measure(10_000)
+
+
+def is_repeatable(name):
+    layers = as_layer(LAYERS[name][0]()).walk()
+    return derivatives.REPEATABLE.issuperset(map(type, layers))
+
+
+@pytest.mark.parametrize("name", list(filter(is_repeatable, LAYERS)))
+def test_each_row_of_a_jacobian_is_a_gradient(name, rng, tmp_path):
+    """The rows share one forward pass, whose activations no backward pass may overwrite."""
+    make, shape = LAYERS[name]
+    model = nn.Model(
+        [as_layer(make()), nn.Flatten(), nn.Dense(3)], shape, mpidl.create_ops("numpy")
+    )
+    model.parameters.initialize(0)
+    loaded = mpidl.load_model(mpidl.save_model(tmp_path / "model.h5", model), "numpy")
+    x = rng.normal(size=(70, *shape))
+    expected = np.stack([loaded.gradient(x, row) for row in np.eye(3)], axis=1)
+    np.testing.assert_allclose(loaded.jacobian(x), expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("is_classifier", [False, True])
+@pytest.mark.parametrize("method", ["gradient", "jacobian"])
+def test_each_sample_has_one_forward_pass(method, is_classifier, rng, tmp_path, monkeypatch):
+    ops = mpidl.create_ops("numpy")
+    model = nn.Model([nn.Dense(16)], (4,), ops)
+    loss = nn.CrossEntropy(ops) if is_classifier else None
+    loaded = mpidl.load_model(mpidl.save_model(tmp_path / "model.h5", model, loss=loss), ops)
+    forward = Mock(wraps=ops.dense_forward)
+    monkeypatch.setattr(ops, "dense_forward", forward)
+    getattr(loaded, method)(rng.normal(size=(150, 4)))
+    assert [len(call.args[0]) for call in forward.call_args_list] == [64, 64, 22]

@@ -7,6 +7,8 @@ import pytest
 
 import mpidl
 from mpidl import nn
+from mpidl.data.storage.hdf5 import h5py
+from tests.support.training.outcome import command
 
 
 @pytest.mark.ci("c")
@@ -43,3 +45,18 @@ def test_runs_predictors_and_normalizations(rng, tmp_path):
         futures = [pool.submit(*case) for case in cases]
     for future, (call, rows) in zip(futures, cases, strict=True):
         np.testing.assert_equal(future.result(), call(rows))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("route", ["shard", "shard --compress gzip --shards 40", "index"])
+def test_readers(route, rng, tmp_path, monkeypatch):
+    monkeypatch.setattr("mpidl.data.storage.reader.EAGER_BYTES", 0)  # so the threads verify blocks
+    x = rng.normal(size=(4000, 64)).astype("f4")
+    with h5py.File(tmp_path / "raw.h5", "w") as file:
+        file.create_dataset("x", data=x, chunks=(50, 16), compression="gzip")
+        file["y"] = x[:, 0]
+    command(f"{route} {tmp_path}/raw.h5 --out {tmp_path}/data")
+    requests = np.sort(rng.integers(0, 4000, (40, 4))).reshape(-1, 2, 2).tolist()
+    with mpidl.data.Reader(tmp_path / "data") as reader, ThreadPoolExecutor(4) as pool:
+        for pieces, arrays in zip(requests, pool.map(reader.read, requests), strict=True):
+            np.testing.assert_equal(arrays["x"], np.concatenate([x[a:b] for a, b in pieces]))
