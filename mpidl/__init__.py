@@ -119,13 +119,15 @@ _PUBLIC = {
     "simulate_pipeline": "mpidl.parallel.pipeline.simulate",
     "step": "",
 }
+# Programs have used these without an import, after a call that happened to import them.
+_PACKAGES = ("augment", "compression", "config", "generation", "models", "storage", "sync", "task")
 
 
 def __getattr__(name: str) -> Any:
     """Import a public name (PEP 562)."""
-    if name not in _PUBLIC:
+    if name not in _PUBLIC and name not in _PACKAGES:
         raise AttributeError(f"module 'mpidl' has no attribute {name!r}")
-    module = _PUBLIC[name]
+    module = _PUBLIC.get(name)
     value = getattr(import_module(module), name) if module else import_module(f"mpidl.{name}")
     globals()[name] = value
     return value
