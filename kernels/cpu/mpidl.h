@@ -33,6 +33,10 @@ void mpidl_barrier(long *arrivals);
 #define PARALLEL_FOR(work)                                              \
     PRAGMA(omp parallel for schedule(static) num_threads(mpidl_threads) \
            if (mpidl_threads > 1 && (work) > (1 << 15)))
+/* For loops over so many arrays that the compiler gives up testing them for overlap */
+#define PARALLEL_SIMD_FOR(work)                   \
+    PRAGMA(omp parallel for simd schedule(static) \
+           num_threads((work) > (1 << 15) ? MAX(mpidl_threads, 1) : 1))
 // clang-format on
 #define SHARED_FOR PRAGMA(omp for schedule(static))
 /* Loop over this thread's contiguous share of [0, count), without a barrier at the end. */

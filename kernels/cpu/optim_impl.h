@@ -1,16 +1,46 @@
 /* Optimizer steps, one fused pass over the flat buffers. */
+#include <float.h>
+
+#define MIN_NORMAL (REAL_BYTES == 4 ? (double)FLT_MIN : DBL_MIN)
+#define EPSILON (REAL_BYTES == 4 ? FLT_EPSILON : DBL_EPSILON)
+#define ABS(x) (REAL_BYTES == 4 ? (REAL)fabsf((float)(x)) : (REAL)fabs((double)(x)))
+
+/* With a zero gradient, a moment decays to a subnormal number, and rounding then keeps it there.
+ * Many processors multiply such numbers very slowly, so they are stored as 0, unless that could
+ * change the weight. mpidl/backend/subnormals.py explains the limits. */
+typedef struct {
+    REAL weight;        /* the moments of smaller weights are kept */
+    REAL first, second; /* smaller moments are flushed */
+} NAME(flush_limits);
+
+static NAME(flush_limits) NAME(find_limits)(double rate, double beta1, double beta2, double eps) {
+    const double negligible = eps * EPSILON / 8;
+    const double weight = MIN_NORMAL * MAX(fabs(rate), 1) / fabs((1 - beta1) * negligible);
+    const int hides_second = sqrt(MIN_NORMAL / (1 - beta2)) < negligible;
+    return (NAME(flush_limits)){(REAL)weight, MIN_NORMAL, hides_second ? MIN_NORMAL : 0};
+}
+
+ALWAYS_INLINE REAL NAME(flush_first)(REAL moment, REAL weight, NAME(flush_limits) limits) {
+    return (ABS(moment) < limits.first) & (ABS(weight) > limits.weight) ? 0 : moment;
+}
+
+ALWAYS_INLINE REAL NAME(flush_second)(REAL moment, REAL weight, NAME(flush_limits) limits) {
+    return (moment < limits.second) & (ABS(weight) > limits.weight) ? 0 : moment;
+}
 
 /* SGD with momentum and weight decay (Sutskever et al., 2013, in the form the usual frameworks
  * use): g += decay * p;  v = momentum * v + g;  p -= rate * (nesterov ? g + momentum * v : v). */
 int NAME(sgd_step)(REAL *p, const REAL *g, REAL *v, long n, double rate, double momentum,
                    double decay, int nesterov) {
     const REAL lr = (REAL)rate, mu = (REAL)momentum, wd = (REAL)decay;
+    const NAME(flush_limits) limits = NAME(find_limits)(rate, momentum, 0, 1);
     PARALLEL_FOR(n)
     for (long i = 0; i < n; i++) {
         const REAL grad = g[i] + wd * p[i];
         const REAL speed = mu * v[i] + grad;
-        v[i] = speed;
-        p[i] -= lr * (nesterov ? grad + mu * speed : speed);
+        const REAL weight = p[i];
+        v[i] = NAME(flush_first)(speed, weight, limits);
+        p[i] = weight - lr * (nesterov ? grad + mu * speed : speed);
     }
     return 0;
 }
@@ -26,13 +56,21 @@ int NAME(adam_step)(REAL *p, const REAL *g, REAL *m, REAL *v, long n, double rat
                root = (REAL)(1 / sqrt(fix2));
     /* In float, 1 - 0.999 is off by 1e-5, which the bias corrections would not match. */
     const REAL rest1 = (REAL)(1 - beta1), rest2 = (REAL)(1 - beta2);
+    NAME(flush_limits) limits = NAME(find_limits)(rate, beta1, beta2, e);
+    if (shrink != 1) {
+        /* In a fused multiply-add, the smallest update can break a tie in the rounding of
+         * shrink * p. So wait until the update underflows to 0, or the moment stops decaying. */
+        const double units = MAX(0.5 / size, 1 / (1 - beta1));
+        limits.first = (REAL)(MIN(units * EPSILON, 1) * MIN_NORMAL);
+    }
     PARALLEL_FOR(n)
     for (long i = 0; i < n; i++) {
         const REAL grad = g[i] + coupled * p[i];
         const REAL first = b1 * m[i] + rest1 * grad, second = b2 * v[i] + rest2 * grad * grad;
-        m[i] = first;
-        v[i] = second;
-        p[i] = shrink * p[i] -
+        const REAL weight = p[i];
+        m[i] = NAME(flush_first)(first, weight, limits);
+        v[i] = NAME(flush_second)(second, weight, limits);
+        p[i] = shrink * weight -
                size * first /
                    ((REAL)(sizeof(REAL) == 4 ? sqrtf((float)second) : sqrt((double)second)) * root +
                     e);
@@ -48,15 +86,22 @@ int NAME(adam_direction)(const REAL *p, const REAL *g, REAL *m, REAL *v, REAL *u
     const REAL b1 = (REAL)beta1, b2 = (REAL)beta2, e = (REAL)eps, wd = (REAL)decay,
                f1 = (REAL)(1 / fix1), root = (REAL)(1 / sqrt(fix2));
     const REAL rest1 = (REAL)(1 - beta1), rest2 = (REAL)(1 - beta2);
-    PARALLEL_FOR(n)
+    /* LAMB divides u by its norm, unless the squares underflow. That magnifies the first moments of
+     * a tensor without any gradient, so wait until they stop decaying. */
+    const double fraction = MIN(EPSILON / (1 - beta1), 1);
+    const double min_norm = sqrt(MIN_NORMAL) * sqrt(EPSILON);
+    NAME(flush_limits) limits = NAME(find_limits)(fraction / min_norm, beta1, beta2, e);
+    limits.first = (REAL)(fraction * MIN_NORMAL);
+    PARALLEL_SIMD_FOR(n)
     for (long i = 0; i < n; i++) {
         const REAL first = b1 * m[i] + rest1 * g[i], second = b2 * v[i] + rest2 * g[i] * g[i];
-        m[i] = first;
-        v[i] = second;
+        const REAL weight = p[i];
+        m[i] = NAME(flush_first)(first, weight, limits);
+        v[i] = NAME(flush_second)(second, weight, limits);
         u[i] = first * f1 /
                    ((REAL)(sizeof(REAL) == 4 ? sqrtf((float)second) : sqrt((double)second)) * root +
                     e) +
-               wd * p[i];
+               wd * weight;
     }
     return 0;
 }

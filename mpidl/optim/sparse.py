@@ -7,6 +7,7 @@ import math
 import numpy as np
 
 from mpidl.backend import Array, StepRate
+from mpidl.backend.subnormals import find_subnormals, flush_moments
 from mpidl.nn.rows import TableRows
 from mpidl.optim.algorithms import Adam, MomentOptions
 from mpidl.optim.optimizer import DEVICE_CHUNK, HOST_CHUNK, Optimizer
@@ -105,11 +106,14 @@ class SparseAdam(Adam):
                 continue
             first = table.state["first"][ids]
             first += (gradient - first) * (1 - beta1)
-            table.state["first"][ids] = first
             second = table.state["second"][ids]
             second += (gradient * gradient - second) * (1 - beta2)
-            table.state["second"][ids] = second
             # Unlike in Adam, eps is added before the bias correction.
             change = first / (np.sqrt(second) + self.options.eps)
             change *= -table.lr * math.sqrt(1 - beta2**table.count) / (1 - beta1**table.count)
             TableRows(ids, change).add_to(table.values, self.ops)
+            if find_subnormals(first).any() or find_subnormals(second).any():
+                weights = table.values[ids]
+                flush_moments(weights, first, second, table.lr, self.decay_rates, self.options.eps)
+            table.state["first"][ids] = first
+            table.state["second"][ids] = second

@@ -7,6 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.backend.subnormals import flush_moments, flush_momentum
+
 NDArr = NDArray[Any]
 
 
@@ -25,6 +27,7 @@ def sgd_step(
     v *= real(momentum)
     v += grad
     p -= real(lr) * (grad + real(momentum) * v if nesterov else v)
+    flush_momentum(p, v, lr, momentum)
 
 
 def adam_step(
@@ -49,6 +52,7 @@ def adam_step(
     if decoupled:
         p *= real(1 - lr * decay)
     p -= real(lr / fix1) * m / (np.sqrt(v) * real(fix2**-0.5) + real(eps))
+    flush_moments(p, m, v, lr, (beta1, beta2), eps)
 
 
 def adam_direction(
@@ -69,6 +73,8 @@ def adam_direction(
     m[...] = real(beta1) * m + real(1 - beta1) * g
     v[...] = real(beta2) * v + real(1 - beta2) * g * g
     u[...] = m / real(fix1) / (np.sqrt(v) * real(fix2**-0.5) + real(eps)) + real(decay) * p
+    # LAMB divides u by its norm, which NumPy sums in float64, so any first moment can matter.
+    flush_moments(p, None, v, 1.0, (beta1, beta2), eps)
 
 
 def step_control(

@@ -8,6 +8,7 @@ import numpy as np
 from msgspec import Meta
 
 from mpidl.backend import Array
+from mpidl.backend.subnormals import flush_momentum
 from mpidl.comm.context import Context
 from mpidl.nn import FlatParameters
 from mpidl.optim import RunState
@@ -162,3 +163,5 @@ class SlowMomentum:
         self.before += values
         self.before -= self.momentum * self.momentum.dtype.type(rate)
         values[...] = self.before
+        if isinstance(values, np.ndarray) and isinstance(self.momentum, np.ndarray):
+            flush_momentum(values, self.momentum, rate, decay)
