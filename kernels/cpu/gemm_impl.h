@@ -10,7 +10,7 @@
 /* A block has WIDTH columns of B, which stay in the L2 cache, and at most CHUNK rows of A. Its rows
  * are multiplied with all its panels in bands of BAND rows. */
 #if VECTOR_BYTES == 64 /* a panel of B stays in the L1 cache, and the tiles of A pass by */
-#define WIDTH (2048 / REAL_BYTES)
+#define WIDTH 512
 #define CHUNK 224
 #define BAND CHUNK
 #else /* a tile of A stays, so its rows need no packing, and C is written in the order of memory \
@@ -19,6 +19,9 @@
 #define CHUNK 48
 #define BAND TILE_ROWS
 #endif
+/* With AVX-512 in double, a packed tile and its panel exceed the L1 cache, so the tile prefetches
+ * both. A wide block also fills the L2 cache, so the next block is not prefetched. */
+#define FILLS_CACHES (VECTOR_BYTES == 64 && REAL_BYTES == 8)
 
 typedef struct {
     const REAL *a, *b, *bias;
@@ -173,6 +176,11 @@ ALWAYS_INLINE void NAME(gemm_tile)(const int rows, const int vectors, const NAME
     }
     for (long round = rounds; round > 0; round--, next += step) {
         __builtin_prefetch(next, 0, 2);
+        if (FILLS_CACHES && __builtin_constant_p(a_k) && a_k == TILE_ROWS)
+            UNROLLED(line, 2) {
+                __builtin_prefetch(a + 12 * a_k + line * LANES);
+                __builtin_prefetch(b + 8 * b_k + line * LANES);
+            }
         UNROLLED(k, ROUND) ADD_PRODUCTS
     }
     PRAGMA(GCC unroll 1)
@@ -437,7 +445,8 @@ static int NAME(gemm_part)(const NAME(gemm_t) * g, long i0, long i1, long j0, lo
         next.depth = MIN(DEPTH, g->k - next.k);
         lookahead ahead;
         ahead.count = ahead.current = 0;
-        if (next.cols > 0) {
+        const int has_room = !FILLS_CACHES || x.cols * x.depth <= WIDTH * DEPTH / 2;
+        if (next.cols > 0 && has_room) {
             const long at = next.i * g->c_row + next.j * g->c_col;
             if (next.i == i0) NAME(expect_b)(g, next, &ahead);
             NAME(expect_matrix)
@@ -581,6 +590,7 @@ int NAME(gemm)(const REAL *a, long a_row, long a_k, const REAL *b, long b_k, lon
 }
 #undef GROUPS
 #undef WIDTH
+#undef FILLS_CACHES
 #undef MAX_UNPACKED_PANELS
 #undef K_BLOCK
 #undef DEPTH
