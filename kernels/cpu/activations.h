@@ -52,8 +52,8 @@ ALWAYS_INLINE REAL NAME(gelu_slope)(REAL v) {
         const float left = bell * (t * tail - (float)INV_SQRT_2PI * size); /* the slope at -|v| */
         return v < 0 ? left : 1 - left;
     }
-    return (REAL)0.5 * (1 + NAME(fast_erf)(v * INV_SQRT2)) +
-           v * INV_SQRT_2PI * NAME(fast_exp)((REAL)-0.5 * v * v);
+    const double bell = double_exp(-0.5 * v * v);
+    return (REAL)(0.5 * (1 + double_erf(v * INV_SQRT2, bell)) + v * INV_SQRT_2PI * bell);
 }
 ALWAYS_INLINE REAL NAME(gelu_tanh_slope)(REAL v) {
     const REAL t = NAME(fast_tanh)(SQRT_2_PI * (v + CUBIC * v * v * v));

@@ -1,6 +1,7 @@
 /* Vectorizable exp, log, tanh, erf and sine, and blocked summation. float uses polynomials
- * and rational functions (relative error below 5e-7), and double uses the C library.
- * Included by the *_impl.h files that need them. */
+ * and rational functions (relative error below 5e-7), and double uses double_math.h or, for log and
+ * sine, the C library. Included by the *_impl.h files that need them. */
+#include "double_math.h"
 
 /* Sums over many rows are accumulated in blocks. A single float accumulator drops late terms: the
  * sum of a million equal numbers is off by 1 %. */
@@ -14,7 +15,7 @@ ALWAYS_INLINE void NAME(carry)(REAL *sums, double *total, long count) {
 
 /* Return exp(x). In float, x must be NaN or within [-87, 88]; other results are arbitrary. */
 ALWAYS_INLINE REAL NAME(bounded_exp)(REAL given) {
-    if (sizeof(REAL) == 8) return (REAL)exp((double)given);
+    if (sizeof(REAL) == 8) return (REAL)double_exp((double)given);
     /* Adding this number rounds to an integer, and leaves its biased exponent in the low bits. */
     const float x = (float)given, rounder = 0x1.8p23f + 127;
     union {
@@ -33,7 +34,7 @@ ALWAYS_INLINE REAL NAME(bounded_exp)(REAL given) {
 }
 
 ALWAYS_INLINE REAL NAME(fast_exp)(REAL x) {
-    if (sizeof(REAL) == 8) return (REAL)exp((double)x);
+    if (sizeof(REAL) == 8) return (REAL)double_exp((double)x);
     x = x < -87 ? -87 : x; /* keeps a NaN */
     return NAME(bounded_exp)(x > 88 ? 88 : x);
 }
@@ -54,14 +55,14 @@ ALWAYS_INLINE REAL NAME(saturating)(REAL given, float end, const int terms, cons
 }
 
 ALWAYS_INLINE REAL NAME(fast_tanh)(REAL x) {
-    if (sizeof(REAL) == 8) return (REAL)tanh((double)x);
+    if (sizeof(REAL) == 8) return (REAL)double_tanh((double)x);
     static const float p[] = {1, 0.133810269f, 3.49558962e-3f, 2.06091055e-5f, 1.33546907e-8f};
     static const float q[] = {1, 0.467143425f, 2.5876988e-2f, 3.2856372e-4f, 7.77657089e-7f};
     return NAME(saturating)(x, 9, 5, p, q);
 }
 
 ALWAYS_INLINE REAL NAME(fast_erf)(REAL x) {
-    if (sizeof(REAL) == 8) return (REAL)erf((double)x);
+    if (sizeof(REAL) == 8) return (REAL)double_erf((double)x, double_exp(-(double)x * x));
     static const float p[] = {1.12837915f,    0.190406984f,  5.27487966e-2f,
                               3.76564052e-3f, 2.8488349e-4f, 2.05008636e-6f};
     static const float q[] = {

@@ -16,6 +16,7 @@ from mpidl.backend.signature import C
 from mpidl.backend.table import KERNELS
 from tests.arm.emulated import COMPILER, EMULATOR, EmulatedOps
 from tests.unit.backend.drawn_operations import OPERATIONS, check_operation
+from tests.unit.backend.exact_activations import KINDS, check_activation
 
 pytestmark = [
     pytest.mark.arm,
@@ -57,6 +58,13 @@ def test_matmul_agrees_with_numpy(arm, dtype, transposed, m, n, k):
     expected = np.maximum(a.astype(np.float64) @ b + bias, 0)
     np.testing.assert_allclose(out, expected, atol=3e-4 if dtype == np.float32 else 1e-10)
     assert arm.calls == before + 1
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_float64_activations(arm, kind):
+    before = arm.calls
+    check_activation(arm, kind)
+    assert arm.calls > before
 
 
 @pytest.mark.parametrize("name", OPERATIONS)

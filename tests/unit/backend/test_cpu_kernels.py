@@ -13,11 +13,32 @@ from tests.unit.backend.drawn_operations import (
     draw_geometry,
     run_operation,
 )
+from tests.unit.backend.exact_activations import KINDS, check_activation
 
 pytestmark = [
     pytest.mark.skipif(not kernels.supported_levels(), reason="needs the C kernels"),
     pytest.mark.ci,
 ]
+
+
+def select_level(level, monkeypatch):
+    monkeypatch.setenv("MPIDL_CPU_LEVEL", level)
+    if not kernels.supported_levels():
+        pytest.skip(f"this processor cannot run level {level}, or it was not built")
+    monkeypatch.setattr(kernels, "load_library", kernels.load_library.__wrapped__)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_float64_activations(kind):
+    check_activation(NumpyOps(), kind)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["v2", "v3", "v4"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_float64_activations_of_every_instruction_set(kind, level, monkeypatch):
+    select_level(level, monkeypatch)
+    check_activation(NumpyOps(), kind, count=200_000)
 
 
 @pytest.mark.slow("deep_convolution", "narrow_groups")
@@ -31,10 +52,7 @@ def test_results_equal_those_of_the_general_path(name):
 @pytest.mark.parametrize("level", ["v2", "v3", "v4"])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_instruction_set(name, level, monkeypatch):
-    monkeypatch.setenv("MPIDL_CPU_LEVEL", level)
-    if not kernels.supported_levels():
-        pytest.skip(f"this processor cannot run level {level}, or it was not built")
-    monkeypatch.setattr(kernels, "load_library", kernels.load_library.__wrapped__)
+    select_level(level, monkeypatch)
     for seed in range(10, 22):
         check_operation(NumpyOps(), name, (np.float32, np.float32, np.float64)[seed % 3], seed)
 
