@@ -131,7 +131,7 @@ class ExaminedFile:
         variables: The variable of each field.
         paths: The HDF5 path of each field.
         left_out: For each unusable HDF5 dataset, the reason.
-        unwritten: The samples without storage, by HDF5 path.
+        unwritten: The samples that were never written, by HDF5 path.
         columns: The HDF5 datasets with one number per sample by path, fields or not.
         arrays: The paths of all numeric HDF5 datasets.
         grids: The grids of the fields, by HDF5 path.
@@ -172,7 +172,7 @@ class ExaminedFile:
 
 
 def examine(path: Path, wanted: Sequence[str]) -> ExaminedFile:
-    """Return the fields of a file without reading its data.
+    """Return the fields of a file, reading at most a few of its rows.
 
     Args:
         wanted: Names or paths of HDF5 datasets; empty for all that have a sample axis.

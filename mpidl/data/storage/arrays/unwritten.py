@@ -12,8 +12,11 @@ from typing import Any
 import numpy as np
 
 from mpidl.data.storage.arrays.array_header import describe_storage, has_declared_fill
+from mpidl.data.storage.arrays.blank_rows import find_blank_rows
 from mpidl.data.storage.arrays.chunk_table import locate_chunks
 from mpidl.data.storage.arrays.file_bytes import FileBytes
+from mpidl.data.storage.hdf5 import h5py
+from mpidl.errors import DataError
 
 MAX_LISTED = 3
 
@@ -43,7 +46,7 @@ class UnwrittenRows:
 
 
 def find_unwritten(dataset: Any, path: Path | str, axis: int | None = 0) -> UnwrittenRows:
-    """Return the samples of an h5py dataset that have no storage.
+    """Return the samples of an h5py dataset that have no storage, or were only preallocated.
 
     A sample that lacks only some chunks counts too, unless the dataset declares a fill value: its
     author has then masked a region.
@@ -55,11 +58,15 @@ def find_unwritten(dataset: Any, path: Path | str, axis: int | None = 0) -> Unwr
     written = dataset.id.get_num_chunks() if dataset.chunks else dataset.id.get_storage_size()
     if dataset.size and not written:
         return UnwrittenRows(where, None if axis is None else [(0, dataset.shape[axis])])
-    if not (dataset.size and dataset.chunks):
+    if not dataset.size:
         return UnwrittenRows(where, [])
+    if not dataset.chunks:
+        return _judge_by_values(dataset, path, axis, where)
     grid = [-(-size // chunk) for size, chunk in zip(dataset.shape, dataset.chunks, strict=True)]
     is_masked = has_declared_fill(dataset)
-    if written >= math.prod(grid) or (axis is None and is_masked):
+    if written >= math.prod(grid):
+        return _judge_by_values(dataset, path, axis, where)
+    if axis is None and is_masked:
         return UnwrittenRows(where, [])
     with closing(FileBytes(Path(path))) as file:
         header = describe_storage(dataset, file.read)
@@ -72,6 +79,17 @@ def find_unwritten(dataset: Any, path: Path | str, axis: int | None = 0) -> Unwr
     stops = np.append(complete * dataset.chunks[axis], dataset.shape[axis])
     gaps = np.stack([starts, stops], axis=1)[starts < stops]
     return UnwrittenRows(where, [(start, stop) for start, stop in gaps.tolist()])
+
+
+def _judge_by_values(
+    dataset: h5py.Dataset, path: Path | str, axis: int | None, where: str
+) -> UnwrittenRows:
+    try:
+        ranges = find_blank_rows(dataset, path, axis)
+    except (OSError, DataError):  # a damaged chunk is reported if its rows are used
+        ranges = []
+    where += " (judged by their values)"
+    return UnwrittenRows(where, None if ranges and axis is None else ranges)
 
 
 def note_unwritten(descriptions: Iterable[str]) -> list[str]:

@@ -12,6 +12,7 @@ import pytest
 
 from mpidl.cli.main import main
 from mpidl.data import Reader
+from mpidl.data.storage.arrays.unwritten import find_unwritten
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.data.storage.native import count_lzf_bytes
 
@@ -70,6 +71,59 @@ def test_the_report_lists_the_unwritten_rows_that_are_used(run, libver):
     write("index a.h5", np.s_[4:12], fillvalue=-1, libver=libver)
     assert "(0:4, 12:16)" in run("index a.h5")[1]
     assert "never written" not in run("index a.h5 --rows 4:12")[1]
+
+
+def preallocated():
+    properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    properties.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)  # as parallel HDF5 does
+    return properties
+
+
+@pytest.mark.ci("index a.h5")
+@pytest.mark.slow
+@pytest.mark.parametrize("command", COMMANDS)
+def test_preallocated_samples_are_reported(run, command):
+    is_one_sample = "per file" in command
+    for options in [{}, {"compression": None}, {"compression": None, "chunks": None}]:
+        for rows in (0 if is_one_sample else 11, 16):
+            command = command.replace(" a", " aa")
+            write(command, np.s_[:rows], dcpl=preallocated(), **options)
+            status, output = run(command)
+            assert status == 0 and ("never written" in output) == (rows < 16), output
+            assert rows != 11 or "(11:16)" in output
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", range(6))
+def test_the_blocks_of_several_ranks_are_found_exactly(seed, tmp_path):
+    rng = np.random.default_rng(seed)
+    ranges = [(low + int(rng.integers(20, 90)), low + 101) for low in range(0, 404, 101)]
+    axis, fill = seed % 2, [0, np.nan, -1][seed % 3]
+    values = rng.uniform(1, 2, (404, [1, 5, 9000][seed // 2])).astype("f4")
+    for start, stop in ranges:
+        values[start:stop] = fill
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        data = values.swapaxes(0, axis)
+        dataset = file.create_dataset("x", data=data, fillvalue=fill, dcpl=preallocated())
+        assert find_unwritten(dataset, file.filename, axis).ranges == ranges
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_early", [False, True])
+def test_ordinary_zeros_are_not_reported(is_early, tmp_path):
+    rng = np.random.default_rng(0)
+    arrays = {
+        "sorted labels": np.repeat([2.0, 1.0, 0.0], 50),
+        "labels": rng.integers(0, 2, 150),
+        "rare masks": rng.random((150, 20)) < 0.01,
+        "a start at rest": np.arange(150.0)[:, None] * np.ones(20),
+    }
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        for name, data in arrays.items():
+            dataset = file.create_dataset(
+                name, data=data, dcpl=preallocated() if is_early else None
+            )
+            assert not find_unwritten(dataset, file.filename).describe()
 
 
 @pytest.mark.ci("shard a.h5")
