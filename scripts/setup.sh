@@ -51,7 +51,7 @@ pip_install() {  # pip_install WHAT ARGUMENT...: exit with the cause and a remed
         ;;
     *"No matching distribution"* | *ResolutionImpossible*)
         cause="the package index has no suitable wheel for $("$VENV/bin/python" -V) on this system"
-        remedy="run 'make distclean' and set PYTHON to a Python 3.11 to 3.13, or let pip choose"
+        remedy="run 'make distclean' and set PYTHON to a Python 3.11 to 3.14, or let pip choose"
         remedy+=" the versions in your own environment: pip install '.[openmpi,torch]'"
         ;;
     *)
@@ -90,12 +90,12 @@ install_packages() {  # install_packages WHAT ARGUMENT...: with uv if possible, 
 
 # --- 1. Python and system packages ---
 find_python() {  # prints PYTHON or else a supported Python on PATH, if it can install packages
-    local candidate newest candidates=(python3 python3.13 python3.12 python3.11)
+    local candidate newest candidates=(python3 python3.13 python3.12 python3.11 python3.14)
     local check='import importlib.util as u, sys, venv
 assert (3, 11) <= sys.version_info[:2] <= (3, int(sys.argv[1]))
 assert u.find_spec("ensurepip") or u.find_spec("pip")'
     [ -z "${PYTHON:-}" ] || candidates=("$PYTHON")
-    for newest in 13 99; do # an untested Python is the last resort
+    for newest in 14 99; do # an untested Python is the last resort
         for candidate in "${candidates[@]}"; do
             "$candidate" -c "$check" $newest 2>/dev/null && command -v "$candidate" && return
         done
@@ -228,7 +228,7 @@ compile_bytecode() {  # compile_bytecode FOLDER: on all cores; else each rank of
     local rare='.*/tests?|Cython|pip|setuptools|pygments/lexers|torch/testing/_internal'
     rare+='|paddle|mlflow'
     rare+='|transformers/models/(?!auto).*|wandb|openai|astropy|ase|Bio|nibabel|pydicom'
-    "$VENV/bin/python" -m compileall -q -j 0 -x "site-packages/($rare)/" "$1" >/dev/null || true
+    "$VENV/bin/python" -m compileall -q -j 0 -x "site-packages/($rare)/" "$1" &>/dev/null || true
 }
 
 # --- 3. parallel h5py ---
@@ -379,7 +379,7 @@ optional_packages() {  # optional_packages NAME==VERSION...: for tests that are 
 
 mpi_packages() {  # mpi_packages NAME: the wheels of an MPI, such as mpich@5.0.2
     case $1 in
-    openmpi4) ;; # that of Debian is there already
+    openmpi4) ;; # it comes from Debian
     openmpi@* | mpich@*) echo "${1%@*}==${1#*@}" ;;
     impi@*) echo "impi-rt==${1#*@}" ;;
     *) die "unknown MPI: $1" "choose openmpi4, or openmpi, mpich or impi with @VERSION" ;;
@@ -392,6 +392,7 @@ mpi_environment() {  # mpi_environment NAME: another MPI in .venv/mpi/NAME, all 
     local install=(timeout 600 "$VENV/bin/python" -m pip --python "$folder/bin/python" install -qq
         --ignore-installed --only-binary=:all:)
     package=$(mpi_packages "$1")
+    [ "$1" != openmpi4 ] || system_packages openmpi-bin
     h5py=$(sed -n 's/^\(h5py==[0-9.]*\).*/\1/p' "$LOCK")
     want="$package $h5py $("$VENV/bin/python" -VV) $PWD"
     [ "$(cat "$folder/.complete" 2>/dev/null)" = "$want" ] && return
@@ -481,6 +482,7 @@ clients)
     hash javac 2>/dev/null || more+=(default-jdk-headless)
     ;;
 account) more=(python3 python3-venv) ;;
+network) more=(iproute2) ;;
 slurm) more=(slurm-wlm munge) ;;
 arm) more=(gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user) ;;
 cluster) more=(iproute2 nftables vde2 vde-wirefilter libfuse3-dev slurm-wlm munge) ;;

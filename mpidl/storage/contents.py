@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from mpidl.comm.context import Context
 from mpidl.errors import SecurityError
 from mpidl.files import write_atomically
+from mpidl.files.memory import create_memory_file
 from mpidl.storage.operation import Operation, current_operation
 from mpidl.storage.reading import BLOCK_BYTES, open_encrypted
 from mpidl.storage.sealed import EncryptedInput, Recipient, is_sealed
@@ -275,7 +276,7 @@ class _GuardedFile(io.FileIO):
         """Make the descriptor refer to a copy of the file in memory, at the same position."""
         if self._is_in_memory:
             return
-        with open(os.memfd_create("mpidl"), "w+b") as memory:
+        with open(create_memory_file("mpidl"), "w+b") as memory:
             memory.writelines(_read_all(self._descriptor))
             memory.flush()
             os.lseek(memory.fileno(), os.lseek(self._descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
@@ -287,6 +288,6 @@ def temporary_file() -> BinaryIO:
     """Return an unnamed temporary file, which is held in memory if results must be encrypted."""
     operation = current_operation()
     if operation.seal_for or operation.security.seal_for or operation.encrypted_inputs:
-        return open(os.memfd_create("mpidl"), "w+b")
+        return open(create_memory_file("mpidl"), "w+b")
     with tempfile.TemporaryFile(prefix="mpidl-") as disk:
         return io.BufferedRandom(_GuardedFile(os.dup(disk.fileno()), lambda: True, closefd=True))

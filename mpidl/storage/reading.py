@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from mpidl.files import reading
+from mpidl.files.memory import create_memory_file
 from mpidl.storage.sealed import MAGIC, is_sealed, refuse_plain
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ def unseal_bytes(stored: bytes, path: Path) -> bytes:
     if not stored.startswith(MAGIC):
         refuse_plain(path)
         return stored
-    handle = os.memfd_create("sealed")
+    handle = create_memory_file("sealed")
     with open(handle, "wb", closefd=False) as memory:
         memory.write(stored)
     with open_encrypted(path, handle) as file:
@@ -101,7 +102,7 @@ def decrypted_path(path: Path | str) -> Iterator[Path | str]:
     if not is_sealed(path):
         yield path
         return
-    with open(os.memfd_create("mpidl"), "w+b") as memory:
+    with open(create_memory_file("mpidl"), "w+b") as memory:
         with reading(path), open_encrypted(path) as file:
             memory.writelines(file.pieces())
         memory.flush()

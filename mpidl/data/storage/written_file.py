@@ -62,7 +62,11 @@ class WrittenFile(io.RawIOBase):
     """
 
     def __init__(self, path: Path | str, mode: str, seal: SealingKey | None = None) -> None:
-        self._target = _open(path, mode, seal)
+        try:
+            self._target = _open(path, mode, seal)
+        except BaseException:
+            super().close()  # or the finalizer would close a target that does not exist
+            raise
         self._position = 0
         self.error: OSError | None = None
         _lock(self._target)

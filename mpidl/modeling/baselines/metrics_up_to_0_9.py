@@ -72,9 +72,10 @@ def _only_reads(instructions: list[dis.Instruction], number: int) -> bool:
     after = instructions[number + 1]
     if before.argval in _READING_CALLS or after.argval in _READING_METHODS:
         return True
-    if after.opname in ("LOAD_CONST", "LOAD_FAST") or after.argval == "self":
-        following = (each.opname for each in instructions[number + 2 :])
-        return next(name for name in following if name != "LOAD_ATTR") == "BINARY_SUBSCR"
+    keys = "LOAD_CONST", "LOAD_FAST", "LOAD_SMALL_INT", "LOAD_FAST_BORROW"  # the last two: 3.14
+    if after.opname in keys or after.argval == "self":
+        use = next(each for each in instructions[number + 2 :] if each.opname != "LOAD_ATTR")
+        return use.opname == "BINARY_SUBSCR" or (use.opname, use.argrepr) == ("BINARY_OP", "[]")
     return after.opname in ("GET_ITER", "CONTAINS_OP")
 
 

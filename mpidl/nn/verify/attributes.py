@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dis
 import hashlib
 import types
 from collections import OrderedDict
@@ -132,6 +133,9 @@ def _parts_of(value: Any) -> list[Any]:
     if kind is types.FunctionType:
         code = value.__code__
         constants = [item for item in code.co_consts if isinstance(item, SCALARS)]
+        if "LOAD_SMALL_INT" in dis.opmap:  # Python 3.14 keeps these in the instructions
+            loads = dis.get_instructions(code)
+            constants += [load.argval for load in loads if load.opname == "LOAD_SMALL_INT"]
         return [code.co_name, code.co_names, constants, captured_by(value)]
     if is_a(value, partial):
         return list(captured_by(value).values())

@@ -209,7 +209,9 @@ def test_any_other_failure_ends_with_a_remedy(own):
 
 @pytest.mark.ci
 def test_no_python_is_said_clearly(own: SetUp) -> None:
-    none = dict.fromkeys(("python3", "python3.11", "python3.12", "python3.13", "apt-get"), "exit 1")
+    none = dict.fromkeys(
+        ("python3", "python3.11", "python3.12", "python3.13", "python3.14", "apt-get"), "exit 1"
+    )
     path = f"{own.commands}:/usr/bin:/bin"
     done = own.run(INSTALLED | none, PYTHON="", PATH=path)
     assert done.returncode != 0 and "no Python >= 3.11" in done.stderr
