@@ -101,6 +101,13 @@ BIND = Variable(
     ("auto", "none"),
 )
 WATCHDOG = Variable("MPIDL_WATCHDOG", "", "default of `sync.watchdog`", is_job_wide=True)
+THREAD_LEVEL = Variable(
+    "MPIDL_THREAD_LEVEL",
+    "",
+    "`funneled` or `serialized`: request [this thread level](hpc-centers.md#mpis-thread-level) "
+    "from MPI instead of `multiple`",
+    ("funneled", "serialized", "multiple"),
+)
 GUARD = Variable(
     "MPIDL_GUARD",
     "auto",
@@ -192,6 +199,13 @@ CLUSTER = Variable(
     "MPIDL_CLUSTER",
     "",
     "the profile written by `mpidl doctor --cluster`; default: `~/.config/mpidl/cluster.toml`",
+)
+CONTAINER_NETWORK = Variable(  # read by cluster/container.sh
+    "MPIDL_CONTAINER_NETWORK",
+    "",
+    "`on`: pass [the network's variables](containers.md#the-networks-variables) into a container; "
+    "`off`: do not report those that it drops",
+    ("on", "off"),
 )
 JOBS = Variable(
     "MPIDL_JOBS", "~/.local/state/mpidl/jobs", "the folder of scripts and records of submitted jobs"

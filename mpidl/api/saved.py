@@ -16,6 +16,7 @@ from mpidl.api.settings import Tree, essential, merge_settings, write_settings
 from mpidl.api.training import SETTINGS, Records
 from mpidl.checkpoint.file.reader import frozen_files, open_checkpoint, read_meta
 from mpidl.checkpoint.settings import stored_settings
+from mpidl.comm.polling import sleep_with_progress
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.files import partial_path, publish, sharedfs, write_file
 from mpidl.files.lock import taking_turns
@@ -181,7 +182,7 @@ def wait_for_copy(source: Path, target: Path, about: About) -> None:
         with suppress(OSError):
             if sharedfs.read_current(target / MARK) == _mark(source, about):
                 return
-        time.sleep(0.05)
+        sleep_with_progress(0.05)
     raise CheckpointError(
         f"rank 0 has not saved the run to this folder within {PATIENCE:.0f} seconds",
         file=target,

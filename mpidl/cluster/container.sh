@@ -3,12 +3,20 @@
 # that the rank's own variables can be carried past options such as --cleanenv.
 enter_image() {
     local name override carried=() words=("${@:3:$2}")
+    local omitted='' network=${MPIDL_CONTAINER_NETWORK:-}
+    local rank=${PMIX_RANK:-${PMI_RANK:-${PALS_RANKID:-${FLUX_TASK_RANK:-${SLURM_PROCID:-0}}}}}
+    local remedy="export MPIDL_CONTAINER_NETWORK=on in cluster.setup to pass them, or =off"
+    remedy+=" to hide this note"
+    [ "$network" != on ] || remedy="these are paths of the host; pass them with --env if mounted"
     for name in $(compgen -e); do
         case $name in
         MPIDL_* | SLURM* | PBS_* | LSB_* | FLUX_* | PALS_* | JSM_* | MASTER_* | WORLD_SIZE) ;;
         PMI* | OMPI_* | PRTE_* | MPI_LOCAL* | MPICH_* | MPIR_* | HYDI_* | I_MPI_PIN) ;;
         SLINGSHOT_* | FI_CXI_* | NCCL_* | GLOO_* | OMP_NUM_THREADS) ;;
         *_VISIBLE_DEVICES | ZE_AFFINITY_MASK) ;;
+        UCX_* | UCC_* | HCOLL_* | FI_* | OFI_* | I_MPI_* | MV2_* | MVP_* | PSM[23]_* | CCL_* | \
+            CXI_* | RDMAV_* | IBV_*) # only on request, since they can change the transport
+            if [[ $network != on || ${!name} = /* ]]; then omitted+=" $name"; continue; fi ;;
         *) continue ;;
         esac
         override=APPTAINERENV_$name
@@ -19,12 +27,17 @@ enter_image() {
         *) carried+=("$name=${!name}") ;;
         esac
     done
+    [[ $rank = 0 && $network != off ]] || omitted=''
     exec "${words[@]}" /usr/bin/env "${carried[@]}" sh -c '
         cd "$0" 2>/dev/null
+        dropped=$(for name in $1; do eval "[ \"\${$name+set}\" ]" || printf " %s" "$name"; done)
+        [ -z "$dropped" ] || printf "mpidl: note: %s\n  what to do: %s\n" \
+            "the container drops these network settings:$dropped" "$2" >&2
+        shift 2
         python=$(command -v python || command -v python3) ||
             { echo "mpidl-image problem: the image has no Python"; exit 1; }
         if [ "$1" = python ]; then shift; else set -- -P -m "$@"; fi
-        exec "$python" "$@"' "$1" "${@:3+$2}"
+        exec "$python" "$@"' "$1" "$omitted" "$remedy" "${@:3+$2}"
 }
 
 # use_container WORD...: split cluster.container into $srun_options and the command $runtime. Set

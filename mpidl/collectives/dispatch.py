@@ -8,7 +8,6 @@ ranks make the same call, and copies GPU arrays to the host if necessary.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
@@ -29,6 +28,7 @@ from mpidl.collectives.schedule import Algorithm
 from mpidl.comm import losses
 from mpidl.comm.activity import CollectiveCall
 from mpidl.comm.journal import ALGORITHM, algorithm_words, latest
+from mpidl.comm.polling import sleep_with_progress
 from mpidl.comm.transport import CHUNK, current_stream, host_view, in_chunks, is_device
 from mpidl.environment import TUNE
 from mpidl.errors import UNDECODABLE
@@ -287,7 +287,7 @@ def _wait_or_raise(event: Any, before: int) -> None:
     while _is_pending(event):
         if losses.happened(before):
             raise losses.error()
-        time.sleep(NAP)
+        sleep_with_progress(NAP)
     event.synchronize()  # raises the fault
     if losses.happened(before):
         raise losses.error()

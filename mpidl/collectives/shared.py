@@ -14,7 +14,6 @@ import resource
 import shutil
 import tempfile
 from collections.abc import Iterable
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,10 +32,13 @@ from mpidl.collectives.reduction import (
 )
 from mpidl.comm import binding, losses, mpi, objects
 from mpidl.comm.journal import signature
+from mpidl.comm.protected import probe_handle
 from mpidl.errors import CollectiveError, os_remedy
 
 if TYPE_CHECKING:
     from mpi4py import MPI as MPITypes
+
+UNUSED_TAG = 32767  # a probe that finds a message makes no progress
 
 
 class Poll(ctypes.Structure):
@@ -54,11 +56,13 @@ class Poll(ctypes.Structure):
     ]
 
 
-@cache
-def _mpi_poll() -> Poll | None:
+def _mpi_poll(comm: MPITypes.Intracomm) -> Poll | None:
     """Return the `Poll` arguments with which C kernels poll MPI, or None if they are unavailable.
 
     The kernels call MPI directly from C, so they never wait for the GIL.
+
+    Args:
+        comm: A private communicator of several ranks. With a single rank, MPICH makes no progress.
     """
     MPI = mpi.load()
     try:
@@ -66,7 +70,7 @@ def _mpi_poll() -> Poll | None:
     except (AttributeError, OSError):  # linked into Python itself
         return None
     address = ctypes.cast(function, ctypes.c_void_p).value
-    return Poll(address, MPI.COMM_SELF.handle, MPI.ANY_SOURCE, MPI.ANY_TAG)
+    return Poll(address, probe_handle(comm), MPI.ANY_SOURCE, UNUSED_TAG)
 
 
 _SHARED = Path("/dev/shm")
@@ -239,7 +243,7 @@ class SharedNode:
             pointers(*addresses),
             pointers(*(address + LINES for address in addresses)),
         )
-        poll = _mpi_poll()
+        poll = self._poll = _mpi_poll(self.comm)  # the kernel keeps its address
         self._scratch: NDArray[Any] = np.zeros(self.size * SEGMENT, np.uint8)
         allowed = objects.allgather(self.comm, binding.allowed_cores(), tuple[int, ...])
         crowded = self.size > len(set().union(*allowed))

@@ -35,7 +35,7 @@ from mpidl.comm.objects import ErrorRecord
 from mpidl.comm.protected import CHANNELS, is_protected
 from mpidl.comm.rendezvous import barrier_at_start
 from mpidl.compat import with_former_names
-from mpidl.environment import CHANNEL, SECURITY
+from mpidl.environment import CHANNEL, SECURITY, THREAD_LEVEL
 from mpidl.errors import (
     ConfigError,
     MissedCollectiveError,
@@ -122,7 +122,7 @@ class Context:
         threads: Number of BLAS and kernel threads of this rank.
         cores: Used and allotted core counts of the worst-off rank: the rank that can use the
             smallest fraction of its allotted cores.
-        thread_level: The level of thread support that MPI has granted.
+        thread_level: The level of thread support that MPI has granted to all ranks.
         channel: Which messages are encrypted: "off" (none), "nodes" (between nodes) or "all".
     """
 
@@ -466,6 +466,7 @@ def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
     if context.size > 1 and objects.largest(context.comm, int(bool(SECURITY.value))):
         context = import_module("mpidl.storage.settings").open_site_channel(context)
     handshake.agree_on_software(context)
+    context = _with_common_thread_level(context)
     if context.is_root and (problem := context.cores.problem()):
         logger.notice(str(problem))
     is_first_and_single = _latest is None and mpi.load().COMM_WORLD.Get_size() == 1
@@ -476,6 +477,20 @@ def _open_context(comm: MPITypes.Comm | None, timeout: float | None) -> Context:
         sys.excepthook = _abort_job
     _latest = context
     return context
+
+
+def _with_common_thread_level(context: Context) -> Context:
+    """Return the context with the lowest level of its ranks, so that all take the same paths."""
+    levels = context.allgather_object(context.thread_level, int)
+    if min(levels) == max(levels):
+        return context
+    if context.is_root:
+        logger.warning(
+            f"rank {levels.index(min(levels))} has a lower MPI thread level than rank "
+            f"{levels.index(max(levels))}, so mpidl uses the lower level on all ranks\n  what to "
+            f"do: give all ranks the same {THREAD_LEVEL.name} (Open MPI: mpirun -x)"
+        )
+    return replace(context, thread_level=min(levels))
 
 
 def single_rank() -> Context:

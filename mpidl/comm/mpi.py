@@ -26,6 +26,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from mpidl.comm import launcher
+from mpidl.comm.signals import keeping_hangup_handler
+from mpidl.comm.thread_level import list_level_notes, requested_level
 from mpidl.environment import RANK_VARIABLES, WATCHDOG
 from mpidl.errors import LOST, ConfigError, PlatformError
 from mpidl.extras import PIP_INSTALL
@@ -100,7 +102,7 @@ JOB_VARIABLES = ("PMIX_NAMESPACE", "SLURM_JOB_ID", "SLURM_STEP_ID")
 
 
 def init_thread(mpi: Any, limit: float) -> None:
-    """Initialize MPI, requesting THREAD_MULTIPLE, and report ranks that do not reach MPI_Init.
+    """Initialize MPI, and report ranks that do not reach MPI_Init.
 
     mpi4py holds the GIL during initialization, which would block the reporting thread, so the
     library is called through ctypes.
@@ -109,15 +111,16 @@ def init_thread(mpi: Any, limit: float) -> None:
         mpi: The module `mpi4py.MPI`.
         limit: Seconds after which missing ranks are reported. 0 disables the timeout.
     """
+    level = requested_level(mpi)
     function = _find_init_thread(mpi)
     if function is None or not limit or launcher.size() == 1:
-        mpi.Init_thread(mpi.THREAD_MULTIPLE)
+        mpi.Init_thread(level)
         return
     begun = threading.Event()
     threading.Thread(target=_watch, args=(begun, limit), daemon=True).start()
     granted = ctypes.c_int()
     try:
-        status = function(None, None, ctypes.c_int(mpi.THREAD_MULTIPLE), ctypes.byref(granted))
+        status = function(None, None, ctypes.c_int(level), ctypes.byref(granted))
     finally:
         begun.set()
     if status:
@@ -203,6 +206,7 @@ adopted_polls: list[Callable[[], None]] = []  # of threads that `stop_in_finaliz
 after_finalize: list[Callable[[], None]] = []  # these make no MPI call
 _finalizes = True
 _initialized = False  # `initialize` was called
+_process = 0  # the id of the process that called it
 is_finalized = False  # the program has called MPI_Finalize; faster to read than to ask MPI
 finalizes_after_python = False  # set at exit, if MPI outlives the program's destructors
 _ending = False  # the program has ended, and hooks run
@@ -222,7 +226,8 @@ def load() -> Any:
             options = mpi4py.rc.initialize, mpi4py.rc.finalize
             mpi4py.rc.initialize = mpi4py.rc.finalize = False
             try:
-                import mpi4py.MPI
+                with keeping_hangup_handler():
+                    import mpi4py.MPI
             finally:  # mpi4py reads them only during that import
                 mpi4py.rc.initialize, mpi4py.rc.finalize = options
         except (ImportError, RuntimeError, OSError) as error:
@@ -246,7 +251,7 @@ def preload() -> None:
     if "mpi4py.MPI" in sys.modules:
         return
     before = set(sys.modules)
-    with suppress(ImportError, RuntimeError, OSError):
+    with suppress(ImportError, RuntimeError, OSError), keeping_hangup_handler():
         if (spec := find_spec("mpi4py.MPI")) is not None:  # this imports the parent package
             ctypes.CDLL(spec.origin)
     for name in set(sys.modules) - before:
@@ -255,7 +260,7 @@ def preload() -> None:
 
 
 def initialize(limit: float = 0.0) -> Any:
-    """Initialize MPI if necessary, requesting THREAD_MULTIPLE, and return `mpi4py.MPI`.
+    """Initialize MPI if necessary, by default with THREAD_MULTIPLE, and return `mpi4py.MPI`.
 
     Args:
         limit: Seconds after which ranks that have not called MPI_Init are reported. 0 disables the
@@ -264,23 +269,34 @@ def initialize(limit: float = 0.0) -> Any:
     Raises:
         PlatformError: No MPI library can be loaded, or MPI was finalized already.
     """
-    global _initialized
+    global _initialized, _process
     mpi = load()
     if mpi.Is_finalized():
         raise finalized_error()
-    if not mpi.Is_initialized():
+    is_first = not mpi.Is_initialized()
+    if is_first:
         _disable_ucx_windows()
-        init_thread(mpi, limit)
+        with keeping_hangup_handler():
+            init_thread(mpi, limit)
         atexit.register(_finalize_at_exit)
     elif not _initialized:
         atexit.register(_ExitHandler())  # whoever has initialized it finalizes it
     if not _initialized:
-        _restore_signal()
+        _process = os.getpid()
+        _restore_signals()
+        for note in list_level_notes(mpi, has_requested=is_first):
+            if mpi.COMM_WORLD.Get_rank() == 0:
+                logger.notice(note)
         # MPI_Finalize first deletes the attributes of COMM_SELF, while MPI is still usable.
         mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=_on_finalize), True)
         on_abort_status(mpi, never_finalize)  # hooks that wait for other ranks would prevent it
     _initialized = True
     return mpi
+
+
+def is_main_thread() -> bool:
+    """Return whether MPI is running, and this thread has initialized it. False after a fork."""
+    return _process == os.getpid() and not is_finalized and bool(load().Is_thread_main())
 
 
 def finalized_error() -> PlatformError:
@@ -384,14 +400,18 @@ def hiding_ucx_error(comm: MPITypes.Intracomm) -> Iterator[None]:
             stderr.write(re.sub(rb".*OSC UCX component priority set inside.*\s*", b"", held.read()))
 
 
-def _restore_signal() -> None:
+def _restore_signals() -> None:
     """Reinstall the SIGUSR1 handler, which MPICH and Intel MPI override during initialization.
 
     SIGUSR1 announces the job's time limit, so a rank that is not yet training must exit on it.
+    A SIGHUP handler is lost at this point if the program has loaded MPI itself.
     """
-    handler = signal.getsignal(signal.SIGUSR1)
-    if handler is not None and threading.current_thread() is threading.main_thread():
+    if threading.current_thread() is not threading.main_thread():
+        return
+    if (handler := signal.getsignal(signal.SIGUSR1)) is not None:
         signal.signal(signal.SIGUSR1, handler)
+    if callable(handler := signal.getsignal(signal.SIGHUP)):
+        signal.signal(signal.SIGHUP, handler)
 
 
 def is_ending() -> bool:

@@ -36,6 +36,10 @@ class Protected:
         """Start a barrier that is not authenticated."""
         raise NotImplementedError
 
+    def plain_handle(self) -> int:
+        """Return the C handle of the underlying communicator, which must only be probed."""
+        raise NotImplementedError
+
 
 def is_protected(comm: Any) -> bool:
     return isinstance(comm, Protected)
@@ -67,6 +71,13 @@ def start_barrier(comm: MPITypes.Intracomm | Protected) -> MPITypes.Request:
     if isinstance(comm, Protected):
         return comm.start_plain_barrier()
     return comm.Ibarrier()
+
+
+def probe_handle(comm: MPITypes.Intracomm | Protected) -> int:
+    """Return the C handle with which a kernel can call `MPI_Iprobe`."""
+    if isinstance(comm, Protected):
+        return comm.plain_handle()
+    return comm.handle
 
 
 def clone(comm: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from itertools import count
 from typing import Protocol, TypeVar
 
 
@@ -20,6 +21,7 @@ class Freeable(Protocol):
 
 
 Resource = TypeVar("Resource", bound=Freeable)
+_numbers = count(1)
 _owner: ContextVar[RunResources | None] = ContextVar("owner", default=None)
 
 
@@ -28,6 +30,7 @@ class RunResources:
 
     def __init__(self) -> None:
         self.resources: list[Freeable] = []
+        self.number = next(_numbers)
 
     @contextmanager
     def collect(self) -> Iterator[None]:
@@ -42,6 +45,12 @@ class RunResources:
         """Free the resources, the newest first. Collective."""
         while self.resources:
             self.resources.pop().free()
+
+
+def current_run() -> int:
+    """Return the number of the `RunResources` that is collecting, or 0."""
+    owner = _owner.get()
+    return 0 if owner is None else owner.number
 
 
 def free_with_run(resource: Resource) -> Resource:

@@ -7,6 +7,7 @@ terminates the process.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import threading
@@ -93,6 +94,23 @@ class StopRequest:
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
         self._previous_handlers = {}
+
+
+@contextmanager
+def keeping_hangup_handler() -> Iterator[None]:
+    """Restore the program's SIGHUP handler, if it has one, after a block that loads or starts MPI.
+
+    UCX takes that signal for its debug log. Unlike `signal.signal`, this works in any thread, and
+    for the handlers of compiled code.
+    """
+    sigaction = ctypes.CDLL(None).sigaction
+    saved = (ctypes.c_size_t * 64)()  # room for `struct sigaction`, which starts with the handler
+    sigaction(signal.SIGHUP, None, saved)
+    try:
+        yield
+    finally:
+        if saved[0] not in (signal.SIG_DFL, signal.SIG_IGN):
+            sigaction(signal.SIGHUP, saved, None)
 
 
 _forking = threading.local()

@@ -158,7 +158,8 @@ class Negotiator:
     def __init__(self, members: ProcessGroup) -> None:
         self.group = Group(members.group().comm, name=f"{members.name}, named calls and join")
         MPI = mpi.load()
-        self.has_threads = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
+        level = objects.smallest(self.group.comm, MPI.Query_thread())
+        self.has_threads = level >= MPI.THREAD_MULTIPLE
         self.failed: dict[Call, None] = {}
         self.members = members
         self._changed = threading.Condition()  # guards the next eight attributes

@@ -211,7 +211,15 @@ def check_reported(config: FaultConfig, context: Context) -> None:
     Raises:
         PlatformError: ULFM is not enabled, or MPI lacks THREAD_MULTIPLE.
     """
-    if not losses.reported() or not context.threads_allowed:
+    if not context.threads_allowed:
+        raise PlatformError(
+            f'fault.mode = "{config.mode}" needs MPI_THREAD_MULTIPLE',
+            setting="fault.mode",
+            remedy="unset MPIDL_THREAD_LEVEL and use an MPI with thread support, or set "
+            'fault.mode = "off": the job can then be resumed',
+            agreed=True,
+        )
+    if not losses.reported():
         raise PlatformError(
             f'fault.mode is "{config.mode}", but MPI ends this job when a rank is lost',
             setting="fault.mode",

@@ -23,6 +23,7 @@ import msgspec
 
 from mpidl.comm import launcher
 from mpidl.comm.mpi import set_limit
+from mpidl.comm.polling import sleep_with_progress
 from mpidl.errors import UNDECODABLE, PlatformError
 from mpidl.files import sharedfs, write_file
 from mpidl.files.decoding import decode_json
@@ -181,4 +182,4 @@ def _wait_for(folder: Path, find_missing: Callable[[], Iterable[int]], grace: fl
                 file=folder.parent,
                 remedy=_REMEDY,
             )
-        time.sleep(min(max(SHORTEST, waited / 10), LONGEST))
+        sleep_with_progress(min(max(SHORTEST, waited / 10), LONGEST))

@@ -24,6 +24,7 @@ from mpidl.cluster.probe.facts import ComputeNode, Interface, Link, Report, look
 from mpidl.cluster.schedulers.base import answer
 from mpidl.comm.binding import allowed_cores
 from mpidl.comm.context import Context, clock_offset, init
+from mpidl.comm.nodes.tcp import list_fast_devices
 from mpidl.doctor.examine import check_blas, check_gpu, check_kernels, list_pytorch_gpus
 from mpidl.doctor.probe import GTL, LIBMPI, mapped_libraries
 from mpidl.doctor.site import check_site
@@ -32,7 +33,6 @@ from mpidl.files import write_file
 
 NETWORKS = Path("/sys/class/net")
 INSTALLED = Path("/proc/driver/nvidia/gpus")  # also those that a job may not use
-FAST = (Path("/sys/class/infiniband"), Path("/sys/class/cxi"))  # also Omni-Path; Slingshot
 
 
 def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
@@ -54,7 +54,7 @@ def describe_node(data: str, mark: str, cores: int) -> ComputeNode:
         all_gpus=len(list(INSTALLED.iterdir())) if INSTALLED.is_dir() else 0,
         gpu_vendor=find_other_gpus(),
         libraries=find_libraries(),
-        fast=tuple(sorted(item.name for kind in FAST if kind.is_dir() for item in kind.iterdir())),
+        fast=tuple(sorted(item.name for item in list_fast_devices())),
         interfaces=find_interfaces(),
         folders=look_at_folders(data, mark),
         remarks=findings,

@@ -24,6 +24,7 @@ from mpidl.accelerator.gpus import collective_library, device_module
 from mpidl.accelerator.streams import TensorStream
 from mpidl.comm import losses, objects
 from mpidl.comm.device import nccl
+from mpidl.comm.polling import sleep_with_progress
 from mpidl.patches import private
 
 NO_TIMEOUT = timedelta(days=365)  # mpidl's watchdog sets the limit, and reports the missing ranks
@@ -113,14 +114,14 @@ class TensorCommunicator(nccl.SharedCommunicator):
             while self.gpu.type == "cpu" and losses.survivable() and not work.is_completed():
                 if self.lost:  # Gloo's `wait` cannot be interrupted
                     raise losses.error()
-                time.sleep(NAP)
+                sleep_with_progress(NAP)
             work.wait()
         except RuntimeError as error:
             deadline = time.monotonic() + LOSS_SECONDS
             while losses.survivable() and time.monotonic() < deadline:
                 if losses.happened(before):
                     raise losses.error() from error
-                time.sleep(0.01)
+                sleep_with_progress(0.01)
             raise
 
     def all_reduce(self, array: TensorArray, op: str) -> None:

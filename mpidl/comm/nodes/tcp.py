@@ -12,12 +12,17 @@ from __future__ import annotations
 import ctypes
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpidl.comm import objects
+from mpidl.comm import losses, objects
+from mpidl.log import logger
+
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
 
 # Bytes. With MPI's and the encryption's headers, a piece is below Open MPI's btl_tcp_eager_limit
 # (64 KiB). MPICH's limits are 128 KiB: CH3_EAGER_MAX_MSG_SIZE, and libfabric's RXM_SAR_LIMIT.
@@ -25,6 +30,9 @@ PIECE = 63 << 10
 PROBE = 8 << 10  # bytes; far more than a launcher's own messages
 TAG = 2  # below the tags of collectives
 _RECEIVED = 16  # index of tcpi_bytes_received in Linux's struct tcp_info, as 64-bit words
+# RDMA devices: InfiniBand, Omni-Path, RoCE and EFA; Slingshot
+FAST = (Path("/sys/class/infiniband"), Path("/sys/class/cxi"))
+_has_reported = False  # whether any group of this rank has reported an unused network
 
 
 def choose_piece(comm: Any, nodes: Sequence[int]) -> int:
@@ -45,7 +53,42 @@ def choose_piece(comm: Any, nodes: Sequence[int]) -> int:
         outgoing, incoming = np.zeros((2, PROBE), np.uint8)
         comm.Sendrecv(outgoing, dest, TAG, incoming, source, TAG)
         received = _received_bytes() - before
-    return PIECE if objects.largest(comm, received) >= PROBE else 0
+    if objects.largest(comm, received) < PROBE:
+        return 0
+    _report_unused_network(comm)
+    return PIECE
+
+
+def list_fast_devices() -> list[Path]:
+    """Return the folders of this node's RDMA devices."""
+    return sorted(device for kind in FAST for device in kind.glob("*"))
+
+
+def _is_connected(device: Path) -> bool:
+    with suppress(OSError):
+        states = [path.read_text() for path in device.glob("ports/*/state")]
+        return not states or any("ACTIVE" in state for state in states)  # Slingshot lists none
+    return False
+
+
+def _report_unused_network(comm: MPITypes.Intracomm) -> None:
+    """Log once that a job uses TCP, if all its nodes have a faster network. Collective."""
+    global _has_reported
+    names = [device.name for device in list_fast_devices() if _is_connected(device)]
+    if not objects.smallest(comm, int(bool(names) and not _has_reported)):
+        return
+    _has_reported = True
+    remedy = "use your site's MPI and its settings (docs/reference/hpc-centers.md)"
+    if losses.reported():
+        remedy = (
+            "Open MPI does not use UCX with fault tolerance; if communication limits the speed, "
+            'set fault.mode = "off" and omit --with-ft'
+        )
+    if comm.Get_rank() == 0:
+        logger.notice(
+            "MPI uses TCP between nodes, although they have a faster network "
+            f"({', '.join(names)})\n  what to do: {remedy}"
+        )
 
 
 def _received_bytes() -> int:

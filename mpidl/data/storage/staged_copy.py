@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import CancelledError
 from contextvars import ContextVar
@@ -24,6 +23,7 @@ from numpy.typing import NDArray
 
 from mpidl.comm import losses
 from mpidl.comm.objects import ErrorRecord
+from mpidl.comm.polling import sleep_with_progress
 from mpidl.data.schema.field import Count
 from mpidl.data.schema.ranges import Indices, overlaps
 from mpidl.data.storage.native import read_rows, runs
@@ -199,7 +199,7 @@ class NodeCopy:
             self._check_waiting(losses_before)
             asked = pieces[:WISHES]
             self.wishes[asked % WISHES] = asked + 1
-            time.sleep(nap)
+            sleep_with_progress(nap)
             nap = min(2 * nap, _LONGEST_NAP)
 
     def wait_done(self, file: int) -> None:
@@ -208,7 +208,7 @@ class NodeCopy:
         self.wait(file, 0, self.about.files[file].size)
         while not self.done[file]:
             self._check_waiting(losses_before)
-            time.sleep(_LONGEST_NAP)
+            sleep_with_progress(_LONGEST_NAP)
 
     def _check_waiting(self, losses_before: int) -> None:
         """Raise if copying failed, a rank was lost, or the wait was canceled."""

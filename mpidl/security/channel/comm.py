@@ -163,6 +163,9 @@ class SecureComm(Protected):
     def start_plain_barrier(self) -> MPITypes.Request:
         return self._comm.Ibarrier()
 
+    def plain_handle(self) -> int:
+        return int(self._comm.handle)
+
     # --- collectives ---
     def Barrier(self) -> None:
         """Wait for all ranks, with the dissemination algorithm (Hensgen et al., 1988)."""

@@ -20,7 +20,7 @@ from mpidl.collectives.api import Window
 from mpidl.collectives.schedule import segments
 from mpidl.comm import mpi
 from mpidl.comm.protected import clone
-from mpidl.errors import SecurityError
+from mpidl.errors import PlatformError, SecurityError
 from mpidl.sync.asynchronous.progress import ProgressEngine, Transfer
 
 if TYPE_CHECKING:
@@ -47,7 +47,15 @@ class WindowMemory:
     def __init__(
         self, engine: ProgressEngine, comm: MPITypes.Intracomm, length: int, dtype: DTypeLike
     ) -> None:
-        self._window = Window(comm, length, dtype)
+        try:
+            self._window = Window(comm, length, dtype)
+        except mpi.load().Exception as error:
+            raise PlatformError(
+                f"this strategy needs an MPI window, which the library cannot create ({error})",
+                setting="sync.strategy",
+                remedy='choose "parameter_server" or "gossip"; between nodes, MPI_THREAD_MULTIPLE '
+                "also avoids the window",
+            ) from error
         engine.cleanups.append(self._window.free)
 
     def access(

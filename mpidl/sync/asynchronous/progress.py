@@ -21,6 +21,7 @@ import numpy as np
 from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
+from mpidl.comm.polling import drive_mpi
 from mpidl.log import logger
 
 T = TypeVar("T")
@@ -213,6 +214,8 @@ class ProgressEngine:
             while not condition():
                 if self.poll():
                     continue
+                if not any(isinstance(running.awaited, list) for running in self._running):
+                    drive_mpi()  # no request was tested, and a condition may make no MPI call
                 if self._is_crowded:  # polls would take the cores from the awaited ranks
                     time.sleep(pause)
                     pause = min(2 * pause, CROWDED_SLEEP)

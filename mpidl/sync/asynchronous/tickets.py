@@ -83,6 +83,10 @@ class Tickets:
                 return number
         return self.budget
 
+    def claim(self, count: int) -> int:
+        """Claim `count` consecutive numbers, and return the first. They may exceed `budget`."""
+        return self._add_now(TICKETS, count)
+
     def cancel(self) -> None:
         """Claim all remaining step numbers of the epoch."""
         self._add_now(TICKETS, self.budget)

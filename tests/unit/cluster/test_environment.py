@@ -109,6 +109,28 @@ def test_settings_and_rank_variables_pass_a_clean_environment():
     assert [*map(json.loads(done.stdout).get, names)] == ["all", "$a; b", "inner", None, None]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("runtime", "setting", "arrives", "named"),
+    [
+        (CLEAN, "PMIX_RANK=0", False, "FI_PROVIDER_PATH UCX_TLS"),
+        (CLEAN, "PMIX_RANK=1", False, ""),
+        (CLEAN, "MPIDL_CONTAINER_NETWORK=off", False, ""),
+        (CLEAN, "MPIDL_CONTAINER_NETWORK=on", True, "FI_PROVIDER_PATH"),
+        (f"env PATH={PYTHON_FOLDER}:/usr/bin:/bin", "PMIX_RANK=0", True, ""),
+    ],
+    ids=["default", "rank1", "off", "on", "inherited"],
+)
+def test_network_variables_arrive_on_request_or_are_named(runtime, setting, arrives, named):
+    done = run_shell(
+        f"export UCX_TLS=rc FI_PROVIDER_PATH=/opt/fabric {setting}",
+        *write_container(runtime),
+        """"${enter[@]}" python -c 'import os; print(os.environ.get("UCX_TLS") == "rc")'""",
+    )
+    assert done.stdout == f"{arrives}\n"
+    assert {"UCX_TLS", "FI_PROVIDER_PATH"} & {*done.stderr.split()} == {*named.split()}
+
+
 @pytest.mark.core("--*", "pytorch.sif-must begin", "runtime exec 'a-shell command")
 @pytest.mark.ci
 @pytest.mark.parametrize(

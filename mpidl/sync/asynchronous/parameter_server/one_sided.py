@@ -6,7 +6,6 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -143,16 +142,10 @@ def await_update(tickets: Tickets) -> Transfer[bool]:
     """On a server, wait for any worker's update; return False if all workers have finished."""
     updates = yield from tickets.add(UPDATES, 0)
     while (yield from tickets.read_slowest()) < FINISHED:
-        deadline = time.monotonic() + CHECK_SECONDS
-        yield partial(_drive_until, tickets, deadline)
+        yield _after(CHECK_SECONDS)
         if (yield from tickets.add(UPDATES, 0)) != updates:
             return True
     return False
-
-
-def _drive_until(tickets: Tickets, deadline: float) -> bool:
-    tickets.comm.Iprobe()  # an MPI window may progress only during its owner's MPI calls
-    return time.monotonic() >= deadline
 
 
 def _after(seconds: float) -> Condition:
