@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -18,77 +19,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.collectives.api import Window
 from mpidl.comm import phases
 from mpidl.comm.context import Context
-from mpidl.comm.protected import is_protected
 from mpidl.comm.signals import StopRequest
 from mpidl.compat.names import provide_former_names
 from mpidl.errors import DataError, outage_code
 from mpidl.files.threads import OptionalThread
+from mpidl.inference.jobs.counter import ChunkCounter
 from mpidl.inference.jobs.work import ChunkStream, ChunkWork, Computed, Failed, assemble_chunk
 from mpidl.inference.results.answers import KeptAnswers
 from mpidl.inference.results.journal import ChunkNote
 from mpidl.inference.results.memory import MemoryStore
 from mpidl.inference.results.store import OtherPrediction, PredictionFile
 from mpidl.storage import PLAINTEXT, choose_protection
-
-OVER = 1 << 40  # larger than any chunk number
-
-
-class ChunkCounter:
-    """A reusable shared counter that assigns each chunk number to exactly one rank. Collective.
-
-    Ranks claim numbers with an atomic fetch-and-add. One-sided MPI cannot be encrypted, so ranks
-    with an encrypted channel take numbers round-robin instead. So do ranks that get at most one.
-    """
-
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self._count = self._next = 0
-        self._turns = True
-        self._window: Window | None = None
-
-    def open(self, count: int) -> None:
-        """Reset the counter to hand out the chunk numbers 0 to `count` - 1. Collective."""
-        context = self._context
-        self._turns = is_protected(context.comm) or context.size >= max(count, 2)
-        self._count, self._next = count, context.rank if self._turns else 0
-        if context.size > 1 and not self._turns:
-            self._window = self._window or Window(context.comm, int(context.is_root), np.int64)
-            context.barrier()
-            if context.is_root:
-                self._window.reset(0)
-            context.barrier()
-
-    def take(self, most: int = 1) -> range:
-        """Claim up to `most` chunk numbers. An empty range means that none are left."""
-        if self._turns:
-            number, self._next = self._next, self._next + self._context.size
-            return range(min(number, self._count), min(number + 1, self._count))
-        count = how_many(self._count - self._next, self._context.size, most)
-        number = self._next
-        if self._window is not None:
-            number = self._window.fetch_and_add(0, increment=count)
-        self._next = number + count
-        return range(min(number, self._count), min(number + count, self._count))
-
-    def serve(self) -> None:
-        """Let MPI answer the claims of other ranks, which may need rank 0 to enter the library."""
-        if self._window is not None and self._context.is_root:
-            self._context.comm.Iprobe()
-
-    def stop(self) -> None:
-        """Stop handing out numbers. With a shared counter, this stops all ranks."""
-        if self._window is None or self._turns:
-            self._next = OVER
-        else:
-            self._window.fetch_and_add(0, increment=OVER)
-
-
-def how_many(left: int, ranks: int, most: int) -> int:
-    """Return how many chunks to claim: half a rank's share of those `left`, from 1 to `most`."""
-    return max(1, min(most, left // (2 * ranks)))
 
 
 def join_neighbors(numbers: range, chunks: NDArray[np.int64]) -> Iterator[range]:
@@ -198,6 +141,7 @@ class ChunkLoop:
         self._most = 1
         phases.enter("read", 0)
         with (
+            closing(counter),  # last, when no rank claims any more
             OptionalThread("mpidl-read") as pool,
             self._context.fail_together("predicting"),
         ):

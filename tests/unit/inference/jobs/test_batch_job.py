@@ -16,7 +16,7 @@ import mpidl
 from mpidl.data.records.reader import TextCursor
 from mpidl.data.storage.hdf5 import open_file
 from mpidl.inference.jobs.arrays import ArrayWork
-from mpidl.inference.jobs.sharded import ChunkCounter
+from mpidl.inference.jobs.counter import ChunkCounter
 from mpidl.storage import is_sealed
 from tests.support.inference.jsonl import read_jsonl, write_jsonl
 from tests.support.security.keys import keys as keys

@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpidl.inference.jobs.sharded import ChunkCounter, how_many, join_neighbors
+from mpidl.inference.jobs.counter import ChunkCounter, how_many
+from mpidl.inference.jobs.sharded import join_neighbors
 
 
 @pytest.mark.ci
