@@ -37,9 +37,10 @@ from mpidl.collectives.dispatch import (
     tag_of_call,
 )
 from mpidl.collectives.execute import execute, execute_through_host
-from mpidl.collectives.group import PLANS, Group, get_group
+from mpidl.collectives.group import Group, get_group
+from mpidl.collectives.plans import PLANS
 from mpidl.collectives.reduction import as_wire, is_half
-from mpidl.collectives.repeated import prepare_ring, prepare_tensor_sum, repeat_tensor_sum
+from mpidl.collectives.repeated import Repeat, prepare_ring, prepare_tensor_sum, repeat_tensor_sum
 from mpidl.collectives.schedule import Algorithm, Round, Schedule, block_range, segments
 from mpidl.collectives.shared import FAST
 from mpidl.comm import journal, mpi, transport
@@ -324,8 +325,10 @@ def all_reduce(
             return
     if algorithm == "ring" and type(buffer) is ndarray and type(op) is str:
         repeat = group.rings.get((buffer.shape, buffer.dtype, op, name))
-        is_observed = latest.journal is not None or journal.on_round or group.guard == "on"
-        if repeat and buffer.flags.carray and not is_observed:
+        if repeat and buffer.flags.carray and not (journal.on_round or group.guard == "on"):
+            if latest.journal is not None:
+                _record_ring(repeat, CollectiveCall("all_reduce", buffer, op, name), group)
+                return
             before = group.in_progress
             group.count += 1
             group.in_progress = ("all_reduce", buffer, op, name)
@@ -343,6 +346,13 @@ def all_reduce(
         all_reduce(flat, comm=group, op=op, algorithm=algorithm, exact=exact, name=name)
         return
     _all_reduce(buffer, group, op, algorithm, exact, name)
+
+
+def _record_ring(repeat: Repeat, call: CollectiveCall, group: Group) -> None:
+    """Run a prepared ring with an entry in the flight recorder."""
+    with group.recording(call):
+        latest.entry[journal.ALGORITHM] = journal.algorithm_words(ring.sendrecv_ring)
+        repeat(call.buffer)
 
 
 @on_its_gpu

@@ -14,6 +14,7 @@ receives one block of the array from all ranks and reduces it in the order of
 
 from __future__ import annotations
 
+import threading
 from functools import cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -202,7 +203,9 @@ def _connect(group: Any) -> tuple[DeviceCollectives | None, str]:
     ranks = objects.allgather(group.comm, _examine(), nccl.Examined)
     if problem := _obstacle(ranks, group.nodes):
         return None, problem
-    communicator = nccl.connect(group.comm, group.world)
+    # The call order of two threads may differ by rank.
+    key = group._sharing_key(threading.current_thread())
+    communicator = nccl.connect(group.comm, key)
     if isinstance(communicator, str):
         return None, communicator
     return DeviceCollectives(communicator), f"NCCL {ranks[0].version} over {group.size} GPUs"
@@ -277,10 +280,9 @@ def _connect_tensors(group: Any, device: Any) -> Any:
     """
     from mpidl.comm.device.process_group import open_process_group
 
-    name = None if group.is_in_step else group.name
-    key = group.key if group.is_concurrent else (name, tuple(group.world))
+    key = group._sharing_key(None if group.is_in_step else group.name, device.type)
     create = partial(open_process_group, group.comm, device)
-    return nccl.shared_communicator(group.comm, (key, device.type), device, create)
+    return nccl.shared_communicator(group.comm, key, device, create)
 
 
 def _examine_tensors(device: Any, local_size: int) -> nccl.Examined:

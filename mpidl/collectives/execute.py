@@ -16,7 +16,8 @@ from typing import Any
 import numpy as np
 
 from mpidl.collectives.checks import FIRST_TAG, TAGS
-from mpidl.collectives.group import Group, Plan
+from mpidl.collectives.group import Group
+from mpidl.collectives.plans import Plan
 from mpidl.collectives.reduction import MEAN, OPERATIONS, Reducer, is_half
 from mpidl.collectives.schedule import Exchange, Native, Range, Round, Shared, pair_ranges, segments
 from mpidl.collectives.transfer import LARGE, Wait, sendrecv_in_pieces, start_transfer
@@ -57,13 +58,31 @@ def execute(
         tag: MPI tag of all messages.
         blocking: Use `Sendrecv` for large exchanges too. Must be the same on all ranks.
     """
-    small = buffer.nbytes < LARGE and not is_half(buffer.dtype) and type(buffer) is np.ndarray
-    if small and isinstance(schedule, Plan) and schedule.exchanges_only:
-        _small(schedule, buffer, group, OPERATIONS[op], tag)
-    elif journal.on_round is not None:
-        _Timed(buffer, group, op, tag, journal.on_round).run(schedule, blocking)
+    on_round = journal.on_round
+    if isinstance(schedule, Plan) and is_one_call_each(schedule, buffer, group, blocking):
+        if on_round is None:
+            if schedule.before:
+                _run_shared(schedule.before, 1, buffer, group, op)
+            run_exchanges(schedule, group, OPERATIONS[op], tag, buffer)
+            if schedule.after:
+                _run_shared(schedule.after, schedule.exchanges[-1][0] + 1, buffer, group, op)
+            return
+        if schedule.exchanges_only:
+            _trace_exchanges(schedule, buffer, group, OPERATIONS[op], tag, on_round)
+            return
+    if on_round is not None:
+        _Timed(buffer, group, op, tag, on_round).run(schedule, blocking)
     else:
         _Execution(buffer, group, op, tag).run(schedule, blocking)
+
+
+def is_one_call_each(plan: Plan, buffer: object, group: Group, blocking: bool) -> bool:
+    """Return whether each exchange of a plan is a single `Sendrecv` that needs no conversion."""
+    if not plan.is_simple or type(buffer) is not np.ndarray or is_half(buffer.dtype):
+        return False
+    if plan.largest > transport.MAX_COUNT:
+        return False
+    return plan.largest * buffer.itemsize < LARGE or (blocking and not group.piece)
 
 
 def execute_through_host(schedule: Iterable[Round], buffer: Any, group: Group, *, tag: int) -> None:
@@ -81,36 +100,70 @@ def execute_through_host(schedule: Iterable[Round], buffer: Any, group: Group, *
         buffer[received].set(host[received])
 
 
-def _small(rounds: list[Any], buffer: Any, group: Group, function: Any, tag: int) -> None:
-    """Run the rounds of a collective on a small buffer, with less overhead than `_Execution`."""
+def _run_shared(steps: list[Shared], first: int, buffer: np.ndarray, group: Group, op: str) -> None:
+    for number, step in enumerate(steps, first):
+        latest.entry[ROUND] = number
+        group.shared.run(buffer[step.start : step.stop], op, step.what)
+
+
+def run_exchanges(
+    plan: Plan, group: Group, combine: np.ufunc, tag: int, buffer: np.ndarray
+) -> None:
+    """Send the messages that `_Execution` would, with less overhead; see `is_one_call_each`."""
     sendrecv = group.comm.Sendrecv
-    nobody = group.nobody
-    scratch = group.scratch(buffer, buffer.size, 0)
-    entry, world, itemsize = latest.entry, group.world, buffer.itemsize
-    on_round, begun, arrived = journal.on_round, 0, 0
-    for number, (dest, (low, high), source, (start, stop), reduce) in enumerate(rounds, 1):
+    entry = latest.entry if latest.journal is not None else None
+    # mpi4py reads a memoryview faster than an array, but the encryption needs arrays.
+    wire = buffer if group.protected else buffer.data
+    recorded_source = recorded_count = scratch_count = -1  # these rarely change in a ring
+    for number, dest, send, source, receive, count, reduce in plan.exchanges:
+        if entry is not None:
+            entry[ROUND] = number
+            if count and source != recorded_source:
+                recorded_source = source
+                entry[PEER] = group.world[source]
+            if count and count != recorded_count:
+                recorded_count = count
+                entry[AWAITED] = count * buffer.itemsize
+        if not reduce:
+            sendrecv(wire[send], dest, tag, wire[receive], source, tag)
+            continue
+        if count != scratch_count:
+            scratch_count = count
+            incoming, view = group.scratch.with_view(buffer, count)
+            memory = incoming if group.protected else view
+        sendrecv(wire[send], dest, tag, memory, source, tag)
+        target = buffer[receive]
+        combine(target, incoming, out=target)
+
+
+def _trace_exchanges(
+    plan: Plan,
+    buffer: np.ndarray,
+    group: Group,
+    combine: np.ufunc,
+    tag: int,
+    on_round: journal.RoundListener,
+) -> None:
+    """Do as `run_exchanges`, and report the timing of each round."""
+    sendrecv = group.comm.Sendrecv
+    scratch = group.scratch(buffer, plan.largest, 0)
+    entry = latest.entry
+    for number, dest, send, source, receive, count, reduce in plan.exchanges:
+        sent = _traced_peer(group, dest, send.stop - send.start)
+        received = _traced_peer(group, source, count)
         entry[ROUND] = number
-        if high == low:
-            dest = nobody
-        if stop == start:
-            source = nobody
-        else:
-            entry[PEER] = world[source]
-            entry[AWAITED] = (stop - start) * itemsize
-        target = buffer[start:stop]
-        incoming = scratch[: stop - start] if reduce else target
-        if on_round is not None:
-            begun = time.monotonic_ns()
-        sendrecv(buffer[low:high], dest, tag, incoming, source, tag)
-        if on_round is not None:
-            arrived = time.monotonic_ns()
+        if count:
+            entry[PEER] = received
+            entry[AWAITED] = count * buffer.itemsize
+        target = buffer[receive]
+        incoming = scratch[:count] if reduce else target
+        begun = time.monotonic_ns()
+        sendrecv(buffer[send], dest, tag, incoming, source, tag)
+        ended = arrived = time.monotonic_ns()
         if reduce:
-            function(target, incoming, out=target)
-        if on_round is not None:
-            sent = _traced_peer(group, dest, high - low)
-            received = _traced_peer(group, source, stop - start)
-            ended = time.monotonic_ns() if reduce else arrived
-            on_round((group.key, group.count, sent, received, begun, arrived, ended))
+            combine(target, incoming, out=target)
+            ended = time.monotonic_ns()
+        on_round((group.key, group.count, sent, received, begun, arrived, ended))
 
 
 def _traced_peer(group: Group, peer: int, elements: int) -> int:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import cache
-from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
@@ -14,14 +13,16 @@ from mpidl.accelerator.array import TensorArray
 from mpidl.accelerator.gpus import sees_gpus
 from mpidl.accelerator.process import is_cupy, this_process
 from mpidl.collectives.placement import BackendSurvey, may_use_cupy
-from mpidl.collectives.schedule import Algorithm, Exchange, Round
+from mpidl.collectives.plans import PLANS, PlanCache
 from mpidl.collectives.shared import BYTES, FOLDER, SharedNode, has_room
 from mpidl.comm import losses, mpi, objects, watchdog
 from mpidl.comm.activity import CREATION, Activity, CollectiveCall, DeviceQueue, activities, watched
 from mpidl.comm.context import Context, get_communicator
+from mpidl.comm.device.nccl import CommunicatorKey
 from mpidl.comm.nodes import tcp
 from mpidl.comm.nodes.encryption import check_may_send
 from mpidl.comm.protected import Protected, clone, is_protected
+from mpidl.comm.resources import current_run
 from mpidl.comm.transport import array_module, has_device
 from mpidl.environment import GPU_AWARE, GUARD
 from mpidl.errors import CollectiveError
@@ -33,54 +34,13 @@ if TYPE_CHECKING:
     from mpidl.collectives.device import Route
     from mpidl.comm.device.process_group import TensorCommunicator
 
-PLANS = 256  # maximum number of cached plans
-LONGEST = 64  # maximum number of rounds in a cached plan
-
-
-class Plan(list[Round]):
-    """The list of communication rounds that one rank runs for a collective.
-
-    Attributes:
-        exchanges_only: Whether all rounds are exchanges.
-    """
-
-    def __init__(self, rounds: Iterable[Round]) -> None:
-        super().__init__(rounds)
-        self.exchanges_only = all(type(step) is Exchange for step in self)
-
-
-class PlanCache:
-    """Caches this rank's communication schedules, unless they have many rounds.
-
-    Generating a schedule takes longer than sending a small message.
-    """
-
-    def __init__(self, rank: int, size: int) -> None:
-        self.rank = rank
-        self.size = size
-        self._plans: dict[tuple[Algorithm, int], Plan] = {}
-
-    def __call__(self, algorithm: Algorithm, length: int) -> Iterable[Round]:
-        """Return this rank's rounds for `length` elements. Long schedules are not cached."""
-        key = (algorithm, length)
-        cached = self._plans.get(key)
-        if cached is not None:
-            return cached
-        schedule = algorithm(self.rank, self.size, length)
-        plan = Plan(islice(schedule, LONGEST + 1))
-        if len(plan) > LONGEST:
-            return chain(plan, schedule)
-        if len(self._plans) >= PLANS:
-            self._plans.clear()
-        self._plans[key] = plan
-        return plan
-
 
 class Scratch:
     """Reusable receive buffers."""
 
     def __init__(self) -> None:
         self._arrays: dict[tuple[Any, ...], Any] = {}
+        self._views: dict[tuple[np.dtype[np.generic], int], tuple[np.ndarray, memoryview]] = {}
 
     def __call__(self, like: Any, count: int, turn: int) -> Any:
         """Return an uninitialized array of `count` elements.
@@ -93,7 +53,18 @@ class Scratch:
         array = self._arrays.get(key)
         if array is None or array.size < count or _is_elsewhere(array, like):
             array = self._arrays[key] = array_module(like).empty(count, like.dtype)
+            self._views.clear()  # they would keep the previous array alive
         return array[:count]
+
+    def with_view(self, like: np.ndarray, count: int) -> tuple[np.ndarray, memoryview]:
+        """Return `count` elements of host buffer 0 and their memoryview, from a cache."""
+        pair = self._views.get((like.dtype, count))
+        if pair is None:
+            if len(self._views) >= PLANS:
+                self._views.clear()
+            array = self(like, count, 0)
+            pair = self._views[like.dtype, count] = array, array.data
+        return pair
 
 
 def _is_elsewhere(array: Any, like: Any) -> bool:
@@ -129,6 +100,9 @@ class Group(Activity):
     One thread at a time may run collectives on a group: its communicator, plans and scratch
     buffers have no lock. A thread that communicates concurrently needs its own group.
 
+    Each group that sends GPU arrays opens its own NCCL communicator, which holds GPU memory until
+    `free`. On one GPU, NCCL can deadlock unless all ranks call their groups in the same order.
+
     Args:
         comm: Communicator of the ranks; it is cloned.
         name: Name for messages, such as "world".
@@ -144,8 +118,8 @@ class Group(Activity):
         protected: Whether messages are encrypted, which disables native MPI reductions.
         requests: `MPI.Request`, or its equivalent for an encrypted communicator.
         route: Transport of the first device collective, or None before it.
-        is_concurrent: Whether another group with the same name and ranks may send at the same time.
-            If not, they share one process group of PyTorch.
+        is_concurrent: Whether a group of a training run may send at the same time as the run's
+            other groups, and so needs its own NCCL communicator.
         mixed: Whether only some of the ranks used a GPU when the group was created.
         guard: "on", "off" or "auto": whether ranks compare their calls before communicating.
         checks_overflow: Whether a float16 reduction that overflows raises an error.
@@ -168,6 +142,7 @@ class Group(Activity):
             self._connect(comm)
         self.route: Route | None = None
         self._routes: dict[str, Route] = {}  # by PyTorch's device type, or "cupy"
+        self._run: int | None = None  # see `share_within_run`
         self.is_concurrent = False
         # A training step orders the calls of its groups, so these share one process group.
         self.is_in_step = False
@@ -251,6 +226,12 @@ class Group(Activity):
             reason = f"rank {self.world[on_cpu]} computes on a CPU"
             report_host_route(reason, "give each rank a working GPU")
         return True
+
+    def _sharing_key(self, caller: Hashable, kind: str = "cupy") -> CommunicatorKey:
+        """Return a key that is equal only for groups of one run with the same ranks and caller."""
+        if self._run is None or self.is_concurrent:
+            return CommunicatorKey(kind, tuple(self.world), object())
+        return CommunicatorKey(kind, tuple(self.world), (self._run, caller))
 
     def _may_share(self) -> bool:
         room = objects.smallest(self.comm, int(has_room(BYTES * self.node_comm.Get_size())))
@@ -348,6 +329,15 @@ class Group(Activity):
             self._backends.free()
         self.node_comm.Free()
         self.comm.Free()
+
+
+def share_within_run(group: Group) -> Group:
+    """Let a group share an NCCL communicator with the groups of the same training run; return it.
+
+    NCCL matches calls only by their order, so a group that a program calls itself must not share.
+    """
+    group._run = current_run()
+    return group
 
 
 def _close_fast_paths() -> None:

@@ -10,21 +10,24 @@ Synchronized batch norm likewise sums two small tensors in each layer and step.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import cast
+from functools import partial
 
 import numpy as np
 
 from mpidl.accelerator.array import TensorArray
-from mpidl.collectives.execute import message_tag
-from mpidl.collectives.group import Group, Plan
-from mpidl.collectives.reduction import MEAN, NUMBERS, OPERATIONS, call_hash, is_half
+from mpidl.collectives.execute import is_one_call_each, message_tag, run_exchanges
+from mpidl.collectives.group import Group
+from mpidl.collectives.plans import Plan
+from mpidl.collectives.reduction import MEAN, NUMBERS, OPERATIONS, call_hash
 from mpidl.collectives.ring import sendrecv_ring
-from mpidl.collectives.schedule import Exchange
-from mpidl.collectives.transfer import LARGE
-from mpidl.comm import losses, transport
+from mpidl.comm import losses
 from mpidl.comm.activity import CollectiveCall
+from mpidl.comm.journal import AWAITED, PEER, ROUND, latest
 
 COPIED_BYTES = 8 << 10  # up to this size, copying an array twice costs less than slicing it
+# Rounds of a group's prepared rings, each of up to 1 KB. Only long rings reach this limit, and for
+# these the checks take little of the time.
+PREPARED_ROUNDS = 1 << 13
 Repeat = Callable[[np.ndarray], None]
 
 
@@ -52,78 +55,56 @@ def repeat_tensor_sum(buffer: TensorArray, group: Group, name: str) -> bool:
 def prepare_ring(call: CollectiveCall, group: Group) -> Repeat | None:
     """Return a function that repeats `call` on arrays of its size and dtype, if that is simple."""
     like = call.buffer
-    if type(like) is not np.ndarray or is_half(like.dtype) or group.protected:
+    if group.protected or (call.op == MEAN and like.dtype.kind != "f"):
         return None
-    if like.size > transport.MAX_COUNT or (group.piece and like.nbytes >= LARGE):
-        return None  # its messages may be split
-    if call.op == MEAN and like.dtype.kind != "f":
+    if 2 * group.size * (len(group.rings) + 1) > PREPARED_ROUNDS:
         return None
     plan = group.plan(sendrecv_ring, like.size)
-    if not isinstance(plan, Plan):  # too many rounds to keep
+    if not isinstance(plan, Plan) or not is_one_call_each(plan, like, group, blocking=True):
         return None
-    rounds = [_without_empty_messages(cast(Exchange, step), group) for step in plan]
     tag = message_tag(like.size, NUMBERS.get(like.dtype.num, 15), call_hash(call))
-    prepare = _prepare_copy if like.nbytes <= COPIED_BYTES else _prepare_in_place
+    combine = np.add if call.op == MEAN else OPERATIONS[call.op]
+    if like.nbytes <= COPIED_BYTES:
+        repeat = _prepare_copy(plan, like, group, combine, tag)
+    else:
+        repeat = partial(run_exchanges, plan, group, combine, tag)
     if call.op != MEAN:
-        return prepare(rounds, like, group, OPERATIONS[call.op], tag)
-    add = prepare(rounds, like, group, np.add, tag)
+        return repeat
 
     def average(buffer: np.ndarray) -> None:
-        add(buffer)
+        repeat(buffer)
         buffer /= group.size
 
     return average
 
 
-def _without_empty_messages(step: Exchange, group: Group) -> Exchange:
-    if step.send[0] == step.send[1]:
-        step = step._replace(dest=group.nobody)
-    if step.receive[0] == step.receive[1]:
-        step = step._replace(source=group.nobody)
-    return step
-
-
 def _prepare_copy(
-    rounds: list[Exchange], like: np.ndarray, group: Group, combine: np.ufunc, tag: int
+    plan: Plan, like: np.ndarray, group: Group, combine: np.ufunc, tag: int
 ) -> Repeat:
     """Run the rounds on a private copy, whose slices are made only once."""
     work = np.empty_like(like)
     scratch = np.empty_like(like)
     steps = []
-    for dest, send, source, receive, reduce in rounds:
-        target = work[slice(*receive)]
-        incoming = scratch[: target.size] if reduce else target
+    awaited = -1, 0
+    for number, dest, send, source, receive, count, reduce in plan.exchanges:
+        target = work[receive]
+        incoming = scratch[:count] if reduce else target
+        if count:
+            awaited = group.world[source], target.nbytes
         # mpi4py reads a memoryview faster than an array.
-        arguments = work[slice(*send)].data, dest, tag, incoming.data, source, tag
-        steps.append((arguments, reduce, target, incoming))
+        arguments = work[send].data, dest, tag, incoming.data, source, tag
+        steps.append((arguments, reduce, target, incoming, (number, *awaited)))
 
     def repeat(buffer: np.ndarray) -> None:
         sendrecv = group.comm.Sendrecv
         work[...] = buffer
-        for arguments, reduce, target, incoming in steps:
+        for arguments, reduce, target, incoming, record in steps:
+            if latest.journal is not None:
+                entry = latest.entry
+                entry[ROUND], entry[PEER], entry[AWAITED] = record
             sendrecv(*arguments)
             if reduce:
                 combine(target, incoming, out=target)
         buffer[...] = work
-
-    return repeat
-
-
-def _prepare_in_place(
-    rounds: list[Exchange], like: np.ndarray, group: Group, combine: np.ufunc, tag: int
-) -> Repeat:
-    steps = [(s.dest, slice(*s.send), s.source, slice(*s.receive), s.reduce) for s in rounds]
-
-    def repeat(buffer: np.ndarray) -> None:
-        sendrecv = group.comm.Sendrecv
-        view = buffer.data
-        for dest, send, source, receive, reduce in steps:
-            if reduce:
-                target = buffer[receive]
-                incoming = group.scratch(buffer, len(target), 0)
-                sendrecv(view[send], dest, tag, incoming, source, tag)
-                combine(target, incoming, out=target)
-            else:
-                sendrecv(view[send], dest, tag, view[receive], source, tag)
 
     return repeat

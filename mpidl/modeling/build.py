@@ -22,6 +22,7 @@ from mpidl.backend.select import backend_name, count_gpus, has_gpus
 from mpidl.checkpoint.snapshot.run_arrays import stored_state_layout
 from mpidl.collectives import Group, all_gather
 from mpidl.collectives.backend import create_ops_together
+from mpidl.collectives.group import share_within_run
 from mpidl.collectives.schedule import block_range
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
@@ -89,7 +90,7 @@ def connect_shards(
     from mpidl.nn.torch.sharded.requests import ShardingProtocol, ShardingRanks
     from mpidl.sync.synchronous.zero.mesh import ShardMesh
 
-    group = free_with_run(Group(context.comm, name="sharded module"))
+    group = free_with_run(share_within_run(Group(context.comm, name="sharded module")))
     group.is_in_step = True
     replica, gather_requests = group, None
     if (mesh := ShardMesh.of(context, shard_ranks)).replicas > 1:

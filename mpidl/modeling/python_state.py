@@ -15,6 +15,7 @@ import numpy as np
 
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
+from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.errors import FrozenWeightsError
@@ -319,7 +320,9 @@ class PythonReplicas:
             return
         local = [*checksums.values(), *(zlib.crc32(export.data) for export in exports.values())]
         extremes = np.array([local, [-value for value in local]], np.int64)
-        self._group = self._group or free_with_run(Group(self._context.comm, name="statistics"))
+        self._group = self._group or free_with_run(
+            share_within_run(Group(self._context.comm, name="statistics"))
+        )
         all_reduce(extremes.reshape(-1), comm=self._group, op="max", name="state checksums")
         differs = (extremes[0] != -extremes[1]).tolist()
         if not any(differs):

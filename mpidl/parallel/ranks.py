@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Ops
 from mpidl.collectives import Group, all_reduce
+from mpidl.collectives.group import share_within_run
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
@@ -109,7 +110,9 @@ class Division:
             """Return the group of ranks that differ only on these axes."""
             comm = _split(context, mesh, at._replace(**dict.fromkeys(axes, 0)), place)
             # The watchdog identifies a group by its name, so all members must use the same name
-            created = Group(comm, name=f"{name} of rank {objects.bcast(comm, context.rank, int)}")
+            created = share_within_run(
+                Group(comm, name=f"{name} of rank {objects.bcast(comm, context.rank, int)}")
+            )
             comm.Free()  # the group has a clone
             return created
 

@@ -12,6 +12,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from mpidl.collectives import Group
+from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context, init
 from mpidl.compat.names import FormerVariable, warn
 from mpidl.compat.rows import Name
@@ -77,7 +78,7 @@ class LegacyStrategy(SynchronousStrategy):
     @cached_property
     def group(self) -> Group:  # type: ignore[override]
         """Return a group of all ranks of `context`."""
-        return Group(self.context.comm, name=type(self).__name__)
+        return share_within_run(Group(self.context.comm, name=type(self).__name__))
 
     def initialize(self, seed: int) -> None:
         """Initialize the parameters without communication."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mpidl.collectives.api import broadcast, reduce
-from mpidl.collectives.group import Group
+from mpidl.collectives.group import Group, share_within_run
 from mpidl.comm import objects
 from mpidl.errors import CollectiveError
 
@@ -18,7 +18,7 @@ def split_leaders(group: Group) -> Group | None:
     """
     leads = group.node_comm.Get_rank() == 0
     comm = group.comm.Split(0 if leads else 1, group.rank)
-    leaders = Group(comm, name="node leaders") if leads else None
+    leaders = share_within_run(Group(comm, name="node leaders")) if leads else None
     comm.Free()  # a group has a clone
     if leaders is not None:
         group.cleanups.append(leaders.free)
@@ -29,7 +29,7 @@ class NodeLevels:
     """The ranks of this node, and the leaders of all nodes. Creation is collective."""
 
     def __init__(self, group: Group) -> None:
-        self.node = Group(group.node_comm, name="node")
+        self.node = share_within_run(Group(group.node_comm, name="node"))
         group.cleanups.append(self.node.free)
         self.leaders = split_leaders(group)
 

@@ -16,6 +16,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce, broadcast
+from mpidl.collectives.group import share_within_run
 from mpidl.collectives.schedule import all_reduce_bytes
 from mpidl.comm import objects
 from mpidl.comm.context import Context
@@ -246,7 +247,7 @@ class Strategy(ABC):
         on_host = parameters.ops.name == "numpy"
         self.run = run or RunInfo(ranks=context.size, host_memory=on_host)
         self.check(self.options, self.run)
-        self.group = free_with_run(Group(context.comm, name=type(self).__name__))
+        self.group = free_with_run(share_within_run(Group(context.comm, name=type(self).__name__)))
         if len(set(objects.allgather(self.group.comm, on_host, bool))) > 1:
             self.run = replace(self.run, mixed=True, host_memory=False)
         self.group.mixed |= self.run.mixed

@@ -92,6 +92,10 @@ class SharedCommunicator(ABC):
         self.users -= 1
         if not self.users:
             self.free()
+            mpi.cancel_hook(self.free)
+            for key, cached in list(_communicators.items()):
+                if cached is self:
+                    del _communicators[key]
 
     @abstractmethod
     def free(self) -> None:
@@ -187,6 +191,8 @@ class Communicator(SharedCommunicator):
         """Abort the pending NCCL calls, leaving their buffers undefined. Any thread may call this.
 
         It is named after MPI's `Comm.Revoke`, and is called together with it when ranks fail.
+        NCCL supports an abort only while no other thread is within a call on the communicator.
+        Waiting for that is not possible, since such a call may itself wait for the lost rank.
         """
         if not self.lost:
             self.lost = True
@@ -216,43 +222,55 @@ def _pointers(array: Any) -> tuple[int, int]:
     return array.data.ptr, get_current_stream().ptr
 
 
-# Groups share a communicator if they can, because it uses hundreds of MiB of GPU memory.
-# A string is the reason why the ranks could not connect; they do not try again.
-_communicators: dict[Hashable, SharedCommunicator | str] = {}
+class CommunicatorKey(NamedTuple):
+    """Groups with equal keys share a communicator, which takes hundreds of MiB of GPU memory.
+
+    Attributes:
+        kind: "cupy", or PyTorch's device type.
+        world: The ranks in MPI.COMM_WORLD.
+        users: Identifies groups whose calls have one order on all ranks.
+    """
+
+    kind: str
+    world: tuple[int, ...]
+    users: Hashable
+
+
+# A string, under a key without users, is the reason why these ranks could not connect. They do not
+# try again, since each attempt can take minutes.
+_communicators: dict[CommunicatorKey, SharedCommunicator | str] = {}
 
 
 def shared_communicator(
-    comm: Any, key: Hashable, gpu: Any, create: Callable[[], SharedCommunicator | str]
+    comm: Any, key: CommunicatorKey, gpu: Any, create: Callable[[], SharedCommunicator | str]
 ) -> Any:
     """Return the communicator that is cached for `key`, or create one. Collective.
 
     Returns:
         The communicator, or on all ranks the reason why a rank has failed.
     """
-    cached = _communicators.get(key)
+    failed = key._replace(users=None)
+    cached = _communicators.get(key) or _communicators.get(failed)
     is_current = isinstance(cached, str) or (
         cached is not None and not cached.lost and cached.gpu == gpu
     )
     if not objects.smallest(comm, int(is_current)) or cached is None:
         # Connect all algorithms now: a failure in a later all-reduce would have no fallback.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
-        cached = _communicators[key] = create()
-        if not isinstance(cached, str):
+        cached = create()
+        if isinstance(cached, str):
+            _communicators.pop(key, None)
+            _communicators[failed] = cached
+        else:
+            _communicators[key] = cached
             mpi.before_finalize(cached.free)
     if not isinstance(cached, str):
         cached.users += 1
     return cached
 
 
-def connect(comm: Any, world: list[int]) -> Any:
-    """Return an NCCL communicator for CuPy arrays, or the reason why there is none. Collective.
-
-    Groups with the same ranks share it, which orders their calls across streams. Threads must not
-    share one, as their call order may differ by rank.
-
-    Args:
-        world: Ranks of `comm` in MPI.COMM_WORLD.
-    """
+def connect(comm: Any, key: CommunicatorKey) -> Any:
+    """Return an NCCL communicator for CuPy arrays, or the reason why there is none. Collective."""
     from cupy.cuda import Device
 
     def create() -> Communicator | str:
@@ -261,7 +279,6 @@ def connect(comm: Any, world: list[int]) -> Any:
             logger.notice(f"GPUs communicate through MPI, which is slower: {created}")
         return created
 
-    key = tuple(world), threading.current_thread()
     return shared_communicator(comm, key, int(Device().id), create)
 
 

@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.collectives import Group, all_reduce
+from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.data.custom.dropping import open_batch
@@ -98,7 +99,9 @@ class BatchPeers:
         has_peers = context is not None and context.size > 1 and context.is_connected
         self._context = context if has_peers else None
         self._group = (
-            free_with_run(Group(self._context.comm, name="custom step")) if self._context else None
+            free_with_run(share_within_run(Group(self._context.comm, name="custom step")))
+            if self._context
+            else None
         )
         self._exact = exact
         self.is_expected = False

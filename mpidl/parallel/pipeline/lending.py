@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 
 from mpidl.backend import Array
 from mpidl.collectives import Group
+from mpidl.collectives.group import share_within_run
 from mpidl.collectives.schedule import segments
 from mpidl.comm import objects
 from mpidl.comm.resources import free_with_run
@@ -52,7 +53,7 @@ class TiedCopies:
             for name in self.names
         ]
         if self.names:
-            group = free_with_run(Group(stages.comm, name="tied parameters"))
+            group = free_with_run(share_within_run(Group(stages.comm, name="tied parameters")))
             self._messages = Neighbors(group, parameters.ops)
 
     def renew(self) -> None:

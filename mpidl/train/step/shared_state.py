@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from mpidl.backend import Array
 from mpidl.collectives import Group, all_reduce
+from mpidl.collectives.group import share_within_run
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
 from mpidl.modeling.python_state import SECTION, PythonReplicas, average_statistics
@@ -51,7 +52,7 @@ class SharedState:
         model.runtime.key = seed, 0, 0
         several = context.size > 1 and (model.parameters.state.size > 0 or model.needs_collective)
         self.group = (
-            free_with_run(Group(context.comm, name="statistics"))
+            free_with_run(share_within_run(Group(context.comm, name="statistics")))
             if several and context.is_connected
             else None
         )

@@ -16,7 +16,9 @@ import pytest
 
 import mpidl.distributed as dist
 from mpidl.collectives import Group, all_reduce
+from mpidl.collectives.group import share_within_run
 from mpidl.comm.device import nccl
+from mpidl.comm.resources import RunResources
 from tests.gpu.mock_cupy import nccl as played
 from tests.gpu.mock_cupy.settings import configured
 from tests.ranks.gpus import fresh_gpus, only_gpu
@@ -129,8 +131,20 @@ def test_ranks_without_a_gpu_sum_with_those_that_have_one(
     group.free()
 
 
-def test_groups_of_the_same_ranks_share_a_communicator(context: Any, cupy: Any) -> None:
-    groups = [Group(context.comm, name=name) for name in ("one", "other")]
+@pytest.mark.ci
+def test_groups_of_users_and_of_different_runs_share_no_communicator(context, cupy) -> None:
+    groups = [Group(context), Group(context), share_within_run(Group(context))]
+    for _ in range(2):
+        with RunResources().collect():
+            groups += [Group(context), share_within_run(Group(context))]
+    assert len({group.connect_devices().by_nccl.communicator for group in groups}) == len(groups)
+    for group in groups:
+        group.free()
+    assert not nccl._communicators
+
+
+def test_groups_of_one_run_share_a_communicator(context: Any, cupy: Any) -> None:
+    groups = [share_within_run(Group(context.comm, name=name)) for name in ("one", "other")]
     made = [group.connect_devices().by_nccl for group in groups]
     assert made[0] is not None and made[1] is not None
     assert made[0].communicator is made[1].communicator

@@ -30,7 +30,7 @@ def counting(group):
     def counted(name):
         def call(self, *args, **kwargs):
             calls[name] += 1
-            nbytes[name] += next(arg.nbytes for arg in args if isinstance(arg, np.ndarray))
+            nbytes[name] += next(arg.nbytes for arg in args if hasattr(arg, "nbytes"))
             return getattr(plain, name)(*args, **kwargs)
 
         return call

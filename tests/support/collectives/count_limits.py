@@ -29,9 +29,8 @@ def refusing(comm: Any) -> Any:
     def limited(method: Any) -> Any:
         def call(self: Any, *args: Any, **kwargs: Any) -> Any:
             for buffer in args:
-                assert not isinstance(buffer, np.ndarray) or buffer.size <= MAX_COUNT, (
-                    f"{buffer.size} elements in a message"
-                )
+                if isinstance(buffer, np.ndarray | memoryview):
+                    assert np.size(buffer) <= MAX_COUNT, f"{np.size(buffer)} elements in a message"
             return method(self, *args, **kwargs)
 
         return call

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpidl.collectives.algorithms import ALL_REDUCE
-from mpidl.collectives.group import LONGEST, PLANS, Plan, PlanCache
+from mpidl.collectives.plans import LONGEST, PLANS, Plan, PlanCache
 from mpidl.collectives.schedule import AllReduceAlgorithm, all_reduce_bytes
 from mpidl.performance.cost import predict
 from mpidl.performance.machine import Machine
@@ -59,3 +59,16 @@ def test_short_plans_are_kept_and_long_ones_are_not() -> None:
     for length in np.arange(PLANS) + 1000:
         cache(ring, int(length))
     assert cache(ring, 100) is not plan, "the cache is bounded"
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("size", [34, 200, 700])
+def test_the_ring_of_many_ranks_is_kept_in_bounded_memory(size, monkeypatch) -> None:
+    monkeypatch.setattr("mpidl.collectives.plans.KEPT_ROUNDS", 1000)
+    cache = PlanCache(0, size)
+    for name in ("ring", "hierarchical"):
+        algorithm = ALL_REDUCE[name].make(tuple(rank // 2 for rank in range(size)))
+        for length in range(1 << 16, (1 << 16) + 9):
+            plan = cache(algorithm, length)
+            assert isinstance(plan, Plan) and plan.is_simple and cache(algorithm, length) is plan
+            assert sum(map(len, cache._plans.values())) <= max(1000, len(plan))

@@ -1,5 +1,6 @@
 """The public collectives equal NumPy on many rank counts, transports and message sizes."""
 
+import threading
 from importlib import import_module
 from itertools import product
 from types import SimpleNamespace
@@ -93,7 +94,7 @@ class Library:
 def _small_limits(monkeypatch):
     """Let a hundred elements take the code paths of gigabytes."""
     monkeypatch.setattr(activity, "numbers_in_world", lambda comm: list(range(comm.Get_size())))
-    for module in (execute, transfer, repeated):
+    for module in (execute, transfer):
         monkeypatch.setattr(module, "LARGE", 48)
     monkeypatch.setattr(execute, "TCP_EXCHANGE", 256)
     monkeypatch.setattr(repeated, "COPIED_BYTES", 32)
@@ -168,7 +169,7 @@ def test_messages_are_split_and_overlap_as_documented(size, piece):
 
 
 @pytest.mark.parametrize("length", [3, 30])
-def test_the_flight_record_shows_the_awaited_message(length):
+def test_the_flight_record_shows_the_awaited_message(length, monkeypatch):
     def run(context):
         def sendrecv(*arguments, original=context.comm.Sendrecv):
             entry = journal.latest.entry
@@ -177,9 +178,19 @@ def test_the_flight_record_shows_the_awaited_message(length):
 
         seen = []
         context.comm.Sendrecv = sendrecv
-        collectives.all_reduce(np.ones(length), comm=ThreadGroup(context), algorithm="ring")
-        assert seen == [[n, (context.rank - 1) % 3, 8 * length // 3] for n in (1, 2, 3, 4)]
+        group = ThreadGroup(context)
+        for _ in range(2):  # the second call is prepared
+            collectives.all_reduce(np.ones(length), comm=group, algorithm="ring")
+        assert seen == 2 * [[n, (context.rank - 1) % 3, 8 * length // 3] for n in (1, 2, 3, 4)]
 
+    class ThreadLatest(threading.local):
+        def __init__(self):
+            self.journal = journal.CollectiveJournal(memoryview(bytearray(journal.SIZE)))
+            self.entry = None
+
+    latest = ThreadLatest()
+    for module in (journal, activity, api, execute, repeated):
+        monkeypatch.setattr(module, "latest", latest)
     on_ranks(3, run)
 
 
@@ -460,6 +471,24 @@ def test_a_limited_number_of_rings_is_prepared_once_and_reused(monkeypatch):
     monkeypatch.setattr(api, "PLANS", 3)
     on_ranks(2, run)
     assert events == ["BACac"] * 2
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("algorithm", "piece"), [("ring", 0), ("ring", 64), ("auto:ring", 64)])
+def test_a_ring_of_many_ranks_takes_the_fast_path_with_the_same_bits(algorithm, piece, monkeypatch):
+    def run(context):
+        group = ThreadGroup(context, piece)
+        values = np.random.default_rng(context.rank).normal(size=101)
+        for _ in range(2):
+            collectives.all_reduce(values, comm=group, algorithm=algorithm)
+        return values.tobytes()
+
+    with monkeypatch.context() as patch:
+        for module in (execute, repeated):
+            patch.setattr(module, "is_one_call_each", lambda *_, **__: False)
+        expected = on_ranks(35, run)
+    monkeypatch.delattr(execute, "_Execution")
+    assert on_ranks(35, run) == expected
 
 
 def test_a_short_all_gather_takes_fewer_rounds(monkeypatch):

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mpidl.collectives import Group
+from mpidl.collectives.group import share_within_run
 from mpidl.comm import losses, objects
 from mpidl.comm.context import Context
 from mpidl.comm.resources import free_with_run
@@ -66,7 +67,9 @@ class ShardMesh:
     def _split(self, name: str, color: int, key: int) -> Group:
         comm: Any = self.context.comm.Split(color, key)
         # The watchdog identifies a group by its name.
-        group = Group(comm, name=f"{name} of rank {objects.bcast(comm, self.context.rank, int)}")
+        group = share_within_run(
+            Group(comm, name=f"{name} of rank {objects.bcast(comm, self.context.rank, int)}")
+        )
         group.is_in_step = True
         comm.Free()  # the group has a clone
         return free_with_run(group)
