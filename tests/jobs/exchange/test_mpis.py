@@ -1,6 +1,6 @@
-"""The same job under each MPI: it trains, loses a rank, is stopped at its time limit, and goes on.
+"""The same jobs under each MPI library, and on two nodes under each of `STACKS`.
 
-MPIDL_TEST_MPIS names the MPIs to test; tests/suite/README.md has the whole list.
+MPIDL_TEST_MPIS names the libraries for the jobs on one node; tests/suite/README.md has the list.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ import numpy as np
 import pytest
 
 from mpidl import checkpoint as ckpt
+from tests.jobs.exchange.stacks.launch import ISOLATED, STACKS, find_environment
 from tests.jobs.faults.scripts import LATE_RANK
 from tests.jobs.helpers import Job, environment, has_line, resumed_step, wait_until
 from tests.paths import ROOT
@@ -30,7 +30,6 @@ pytestmark = [
     pytest.mark.slow,
 ]
 
-VENV = Path(os.environ.get("MPIDL_VENV") or sys.prefix).absolute()
 NAMES = {"openmpi": "Open MPI", "mpich": "MPICH", "impi": "Intel MPI"}
 LIMIT = 300  # seconds of a job, which may start ranks several times
 EPOCHS = 12
@@ -97,7 +96,7 @@ class Mpi:
 def mpi(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Mpi:
     """An MPI, a data set that was made under it, and a stand-in for SLURM."""
     name = request.param
-    folder = VENV if name == "openmpi5" else VENV / "mpi" / name
+    folder = find_environment(name)
     if not (folder / "bin" / "python").exists():
         pytest.skip(f"scripts/setup.sh mpi {name} has not installed it")
     run = tmp_path_factory.mktemp(name)
@@ -233,3 +232,55 @@ MPI.Finalize()
 """
     job = finish(mpi.start("mpirun", "-n", "2", "python", "-c", code))
     assert job.status == 0, job.err
+
+
+def run_on_stack(name: str, folder: Path, parts: list[str], level: str = "") -> Job:
+    """Run parts of stacks/program.py, and verify the library and the transport."""
+    stack = STACKS[name]
+    if not (find_environment(stack.mpi) / "bin" / "python").exists():
+        pytest.skip(f"scripts/setup.sh mpi {stack.mpi} has not installed it")
+    if subprocess.run([*ISOLATED, "other", "true"], env=stack.env, check=False).returncode:
+        pytest.skip("needs a network namespace")
+    program = Path(__file__).parent / "stacks" / "program.py"
+    command = ["timeout", "--kill-after=10", str(LIMIT), *stack.launcher(folder)]
+    command += ["env", f"MPIDL_THREAD_LEVEL={level}", "python", str(program), *parts]
+    done = subprocess.run(
+        command, input="", capture_output=True, text=True, env=stack.env, cwd=folder, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(stack.logged, done.stdout + done.stderr)
+    ((kind, major),) = re.findall(r"^([a-z]+)@?(\d+)", stack.mpi)
+    for part in parts:
+        assert f"{part} passed under ('{NAMES[kind]}', ({major}," in done.stdout
+    return Job(done.returncode, done.stdout, done.stderr)
+
+
+def stack_case(name: str) -> object:
+    library = STACKS[name].mpi
+    needs = [] if library == "openmpi5" else [f"mpi {library}"]
+    return pytest.param(name, marks=pytest.mark.needs("network", *needs))
+
+
+on_each_stack = pytest.mark.parametrize("stack", [stack_case(name) for name in STACKS])
+WITH_WINDOWS = ["async_gossip", "one_sided_server"]  # if there are no threads
+PARTS = ["readme", "solver", "parts", "allreduce", "hogwild", "parameter_server", "predict"]
+
+
+@pytest.mark.ci("mpich-libfabric")
+@on_each_stack
+def test_two_nodes(stack: str, tmp_path: Path) -> None:
+    run_on_stack(stack, tmp_path, PARTS + WITH_WINDOWS)
+
+
+@pytest.mark.ci
+@pytest.mark.needs("network", "mpi mpich@5.0.2")
+def test_waits_keep_mpich_progressing_without_the_watchdog(tmp_path: Path) -> None:
+    run_on_stack("mpich-libfabric", tmp_path, ["solver"], "funneled")
+
+
+@on_each_stack
+def test_two_nodes_without_threads(stack: str, tmp_path: Path) -> None:
+    # Debian's Open MPI 4.1 has no windows over TCP.
+    parts = PARTS if stack == "openmpi4-tcp" else PARTS + WITH_WINDOWS
+    job = run_on_stack(stack, tmp_path, parts, "funneled")
+    assert job.err.count("MPIDL_THREAD_LEVEL=funneled") == 1
