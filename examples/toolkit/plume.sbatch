@@ -39,6 +39,6 @@ stage() { # stage COMMAND...: run it on all ranks, and requeue the job if its ti
 if [ ! -d data/forecast ]; then
     stage python plume.py
     stage mpidl index data/plume --feature smoke --label smoke --frames 1 --ahead 1 \
-        --read run=series --split 0.8,0.2 --group run --out data/forecast
+        --read run=series --split 0.75,0.25 --group run --out data/forecast
 fi
 stage mpidl train plume.toml --auto-resume

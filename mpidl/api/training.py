@@ -98,7 +98,7 @@ def train(
         if ops.memory:
             gradients = f"; gradients: {transport}" if transport else ""
             logger.info(f"computing with {ops.describe()}{gradients}")
-        log_preprocessing(trainer.parts.task, trainer.config.model.name, trainer.config.loss.name)
+        log_preprocessing(trainer.parts.task, trainer.config)
         folder = trainer.output
         write = partial(_write_settings, tree, folder)
         trainer.context.on_root(write, f"writing {folder / SETTINGS}")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from mpidl.cli.arguments import InPlaceOptions, Plaintext, Recipients
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.cli.sample_options import SampleFlags
+from mpidl.cli.sample_options import SampleFlags, print_fields
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs
 from mpidl.compat import differences
@@ -92,9 +92,12 @@ class IndexCommand(Command, frozen=True):
             if packed and not self.samples.frames:
                 differences.PACKED_INDEX.warn(", ".join(packed))
         if context.is_root and not self.json:
+            printed: dict[str, str] = {}
             for name, manifest in indexed.parts.items():
                 shown = summaries[name] | {"sampled": manifest.sampled}
-                print_index(self.out / name, shown, manifest.rows if manifest.windows else 0)
+                print_index(
+                    self.out / name, shown, printed, manifest.rows if manifest.windows else 0
+                )
         return summary
 
 
@@ -123,11 +126,12 @@ def describe_slow(indexed: IndexResult) -> list[str]:
     return notes[:SHOWN] + ([f"{more} more files have such chunks (see --json)"] * (more > 0))
 
 
-def print_index(folder: Path, summary: dict[str, Any], steps: int = 0) -> None:
+def print_index(
+    folder: Path, summary: dict[str, Any], printed: dict[str, str], steps: int = 0
+) -> None:
     """Print what was indexed; `steps` counts the time steps of sliding windows."""
-    print(f"{summary['samples']:,} samples in {summary['shards']} file(s) in place; {folder}:")
-    for name, text in summary["fields"].items():
-        print(f"  {name}: {text}")
+    title = f"{summary['samples']:,} samples in {summary['shards']} file(s) in place; {folder}"
+    print_fields(title, summary["fields"], printed)
     if summary["sampled"]:
         print(
             f"mean and standard deviation are estimates from {summary['sampled']:,} evenly spaced "

@@ -107,3 +107,15 @@ class SampleFlags(OptionGroup, frozen=True):
                 self.split, self.split_names, self.stratify, self.group, self.seed, shuffle
             ),
         )
+
+
+def print_fields(title: str, fields: dict[str, str], printed: dict[str, str]) -> None:
+    """Print the fields of a split, unless they equal the `printed` fields, which are updated."""
+    if fields == printed:
+        print(f"{title}: the same fields")
+        return
+    print(f"{title}:")
+    for name, text in fields.items():
+        print(f"  {name}: {text}")
+    printed.clear()
+    printed.update(fields)

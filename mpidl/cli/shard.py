@@ -21,7 +21,7 @@ from mpidl.cli.arguments import (
     whole,
 )
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
-from mpidl.cli.sample_options import SampleFlags
+from mpidl.cli.sample_options import SampleFlags, print_fields
 from mpidl.comm.context import Context, init
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.data.formats import describe_formats
@@ -214,10 +214,11 @@ def _summary(
     from mpidl.data.schema.manifest import describe
 
     summaries = {name: describe(manifest) for name, manifest in manifests.items()}
+    printed: dict[str, str] = {}
     for name, summary in summaries.items() if show else ():
-        where = args.out / name
-        print(f"{summary['samples']:,} samples in {summary['shards']} file(s) in {where}:")
-        for field, text in summary["fields"].items():
-            print(f"  {field}: {text}")
+        title = (
+            f"{summary['samples']:,} samples in {summary['shards']} file(s) in {args.out / name}"
+        )
+        print_fields(title, summary["fields"], printed)
     summary = summaries.get("", {"parts": summaries})
     return summary | {"out": str(args.out), "notes": notes}

@@ -145,14 +145,15 @@ class _Run:
             resume_from=self._args.resume_from,
             overwrite=self._args.overwrite,
         )
+        from mpidl.modeling.preprocessing_notes import log_preprocessing
+
         parts = trainer.parts
         if parts.task.spec.task != "custom":
             from mpidl.modeling.matching import describe_shapes
-            from mpidl.modeling.preprocessing_notes import log_preprocessing
 
             if shapes := describe_shapes(parts.task, parts.model, parts.data.train.manifest.fields):
                 logger.status(shapes)
-            log_preprocessing(parts.task, trainer.config.model.name, trainer.config.loss.name)
+        log_preprocessing(parts.task, trainer.config)
         logger.status(parts.plan.describe(has_schedule=parts.has_schedule))
 
 

@@ -83,6 +83,9 @@ class DataConfig(Section, frozen=True):
         ignore_rare_gaps: Whether a forecast is valid one usual step later although some rows of a
             regular training series are missing. Otherwise one long step in the training data dates
             each forecast at the next row. Gaps that recur, such as nights, always do so.
+        use_groups: Whether the groups of a split (`mpidl shard --group`) count as the independent
+            units. The linear path and the linear baseline then choose their penalty by grouped
+            cross-validation, and the verdict's confidence interval is clustered by group.
         share_scales: Normalize a forecast's target like its past values in the inputs.
         named_axes: Arrange all fields by the names of their axes: channels and levels become the
             model's channels, each with its own statistics, and a field without them gets one
@@ -199,6 +202,7 @@ class DataConfig(Section, frozen=True):
     aligned_axes: tuple[str, ...] | None = None
     ignore_rare_gaps: bool | None = None
     spatial_axes: Literal["all", "maps"] | None = None
+    use_groups: bool | None = None
 
     @classmethod
     def read(cls, tree: Mapping[str, Any], place: Place) -> Self:

@@ -191,6 +191,14 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             _has_stored_data,
             has_note=False,
         ),
+        Default(
+            "data.use_groups",
+            True,
+            "on datasets that were split by group",
+            "cross-validates linear fits by group, and clusters the verdict's interval by group",
+            _has_stored_data,
+            depends_on_data=True,
+        ),
     ),
 }
 NEWEST = [*DEFAULTS][-1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from mpidl.config import Config
 from mpidl.data.schema.axes import may_have_channels_first
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan_options import write_option
@@ -28,11 +29,20 @@ def is_scaled(field: FieldSpec) -> bool:
     return any(field.mean) or any(value != 1 for value in field.std)
 
 
-def log_preprocessing(task: Task, model: str, loss: str) -> None:
-    """Log one line on the inputs and targets of a custom model or loss, given their names."""
+def log_preprocessing(task: Task, config: Config) -> None:
+    """Log one line on the inputs and targets of a custom model or loss."""
     spec = task.spec
-    is_custom = is_code(model) or is_code(loss)
-    if not is_custom or spec.task == CUSTOM or task.gives_tokens:
+    model = config.model.name
+    is_custom = is_code(model) or is_code(config.loss.name)
+    if spec.task == CUSTOM:
+        if (
+            "train" not in config.data.custom_splits
+            and is_code(model)
+            and not model.startswith("mpidl.")
+        ):
+            logger.status("scaling: none; a training_step gets the stored values")
+        return
+    if not is_custom or task.gives_tokens:
         return
     names_by_text: dict[str, list[str]] = {}
     for field in spec.features:

@@ -22,8 +22,7 @@ from mpidl.modeling.baselines.scoring import (
 )
 from mpidl.modeling.baselines.user_metrics import isolate_metrics
 from mpidl.modeling.history.leaks import Leak
-from mpidl.modeling.preprocessing_notes import is_scaled
-from mpidl.task import Evaluation, InputSpec, Task, format_metric, is_larger_better
+from mpidl.task import Evaluation, Task, format_metric, is_larger_better
 from mpidl.task.classification import Classification
 from mpidl.task.variables import Quantity, list_quantities
 
@@ -33,8 +32,9 @@ OPEN_GAIN = 0.1  # if an interval allows a gain of this fraction, and none, more
 STANDARD_ERRORS = 2  # without an interval, scores that differ by fewer are a tie too
 CLEAR_LOSS = 2  # a model with this multiple of an error loses, whatever the interval
 LEARNED = (LINEAR, START)  # a tie with these baselines is no failure
-MANY_STEPS = 10_000  # from here on, the length of a run is no likely cause of a failure
-IMBALANCED = 0.8  # fraction of the samples in the largest class
+ROUNDING = 1e-6  # relative error of a few float32 operations
+MAX_OFFSET = 1000  # in standard deviations; targets with a larger one may be stored as float64
+ONLY_LINEAR = "the network did not help: the best model is its linear path alone (task.linear_path)"
 MAX_LISTED = 8  # quantities in a line of text
 POOLED = ("rmse", "mae", "relative_l2")  # regression metrics over all quantities together
 _DEFAULT_METRICS = ("accuracy", "mean_iou", "macro_f1", "rmse", "r2")
@@ -89,6 +89,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         further: The baselines of `LATER_KINDS`. `whole` has them in `baselines`.
         test: The same comparison on the test set, if the run has one besides this split.
         leaks: None if the data were not searched.
+        is_float32: Whether the model is known to compute with at most the precision of float32.
     """
 
     split: str = ""
@@ -104,6 +105,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     further: list[Baseline] = []
     test: BaselineComparison | None = None
     leaks: list[Leak] | None = None
+    is_float32: bool = False
 
     def __deepcopy__(self, memo: dict[int, object]) -> _PlainComparison:
         # `dataclasses.asdict` copies the fields of a `RunResult`, and programs pass them to `json`.
@@ -158,13 +160,33 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         value = metrics[self.metric]
         return 1 - value if is_larger_better(self.metric) else value
 
+    def _list_rounded(self, baseline: Baseline) -> list[str]:
+        """Return the errors that are within float32's rounding for the model and a linear fit."""
+        mean = next((each.metrics for each in self.baselines if each.name == "mean"), None)
+        if not (self.is_float32 and mean and baseline.name in LEARNED):
+            return []
+        keys = [quantity.key for quantity in self.quantities]
+        limit = ROUNDING
+        if len(keys) < 2:
+            keys = ["rmse"]
+            # The mean's relative error is the spread of the targets, divided by their magnitude.
+            limit /= min(1, max(mean.get("relative_l2", 1), 1 / MAX_OFFSET))
+        pair = self.model, baseline.metrics
+        return [k for k in keys if all(m.get(k, math.inf) < limit * mean.get(k, 0) for m in pair)]
+
     def judge(self, baseline: Baseline) -> Verdict:
         """Return how the model compares with one baseline."""
-        ours, theirs = self.error(self.model), self.error(baseline.metrics)
+        rounded = self._list_rounded(baseline)
+        if rounded and len(rounded) >= len(self.quantities):
+            return "ties"
+        ours = self.error(self.model | {key: baseline.metrics[key] for key in rounded})
+        theirs = self.error(baseline.metrics)
         if math.isinf(ours) or math.isinf(theirs):
             return "beats" if ours < theirs else "loses"
         margin = MARGIN * theirs
         if interval := baseline.interval:
+            if interval.groups and math.isinf(interval.low):
+                return "undecided"
             if interval.high < 0 and ours < theirs - margin:
                 return "beats"
             if interval.low > 0 and ours > theirs + margin:
@@ -197,6 +219,8 @@ class BaselineComparison(msgspec.Struct, frozen=True):
                 return 1
             return {"beats": 0, "undecided": 2, "ties": 3, "loses": 4}[verdict]
 
+        if self.groups and {*map(self.judge, self.baselines)} == {"undecided"}:
+            return next((each for each in self.ranked if each.name != START), self.ranked[0])
         return max(self.ranked, key=severity)
 
     @property
@@ -212,6 +236,26 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         return self.verdict == "loses" or (
             self.verdict == "ties" and self.rival.name not in LEARNED
         )
+
+    @property
+    def is_poor(self) -> bool:
+        """Whether the model has failed, or is far behind on groups that are too few to decide."""
+        if not self.groups or self.has_failed:
+            return self.has_failed
+        is_far_behind = self.error(self.model) > CLEAR_LOSS * self.error(self.ranked[0].metrics)
+        return is_far_behind and self.verdict == "undecided"
+
+    @property
+    def groups(self) -> int:
+        """The number of groups that the intervals rest on; 0 if they rest on single samples."""
+        return max((each.interval.groups for each in self.baselines if each.interval), default=0)
+
+    @property
+    def is_linear_path(self) -> bool:
+        """Whether the verdict is that the model of step 0 ties its linear path."""
+        if self.step or not self.baselines:
+            return False
+        return self.verdict == "ties" and self.rival.name == START
 
     @property
     def at_chance(self) -> list[str]:
@@ -259,6 +303,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             "samples": self.samples,
             "model": dict(self.model),
             "baselines": baselines,
+            **({"groups": self.groups} if self.groups else {}),
             "at_chance": self.at_chance,
         }
 
@@ -269,21 +314,26 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def _state_verdict(self) -> str:
         """Return one short sentence, such as "the model beats the best baseline, persistence"."""
         rival = self.rival
+        if self.is_linear_path:
+            return ONLY_LINEAR
         if self.verdict == "ties" and rival.name == START:
             return "the network did not help: the model only ties its linear path"
         if self.verdict == "undecided":
-            return f"{self.samples:,} samples are too few to tell the model from {rival.title}"
+            count, unit = (self.groups, "group") if self.groups else (self.samples, "sample")
+            units = f"1 {unit} is" if count == 1 else f"{count:,} {unit}s are"
+            return f"{units} too few to tell the model from {rival.title}"
         verb = {"beats": "beats", "ties": "only ties", "loses": "loses to"}[self.verdict]
         role = "the best baseline" if rival == self.ranked[0] else "a baseline"
         return f"the model {verb} {role}, {rival.title}"
 
     def _list_numbers(self) -> str:
         text = self._describe_scores().lstrip()
-        is_itself = self.rival.name == START and not self.step
+        is_itself = (self.rival.name == START and not self.step) or self._list_rounded(self.rival)
         interval = self.rival.interval
         if interval and -math.inf < interval.low < interval.high and not is_itself:
             limits = f"{interval.low:.3g} to {interval.high:.3g}"
-            text += f"; 95 % interval of the difference in {interval.error}: {limits}"
+            over = f" over {interval.groups:,} groups" if interval.groups else ""
+            text += f"; 95 % interval of the difference in {interval.error}{over}: {limits}"
         if self.at_chance:
             text += f"; no better than the mean for {_list_some(self.at_chance)}"
         return text
@@ -336,10 +386,11 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             return "shard with a longer window (--frames), which covers a whole season"
         if best.name == PAST_CLASS and self.judge(best) == "loses":
             return "give the model the past class: add a copy of the label's column as a feature"
-        if self.has_failed:
+        if self.is_poor:
             return causes
-        if self.verdict == "undecided" and self.rival.name not in LEARNED:
-            return "hold out more samples (--split), or use cross-validation"
+        naive = (each for each in self.baselines if each.name not in LEARNED)
+        if "undecided" in map(self.judge, naive):
+            return f"hold out more {'groups' if self.groups else 'samples'} (--split)"
         if self.at_chance:
             return f"check whether the inputs can determine {_list_some(self.at_chance)}"
         return ""
@@ -364,33 +415,6 @@ class BaselineComparison(msgspec.Struct, frozen=True):
             if leak.split in ("", final.split):
                 lines.append(f"warning: {leak.what}\n  what to do: {leak.remedy}")
         return [to_printable(line) for line in lines]
-
-
-def list_likely_causes(
-    steps: int, rate: str, spec: InputSpec | None, scores: BaselineComparison, *, has_code: bool
-) -> str:
-    """Return the causes that can explain why this model has not learned, the most likely first.
-
-    Args:
-        rate: The name and value of the learning rate.
-        has_code: Whether the model or the loss is the user's.
-    """
-    causes = []
-    features = spec.features if spec else ()
-    if spec and has_code and any(map(is_scaled, spec.target.fields)):
-        causes.append("a loss or last layer that needs unscaled targets (task.normalize)")
-    for baseline in scores.baselines:
-        if baseline.name == "majority" and baseline.metrics.get("accuracy", 0) >= IMBALANCED:
-            share = baseline.metrics["accuracy"]
-            causes.append(f"class imbalance ({100 * share:.4g} % in one class; data.balance)")
-    if steps < MANY_STEPS:
-        causes.append(f"too few steps ({steps:,}; raise train.epochs)")
-    if any(len(field.shape) > 1 for field in features):
-        causes.append("axes of inputs and labels that do not match ('mpidl look', data.layout)")
-    if any(len(field.std) < math.prod(field.model_shape[-1:]) for field in features):
-        causes.append("inputs of different scales (data.normalize, data.mean, data.std)")
-    causes.append(f"the learning rate, {rate}")
-    return f"check, in this order: {'; '.join(causes)} (docs/guide/troubleshooting.md)"
 
 
 def _list_some(items: Sequence[str]) -> str:

@@ -24,6 +24,7 @@ from mpidl.compat import provide_former_names
 from mpidl.data.schema.field import Arrays, Field, refuse_other
 from mpidl.data.schema.manifest import Manifest
 from mpidl.data.schema.missing import refuse_gaps
+from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source
 from mpidl.errors import ConfigError, DataError
 from mpidl.log import route_messages
 from mpidl.nn import Forward, Loss, LossResult, Model
@@ -171,6 +172,10 @@ class Task(ABC):
     def check_targets(self, manifest: Manifest, where: str) -> None:
         """Raise `DataError` if the labels of a dataset differ from the training labels."""
 
+    @property
+    def _label_columns(self) -> Sequence[str]:
+        return self.spec.plan.label_columns if self.spec.plan else ()
+
     def note_absent_classes(self, labels: Mapping[str, Field], note: Callable[[str], None]) -> None:
         """Report classes without any training sample, which the model cannot learn.
 
@@ -187,9 +192,10 @@ class Task(ABC):
             ]
             if absent:
                 shown = ", ".join(absent[:10]) + (", ..." if len(absent) > 10 else "")
+                label = name_in_source(name, self._label_columns)
                 note(
-                    f"{len(absent)} class(es) of {name!r} have no sample in the training data, and "
-                    f"will not be learned: {shown}"
+                    f"{len(absent)} class(es) of {label!r} have no sample in the training data, "
+                    f"and will not be learned: {shown}"
                 )
 
     def missing_in(self, fields: Mapping[str, Field]) -> dict[str, Sequence[Any]]:
@@ -234,6 +240,12 @@ class Task(ABC):
         """
         expected, remedy = self._expected_outputs()
         what = f"{name!r} has outputs of shape {output_shape} for a sample, but {expected}"
+        target = self.spec.target
+        are_numbered = target.classes and target.fields and not target.class_names
+        if are_numbered and output_shape and 1 < output_shape[-1] < (target.classes or 0):
+            label = name_in_source(target.fields[0].name, self._label_columns)
+            advice = advise_on_empty_classes(label, is_column=bool(self._label_columns))
+            remedy += f"; if the labels start at 1 or skip numbers, {advice}"
         return ConfigError(what, setting="model", remedy=remedy)
 
     def _expected_outputs(self) -> tuple[str, str]:

@@ -27,6 +27,7 @@ from mpidl.modeling.baselines.fitting import (
     fit_median,
     has_baselines,
 )
+from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.modeling.baselines.scoring import (
     Baseline,
     BaselineScorer,
@@ -40,7 +41,8 @@ from mpidl.modeling.evaluate import CheckedReader
 from mpidl.modeling.history.leaks import Leak, list_leaks
 from mpidl.observe.chart import Pictures
 from mpidl.observe.metrics import read_metrics
-from mpidl.report.comparison import BaselineComparison, choose_metric, list_likely_causes
+from mpidl.report.causes import LearningCurves, list_likely_causes
+from mpidl.report.comparison import ONLY_LINEAR, BaselineComparison, choose_metric
 from mpidl.report.pictures.compose import compose_pictures, draw_lead_times
 from mpidl.report.pictures.keeper import KeptRows, SampleKeeper
 from mpidl.report.stored import COMPARISON, ERRORS, FITTED, PICTURES
@@ -118,8 +120,10 @@ class OutcomeObserver(Observer):
     def _follow_errors(self, split: str, evaluator: Evaluator) -> None:
         task = self._task_of(evaluator)
         timeline = NO_TIMELINE
-        if count_steps_ahead(task) and split not in self._config.data.custom_splits:
-            timeline = share_timeline(partial(read_timeline, task, evaluator.reader), self._context)
+        data = self._config.data
+        if (data.use_groups or count_steps_ahead(task)) and split not in data.custom_splits:
+            read = partial(read_timeline, task, evaluator.reader, use_groups=bool(data.use_groups))
+            timeline = share_timeline(read, self._context)
         test = PairedTest(task, self._metric, len(evaluator.reader), timeline)
         self._errors[split] = ModelErrors(test)
         evaluator.on_start = self._errors[split].take  # a program may evaluate in between
@@ -250,6 +254,7 @@ class OutcomeObserver(Observer):
                 errors = self._find_errors(step)
                 stored = COMPARISON.read(self._folder)
                 fitted = self._fit(stored, reason)
+                self._note_ignored_groups()
         (fitted,) = context.bcast_object((fitted,), tuple[FittedBaselines | None])
         assert self._parts.evaluator is not None
         baselines = self._score(self._split, self._parts.evaluator, fitted, errors, should_stop)
@@ -276,11 +281,24 @@ class OutcomeObserver(Observer):
                 )
         return context.bcast_object(comparison, BaselineComparison)
 
+    def _note_ignored_groups(self) -> None:
+        data = self._config.data
+        if data.use_groups is not None or self._split in data.custom_splits:
+            return
+        assert self._parts.evaluator is not None
+        if read_sample_groups(self._parts.evaluator.reader) is not None:
+            logger.info(
+                "the verdict ignores the groups of the split, so its interval may be too narrow; "
+                "data.use_groups = true accounts for them"
+            )
+
     def _identify(self, reason: str) -> str:
         assert self._parts.evaluator is not None
         readers = (*readers_of(self._parts.data.train), self._parts.evaluator.reader)
         digests = [reader.digest for reader in readers]
         about = [digests, self._task.spec, self._task.options, self._metric, reason]
+        if self._config.data.use_groups:  # a dataset loses its groups with its origins
+            about.append(self._errors[self._split].test.timeline.groups is None)
         return hashlib.sha256(msgspec.json.encode(about)).hexdigest()
 
     def _find_best(self, result: RunResult) -> tuple[int, Evaluation]:
@@ -303,7 +321,8 @@ class OutcomeObserver(Observer):
             return fitted
         fitted = FittedBaselines()
         if not reason:
-            fitted = fit_baselines(self._parts.task, self._parts.data.train)
+            use_groups = bool(self._config.data.use_groups)
+            fitted = fit_baselines(self._parts.task, self._parts.data.train, use_groups=use_groups)
             if self._metric == "mae" and isinstance(self._parts.task, Regression):
                 median = fit_median(self._parts.task, self._parts.data.train)
                 fitted = msgspec.structs.replace(fitted, median=median)
@@ -340,7 +359,8 @@ class OutcomeObserver(Observer):
     ) -> BaselineComparison:
         task = self._errors[split].test.task
         comparison = BaselineComparison.of(task, quality, baselines, self._metric)
-        return msgspec.structs.replace(comparison, split=split, step=step)
+        is_float32 = self._config.train.precision != "float64"
+        return msgspec.structs.replace(comparison, split=split, step=step, is_float32=is_float32)
 
     def _list_leaks(self) -> list[Leak]:
         data = self._config.data
@@ -383,18 +403,23 @@ class OutcomeObserver(Observer):
 
 def log_verdict(result: RunResult, config: Config, parts: Parts) -> None:
     """Log how the model compares with the baselines."""
-    if parts.starts_linear and result.checkpoint and not result.stopped:
+    comparison = result.comparison
+    is_stated = comparison is not None and comparison.final.is_linear_path
+    if parts.starts_linear and result.checkpoint and not (result.stopped or is_stated):
         with suppress(MpidlError, OSError):  # a job may lack the key for its own checkpoints
             if find_best(Path(result.checkpoint), result.steps)[1] == 0:
-                logger.status(
-                    "note: the network did not help on the validation set, so best.h5 is the "
-                    "linear path alone (task.linear_path)"
-                )
-    if result.comparison is None:
+                logger.status(f"note: {ONLY_LINEAR}")
+    if comparison is None:
         return
+    records = []
+    if parts.data.context.is_root and comparison.final.is_poor:
+        with suppress(MpidlError, OSError):
+            records = read_metrics(Path(config.train.output, METRICS))
+    curves = LearningCurves(records, config.loss.name, bool(config.task.linear_path))
     rate = f"optim.lr ({config.optim.lr})" if parts.has_schedule else "in configure_optimizers"
     has_code = is_code(config.model.name) or is_code(config.loss.name)
-    final = result.comparison.final
-    causes = list_likely_causes(result.steps, rate, parts.task.spec, final, has_code=has_code)
-    for line in result.comparison.list_lines(causes):
+    causes = list_likely_causes(
+        curves, result.steps, rate, parts.task.spec, comparison.final, has_code=has_code
+    )
+    for line in comparison.list_lines(causes):
         logger.status(line)

@@ -252,7 +252,7 @@ class UntrustedCheckpoint(SecurityError):
 _DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
 _KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
 _KEYS_OF_10 = (("data", "aligned_axes"), ("train", "inspect_metrics"))
-_KEYS_OF_11 = (("data", "ignore_rare_gaps"), ("data", "spatial_axes"))
+_KEYS_OF_11 = (("data", "ignore_rare_gaps"), ("data", "spatial_axes"), ("data", "use_groups"))
 
 
 def _needs_version_11(config: Mapping[str, Any], spec: InputSpec | None) -> bool:

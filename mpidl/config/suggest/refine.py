@@ -21,7 +21,7 @@ class TransformAdvice:
 
     Attributes:
         usable: The dotted names of the settings that apply to it.
-        errors: For a table, the leave-one-out error of a linear model on the encodings "standard",
+        errors: For a table, the out-of-fold error of a linear model on the encodings "standard",
             "robust" and "ramps", as far as they were measured.
     """
 

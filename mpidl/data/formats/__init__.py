@@ -81,6 +81,7 @@ _FLAGS = (
     "in_place",
     "unpack",
     "pads",
+    "split_by",
     "rows",
     "by_position",
     "only_labels",

@@ -24,7 +24,7 @@ from mpidl.data.schema.field import (
 )
 from mpidl.data.schema.missing import are_marks, find_mark, stand_ins
 from mpidl.data.schema.moments import Moments, statistics_of
-from mpidl.data.schema.plan_options import write_option
+from mpidl.data.schema.plan_options import advise_on_empty_classes, name_in_source, write_option
 from mpidl.data.schema.ranges import Box
 from mpidl.data.sources.source import Source
 from mpidl.errors import DataError
@@ -236,7 +236,7 @@ def complete_fields(
     missing: bool = False,
     optional: Collection[str] = (),
     label_columns: Sequence[str] = (),
-    split: str = "",
+    is_split: bool = False,
 ) -> dict[str, Field]:
     """Return the fields with class counts and statistics, merged from the scans of all ranks.
 
@@ -248,23 +248,24 @@ def complete_fields(
         optional: Labels that were guessed from their names. If one does not hold valid classes, it
             gets the role "other" instead of causing an error.
         label_columns: The table columns of the field "label", by which messages refer to it.
-        split: The name of the split in notes, if there are several.
+        is_split: Whether the caller will call `note_values` for all splits together.
 
     Raises:
         DataError: Labels cannot be classes, or values are too large for statistics.
     """
     completed = {}
-    of_table = any(field.columns for field in fields.values())
     for name, field in fields.items():
         tallies = [part[name] for part in parts]
-        shown = label_columns[0] if name == "label" and len(label_columns) == 1 else name
+        shown = name_in_source(name, label_columns)
         if field.ragged and (count := sum(tally.missing for tally in tallies)):
             logger.info(
                 f"{name!r} holds {count:,} NaN or infinite value(s), which are stored as they are"
             )
         if field.role == "label" and not field.ragged:
             try:
-                classes = _count_classes(shown, field, tallies, samples)
+                classes = _count_classes(
+                    shown, field, tallies, samples, is_column=bool(label_columns)
+                )
                 names = field.class_names if classes else None
                 field = msgspec.structs.replace(field, classes=classes, class_names=names)
             except DataError as error:
@@ -276,13 +277,71 @@ def complete_fields(
                 field = msgspec.structs.replace(field, role="other")
         counted = [tally for tally in tallies if tally.segments]
         if counted:
-            field = _with_statistics(shown, field, counted, split, missing=missing)
-            if not of_table:
-                _note_mark(name, field, counted)
+            field = _with_statistics(shown, field, counted, missing=missing)
         if not (counted and missing):
             field = msgspec.structs.replace(field, fill=None)
         completed[name] = field
+    if not is_split:
+        note_values(completed, {"": parts}, label_columns)
     return completed
+
+
+def note_values(
+    fields: Mapping[str, Field],
+    splits: Mapping[str, Sequence[Mapping[str, Tally]]],
+    label_columns: Sequence[str] = (),
+) -> None:
+    """Log the missing, constant and doubtful values of each field, once for all splits.
+
+    Args:
+        fields: The result of `complete_fields` for one of the splits.
+        splits: The tallies of each split, from each rank.
+    """
+    of_table = any(field.columns for field in fields.values())
+    for name, field in fields.items():
+        tallies: list[Tally] = []
+        by_split = {}
+        for split, parts in splits.items():
+            if counted := [part[name] for part in parts if part[name].segments]:
+                tallies += counted
+                by_split[split] = _list_segments(counted)
+        if not tallies:
+            continue
+        shown = name_in_source(name, label_columns)
+        moments = [each for segments in by_split.values() for each in segments]
+        _note_gaps(shown, field, moments, sum(tally.missing for tally in tallies))
+        statistics = statistics_of(moments, field.shape)
+        subject = f"the {field.role} {field.columns[0] if len(field.columns) == 1 else shown!r}"
+        constant = [repr(s) for s, m in by_split.items() if not statistics_of(m, field.shape).std]
+        if statistics.std == 0:
+            logger.info(
+                f"{subject} is {statistics.mean:g} in all samples: nothing can be learned from it"
+            )
+        elif constant:
+            logger.info(f"{subject} is constant within {' and '.join(constant)}")
+        _note_coarse(shown, field, statistics)
+        if not of_table:
+            _note_mark(name, _find_extent(moments), tallies)
+            _note_float_classes(name, field, _find_extent(moments))
+
+
+def _note_float_classes(name: str, field: Field, extent: tuple[float, float]) -> None:
+    """Log a note if a label may hold class indices that are stored as floats."""
+    low, high = extent
+    is_real = field.role == "label" and np.dtype(field.dtype).kind == "f" and not is_one_hot(field)
+    if is_real and low in (-1, 0, 1) and high.is_integer() and low < high <= SPARSE_CLASSES:
+        text = (
+            f"the label {name!r} holds real numbers from {low:g} to {high:g}, so it is a "
+            "continuous target; for classes, store it as integers"
+        )
+        logger.info(MessageText(Phrase("regression_note", text)))
+
+
+def _find_extent(moments: Sequence[Moments]) -> tuple[float, float]:
+    return (
+        float(min(each.smallest.min() for each in moments)),
+        float(max(each.largest.max() for each in moments)),
+    )
 
 
 def note_roles(fields: Mapping[str, Field], candidates: Sequence[str] = ()) -> None:
@@ -310,18 +369,13 @@ def note_roles(fields: Mapping[str, Field], candidates: Sequence[str] = ()) -> N
         )
 
 
-def _with_statistics(
-    name: str, field: Field, tallies: Sequence[Tally], split: str, *, missing: bool
-) -> Field:
+def _with_statistics(name: str, field: Field, tallies: Sequence[Tally], *, missing: bool) -> Field:
     """Return the field with its statistics and, if `missing` is true, the values to impute."""
     moments = _list_segments(tallies)
     elements = sum(each.count for each in moments)
     if not np.all(elements):
         _report_empty(name, field, elements)
-    extent = (
-        float(min(each.smallest.min() for each in moments)),
-        float(max(each.largest.max() for each in moments)),
-    )
+    extent = _find_extent(moments)
     if not np.isfinite(extent).all():
         raise DataError(f"{name!r} holds infinities", column=name, remedy="repair these values")
     statistics = statistics_of(moments, field.shape)
@@ -340,23 +394,21 @@ def _with_statistics(
         field = msgspec.structs.replace(field, missing=stand_ins(field, statistics))
     elif missing:
         field = msgspec.structs.replace(field, present=float(1 - lacking / total))
-    place = f"in the split {split!r}, " if split else ""
-    if lacking:
-        what = "the mean is imputed" if field.role == "feature" else "the loss ignores them"
-        if len(field.shape) == len(field.missing) == 1 and field.shape[0] > 1:
-            what = f"the mean of all {field.shape[0]:,} columns is imputed, not that of each column"
-        gaps = f"{name!r} lacks {lacking:,} of {total:,} values"
-        if len(field.columns) == np.size(elements):
-            gaps = _describe_gaps(field.columns, total // np.size(elements) - elements)
-        logger.info(f"{place}{gaps}: {what}")
-    if statistics.std == 0:
-        shown = field.columns[0] if len(field.columns) == 1 else name
-        logger.info(
-            f"the {field.role} {shown!r} is {statistics.mean:g} in all samples: nothing can be "
-            "learned from it"
-        )
-    _note_coarse(name, field, statistics, place)
     return field
+
+
+def _note_gaps(name: str, field: Field, moments: Sequence[Moments], lacking: int) -> None:
+    if not lacking:
+        return
+    elements = sum(each.count for each in moments)
+    total = lacking + int(np.sum(elements))
+    what = "the mean is imputed" if field.role == "feature" else "the loss ignores them"
+    if len(field.shape) == len(field.missing) == 1 and field.shape[0] > 1:
+        what = f"the mean of all {field.shape[0]:,} columns is imputed, not that of each column"
+    gaps = f"{name!r} lacks {lacking:,} of {total:,} values"
+    if len(field.columns) == np.size(elements):
+        gaps = _describe_gaps(field.columns, total // np.size(elements) - elements)
+    logger.info(f"{gaps}: {what}")
 
 
 def _list_segments(tallies: Sequence[Tally]) -> list[Moments]:
@@ -381,11 +433,11 @@ def _describe_gaps(features: Sequence[str], counts: Any) -> str:
     return f"{', '.join([*gaps][:10])}{more} {verb} {sum(gaps.values()):,} value(s)"
 
 
-def _note_mark(name: str, field: Field, tallies: Sequence[Tally]) -> None:
+def _note_mark(name: str, extent: tuple[float, float], tallies: Sequence[Tally]) -> None:
     """Warn if a field's minimum or maximum looks like an undeclared sentinel, such as -999."""
     low = min(tally.extent[0] for tally in tallies)
     high = max(tally.extent[1] for tally in tallies)
-    marks = [end for end in field.extent or () if are_marks(np.array([end])).all()]
+    marks = [end for end in extent if are_marks(np.array([end])).all()]
     if mark := find_mark(marks, low, high):
         logger.info(
             f"{name!r} has {mark[0]:g}, where all others lie between {low:g} and {high:g}: if it "
@@ -408,7 +460,7 @@ def _report_empty(name: str, field: Field, elements: Any) -> None:
         logger.info(f"{what}: the mean of all columns is imputed")
 
 
-def _note_coarse(name: str, field: Field, statistics: Statistics, place: str) -> None:
+def _note_coarse(name: str, field: Field, statistics: Statistics) -> None:
     """Warn if values are so large, relative to their spread, that their dtype quantizes them."""
     if np.dtype(field.dtype).kind != "f":
         return
@@ -421,7 +473,7 @@ def _note_coarse(name: str, field: Field, statistics: Statistics, place: str) ->
         column = columns[channel] if columns else ""
         which = f"column {column!r}" if columns else repr(name)
         logger.info(
-            f"{place}{which} has values about {means[channel]:.9g} that differ by "
+            f"{which} has values about {means[channel]:.9g} that differ by "
             f"{stds[channel]:.2g}, but {field.dtype} rounds them to steps of {steps[channel]:.2g}: "
             "subtract a constant from them in the source"
             + (f"; for an id, add {write_option('--read', column, 'id')}" if column else "")
@@ -438,16 +490,15 @@ def absent_classes(
     return tuple(number for number in range(field.classes) if number not in values)
 
 
-def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) -> int | None:
+def _count_classes(
+    name: str, field: Field, tallies: list[Tally], samples: int, *, is_column: bool
+) -> int | None:
     """Return the number of classes of a label, or None for a continuous label.
 
     Raises:
         DataError: The values are negative or too sparse to be class indices.
     """
     if np.dtype(field.dtype).kind == "f":
-        text = f"the label {name!r} holds real numbers: models learn a regression, not classes"
-        if not is_one_hot(field):
-            logger.info(MessageText(Phrase("regression_note", text)))
         return None
     lowest = min(tally.lowest for tally in tallies)
     highest = max(tally.highest for tally in tallies)
@@ -480,7 +531,12 @@ def _count_classes(name: str, field: Field, tallies: list[Tally], samples: int) 
         empty = [str(value) for value in range(classes) if value not in values]
         shown = ", ".join(empty[:10]) + (", ..." if len(empty) > 10 else "")
         have = "has" if len(empty) == 1 else "have"
-        logger.info(f"{len(empty)} of the {classes} classes in {name!r} {have} no sample: {shown}")
+        note = f"{len(empty)} of the {classes} classes in {name!r} {have} no sample: {shown}"
+        if not field.class_names:
+            note += f"; for only {len(values)}, " + advise_on_empty_classes(
+                name, is_column=is_column
+            )
+        logger.info(note)
     if scalar and samples >= 20 and 2 * len(values) > samples:
         number = f"{'' if counted else 'at least '}{len(values):,}"
         remedy = MessageText(

@@ -25,6 +25,7 @@ from mpidl.data.prepare.fields import (
     has_statistics,
     local_segments,
     note_roles,
+    note_values,
     scan_blocks,
     without_moments,
 )
@@ -357,8 +358,15 @@ class _Scan:
         samples = sum(split.plan.manifest.samples for split in splits)
         with self.context.fail_together("describing the fields"):
             completed = complete_fields(
-                known, parts, samples, missing=bool(gaps), optional=self.plan.optional
+                known,
+                parts,
+                samples,
+                missing=bool(gaps),
+                optional=self.plan.optional,
+                is_split=True,
             )
+            if self is splits[-1]:
+                note_values(completed, {split.folder.name: split.tallies for split in splits})
         for name, counts in missing.items():
             if counts.samples and name not in gaps:
                 logger.info(counts.describe(name, fields[name].fill))

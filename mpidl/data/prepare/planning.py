@@ -161,6 +161,8 @@ class _Planner:
         earlier = self._earlier
         pad = self._choice.pad
         given = self._given | more | {"context": context}
+        if self._open_code is None and (column := self._choice.split.column):
+            given["split_by"] = column
         if self._open_code is not None:
             source = self._open_code(given)
         elif self._choice.label_files:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,7 +13,8 @@ import numpy as np
 from mpidl.comm.context import Context, together
 from mpidl.data.prepare import split
 from mpidl.data.prepare.dated import are_dates, assign_periods
-from mpidl.data.schema.plan import SeriesPlan
+from mpidl.data.schema.plan import OPEN, SeriesPlan
+from mpidl.data.schema.plan_options import write_option
 from mpidl.data.schema.ranges import Indices
 from mpidl.data.sources.array_files import PARTS
 from mpidl.data.sources.layout.places import PLACE_NAMES, TRAJECTORY
@@ -57,6 +59,13 @@ class SplitChoice:
             return False
         return not re.fullmatch(r"/?[^\W\d][^,]*", self.text)
 
+    @property
+    def column(self) -> str:
+        """The name of the column that decides the split, or ""."""
+        if self._has_fractions or are_dates(self.text):
+            return self.group or ""
+        return self.text or ""
+
     def check(self) -> None:
         """Raise a `ConfigError` if the options conflict."""
         for option in () if self._has_fractions else ("stratify", "group"):
@@ -86,7 +95,7 @@ class SplitChoice:
         strata = _read_strata(source, context) if self.stratify else None
         with together(context, "splitting the samples"):
             if self._has_fractions:
-                parts = self._divide(source, rows, strata, notes)
+                source, parts = self._divide(source, rows, strata, notes)
             elif are_dates(self.text):
                 parts = self._divide_by_date(source, steps(), notes)
             else:
@@ -95,6 +104,7 @@ class SplitChoice:
                 if self.seed and not self.shuffle:
                     notes.append("--seed has no effect without fractions in --split")
                 parts = self._read_column(source, notes)
+            notes += self._note_inputs(source)
             if self.group not in (None, *PLACE_NAMES) and (places := source.places):
                 source = replace(source, places=replace(places, ids=(*places.ids, self.group)))
             source = replace(source, notes=(*source.notes, *notes)) if notes else source
@@ -102,9 +112,31 @@ class SplitChoice:
                 "": source
             }
 
+    def _note_inputs(self, source: Source) -> list[str]:
+        """Return a note on each input that decides the split, or that holds names of splits."""
+        columns = (source.plan or OPEN).columns
+        inputs = {name: plan.words for name, plan in columns.items() if plan.role == "feature"}
+        if self.column and not columns:
+            inputs = {name: () for name, field in source.fields.items() if field.role == "feature"}
+        notes = []
+        for name, words in inputs.items():
+            splits = {_FOLDERS.get(word.lower()) for word in words}
+            if name == self.column:
+                notes.append(
+                    f"{name!r} decides the split, but is also an input, whose held-out values the "
+                    f"model never sees; to ignore it, add {write_option('--read', name, 'drop')}"
+                )
+            elif splits > {"train"} and None not in splits:
+                notes.append(
+                    f"{name!r} holds the names of splits, but is only an input; to split by it, "
+                    f"use --split {shlex.quote(name)} {write_option('--read', name, 'drop')}"
+                )
+        return notes
+
     def _divide(
         self, source: Source, rows: Source, strata: list[Indices] | None, notes: list[str]
-    ) -> dict[str, Indices]:
+    ) -> tuple[Source, dict[str, Indices]]:
+        """Return the source with its groups, if it has any, and the samples of each split."""
         fractions = split.parse_split(self.text or "", self.names)
         places = source.places
         series = source.plan.series if source.plan else None
@@ -120,19 +152,21 @@ class SplitChoice:
                 group = key
                 notes.append("each trajectory stays in one split")
         if group is not None:
-            parts = split.divide_groups(split.read_groups(source, group), fractions, self.seed)
+            groups = split.read_groups(source, group)
+            parts = split.divide_groups(groups, fractions, self.seed)
+            source = _with_groups(source, group, groups)
             if places is None or places.windows is None:
-                return parts
+                return source, parts
             steps = np.arange(len(places.windows.numbers))
             if group in PLACE_NAMES and places.blocks.steps:
-                return _without_leaks(source, parts, places.codes(group, steps), notes)
+                return source, _without_leaks(source, parts, places.codes(group, steps), notes)
             keys = np.unique(read_keys(rows, group), return_inverse=True)[1]
-            return _without_leaks(source, parts, keys[places.rows_of(steps)], notes)
+            return source, _without_leaks(source, parts, keys[places.rows_of(steps)], notes)
         if source.spans is not None:
-            return split.divide_series(source.spans, fractions)
+            return source, split.divide_series(source.spans, fractions)
         if places and places.blocks.groups and places.blocks.rows.extent[1] > 1:
             notes.append("the splits share groups; --group group keeps each group in one split")
-        return split.divide(strata or [np.arange(source.samples)], fractions, self.seed)
+        return source, split.divide(strata or [np.arange(source.samples)], fractions, self.seed)
 
     def _divide_by_date(
         self, source: Source, steps: Source, notes: list[str]
@@ -183,6 +217,17 @@ class SplitChoice:
         if self.text is None:
             notes.append(f"the column {name!r} assigns the splits; --split overrides it")
         return _without_leaks(source, parts, keys, notes)
+
+
+def _with_groups(source: Source, name: str, groups: Indices) -> Source:
+    """Record the group of each sample by its source number, which later selections preserve."""
+    if source.places is None:
+        return source
+    by_number = groups
+    if source.numbers is not None:
+        by_number = np.zeros(source.numbers.max() + 1, np.int64)
+        by_number[source.numbers] = groups
+    return replace(source, places=replace(source.places, grouped_by=name, groups=by_number))
 
 
 def _has_trajectories(rows: Source, series: SeriesPlan) -> bool:

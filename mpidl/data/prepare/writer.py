@@ -30,6 +30,7 @@ from mpidl.data.prepare.fields import (
     infer_fields,
     local_segments,
     note_roles,
+    note_values,
     scan_blocks,
     without_moments,
 )
@@ -39,6 +40,7 @@ from mpidl.data.schema.grid import FieldGrid
 from mpidl.data.schema.manifest import Layout, Manifest, Shard, new_manifest, save_manifest
 from mpidl.data.schema.missing import with_nan
 from mpidl.data.schema.packing import find_fill
+from mpidl.data.schema.plan_options import name_in_source
 from mpidl.data.schema.ragged import Ragged, offsets_of
 from mpidl.data.schema.ranges import Box, split_ranges
 from mpidl.data.sources.layout.origins import describe_origins
@@ -382,13 +384,20 @@ class SplitWriter:
                 samples,
                 missing=self.source.missing,
                 optional=self.source.optional_labels if self.source.separate else (),
-                label_columns=self.source.plan.label_columns if self.source.plan else (),
-                split="".join(n for n, writer in writers.items() if writer is self and others),
+                label_columns=self._label_columns,
+                is_split=bool(others),
             )
+            if others and self is [*writers.values()][-1]:
+                splits = {name: writer.everywhere for name, writer in writers.items()}
+                note_values(fields, splits, self._label_columns)
             for name, field in fields.items():
                 fields[name] = self._with_absent(name, field, together)
         layout: Layout = "shared" if self.options.shared else "shards"
         return new_manifest(layout, fields, self.shards, self.source.plan)
+
+    @property
+    def _label_columns(self) -> Sequence[str]:
+        return self.source.plan.label_columns if self.source.plan else ()
 
     def _with_absent(
         self, name: str, field: Field, together: Sequence[Mapping[str, Tally]]
@@ -398,8 +407,9 @@ class SplitWriter:
         nowhere = set(absent_classes(field, name, together))
         if here := [str(number) for number in absent if number not in nowhere]:
             shown = ", ".join(here[:10]) + (", ..." if len(here) > 10 else "")
+            label = name_in_source(name, self._label_columns)
             logger.info(
-                f"{self.folder.name}: {len(here)} class(es) of {name!r} have no sample: {shown}"
+                f"{self.folder.name}: {len(here)} class(es) of {label!r} have no sample: {shown}"
             )
         return structs.replace(field, absent=absent)
 

@@ -255,6 +255,8 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
         coordinates: By dimension. Since 0.9.0 the manifest stores these; see `with_grids`.
         initial_times: The time of the last step of each window, if the windows have labels.
         forecast_times: The time for which each forecast is valid, if some differ from `times`.
+        grouped_by: The id or place whose groups the split has kept together, as in `--group`.
+        groups: A number for the group of each sample, if `grouped_by` is set.
     """
 
     blocks: SampleBlocks
@@ -267,6 +269,8 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
     coordinates: dict[str, GridCoordinate] = {}
     initial_times: PackedColumn | None = None
     forecast_times: PackedColumn | None = None
+    grouped_by: str = ""
+    groups: IntSequence | None = None
 
     def __post_init__(self) -> None:
         count = self.numbers.length
@@ -278,7 +282,7 @@ class SampleOrigins(msgspec.Struct, frozen=True, omit_defaults=True):
         if not count or low < 0 or high >= self.blocks.starts[-1]:
             raise ValueError("the samples are outside their files")
         has_times = self.times is None or self.times.length % count == 0
-        columns = [*self.ids.values(), self.initial_times, self.forecast_times]
+        columns = [*self.ids.values(), self.initial_times, self.forecast_times, self.groups]
         if not has_times or any(column and column.length != count for column in columns):
             raise ValueError("ids and times must have a value for each sample")
 

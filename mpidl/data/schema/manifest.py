@@ -261,8 +261,8 @@ def require_dense(fields: Mapping[str, Field], where: str, setting: str = "") ->
                 setting=setting,
                 remedy="give the model a training_step method, which receives ragged fields; or "
                 "pad them with 'mpidl shard --pad 0'; or name dense fields in data.feature and "
-                "data.label. For images or volumes, set augment.patch and data.tile (in a "
-                "prediction: --tile)",
+                "data.label. For images or volumes, write a configuration with augment.patch and "
+                "data.tile, which 'mpidl init' does not choose (in a prediction: --tile)",
             )
 
 

@@ -300,3 +300,15 @@ def _parse_axes(text: str) -> tuple[Axis, ...]:
 
 def _option_error(option: str, word: str, remedy: str) -> ConfigError:
     return ConfigError(f"invalid value {word!r}", option=option, remedy=remedy)
+
+
+def name_in_source(name: str, label_columns: Sequence[str]) -> str:
+    """Return the user's name of a field: the field "label" of a table is one of its columns."""
+    return label_columns[0] if name == "label" and len(label_columns) == 1 else name
+
+
+def advise_on_empty_classes(label: str, *, is_column: bool) -> str:
+    """Return how to avoid the classes without samples that integer labels such as 1 to 9 imply."""
+    if is_column:
+        return "read the labels with " + write_option("--read", label, "category")
+    return "number the classes from 0, without gaps"

@@ -224,7 +224,11 @@ def pad_ragged(source: Source, fill: float, shapes: Mapping[str, Shape]) -> Sour
             raise DataError(what, column=name, option="--pad", remedy="choose another value")
         if not msgspec.structs.replace(field, shape=shapes[name]).admits(field.shape):
             what = f"field {name!r} ({field.type_name}) cannot be padded to {shapes[name]}"
-            raise DataError(what, column=name, option="--like", remedy="shard the data together")
+            remedy = (
+                "shard the data together; or store images and volumes without --pad, and train "
+                "with augment.patch and data.tile"
+            )
+            raise DataError(what, column=name, option="--like", remedy=remedy)
     padded = source.with_arrays(_changing(shapes, lambda array, shape: array.padded(fill, shape)))
     stored = {"pad": fill if np.isfinite(fill) else str(fill)}  # JSON has only finite numbers
     padded = padded.with_slices(dict.fromkeys(fields, stored))

@@ -158,6 +158,7 @@ class Roles:
         by_position: Join files as they are stored, whatever their coordinates and names.
         fixed_axes: The names or meanings of the axes along which files are not aligned.
         only_labels: Whether the features come from other files.
+        split_by: The column that decides the split, on which the caller adds its own note.
     """
 
     features: tuple[str, ...] = ()
@@ -177,6 +178,7 @@ class Roles:
     by_position: bool = False
     only_labels: bool = False
     fixed_axes: tuple[str, ...] = ()
+    split_by: str = ""
 
     @property
     def label(self) -> str | None:

@@ -152,7 +152,8 @@ def _without_counters(
     notes = [
         (name, f"a feature, but it may be an id, as {why}{remedy}")
         for name in names
-        if name not in planner.counters and (why := why_identifier(name, values[name]))
+        if name not in (*planner.counters, table.roles.split_by)
+        if (why := why_identifier(name, values[name]))
     ]
     return layout._replace(notes=(*layout.notes, *group_notes(notes)))
 

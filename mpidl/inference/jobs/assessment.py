@@ -89,10 +89,11 @@ class Assessment:
 
     def _read_timeline(self) -> SampleTimeline:
         task = self._predictor.task
-        if not (count_steps_ahead(task) and (self._data / NAME).is_file()):
+        use_groups = bool(self._predictor.config.data.use_groups)
+        if not ((use_groups or count_steps_ahead(task)) and (self._data / NAME).is_file()):
             return NO_TIMELINE
         with SurveyReader(self._data, verify=False) as reader:
-            return read_timeline(task, reader)
+            return read_timeline(task, reader, use_groups=use_groups)
 
     def _name_split(self) -> str:
         """Return the run's name for the evaluated data, or "" for other data."""
@@ -123,7 +124,10 @@ class Assessment:
         leaks = [
             leak._replace(split="") for leak in self._stored.leaks or () if leak.split in splits
         ]
-        return msgspec.structs.replace(comparison, step=predictor.meta.step, leaks=leaks)
+        is_float32 = predictor.config.train.precision != "float64"
+        return msgspec.structs.replace(
+            comparison, step=predictor.meta.step, leaks=leaks, is_float32=is_float32
+        )
 
     def draw(self, result: Evaluation, comparison: BaselineComparison) -> Pictures:
         """Return the pictures on rank 0."""

@@ -6,7 +6,8 @@ several targets are linearized (the delta method). Forecasts of h steps overlap,
 includes 2 (h - 1) lags, with the weights of Newey and West (1987).
 
 To bound the memory, the terms are summed in groups: of consecutive times for forecasts, and
-otherwise of every G-th sample, which spreads sorted data evenly.
+otherwise of every G-th sample, which spreads sorted data evenly. If a split has kept groups such as
+patients together, these are the groups, and the interval is that of a jackknife over them.
 """
 
 from __future__ import annotations
@@ -42,12 +43,14 @@ class PairedInterval(msgspec.Struct, frozen=True):
         error: What is compared, such as "squared error".
         low: The lower limit; infinite, like `high`, if there are too few samples.
         scale: The baseline's own error, or 1 if the difference is already relative.
+        groups: The number of the split's groups, if these are the independent units; otherwise 0.
     """
 
     error: str
     low: float
     high: float
     scale: float
+    groups: int = 0
 
 
 def student_quantile(degrees: int) -> float:
@@ -69,6 +72,15 @@ def find_half_width(sums: Floats, counts: Floats, lags: int) -> float:
         variance += 2 * (1 - lag / (lags + 1)) * (residuals[lag:] @ residuals[:-lag])
     deviation = math.sqrt(max(variance, 0) * groups / (groups - 1)) / counts.sum()
     return float(student_quantile(groups - 1) * deviation)
+
+
+def find_jackknife_half_width(sums: Floats, counts: Floats) -> float:
+    """Return half the interval of a mean over independent groups, whose sizes may differ widely."""
+    groups = len(sums)
+    if groups < FEWEST:
+        return math.inf
+    means = (sums.sum() - sums) / (counts.sum() - counts)
+    return student_quantile(groups - 1) * math.sqrt((groups - 1) * means.var())
 
 
 class PairedTest:
@@ -96,7 +108,9 @@ class PairedTest:
         self._is_relative = metric == "relative_l2" and self._terms == 1
         self._ahead = count_steps_ahead(task)
         self._times = samples if timeline.steps is None else int(timeline.steps.max()) + 1
-        self._groups = min(self._times, MAX_GROUPS, max(MIN_GROUPS, MAX_VALUES // self._terms))
+        self._split_groups = 0 if timeline.groups is None else int(timeline.groups.max()) + 1
+        units = self._split_groups or self._times
+        self._groups = min(units, MAX_GROUPS, max(MIN_GROUPS, MAX_VALUES // self._terms))
 
     def create_sums(self) -> Floats:
         """Return the sums of no samples."""
@@ -105,7 +119,9 @@ class PairedTest:
     def add(self, sums: Floats, start: int, scored: Scored) -> None:
         """Add a batch that begins with the sample `start`."""
         samples = np.arange(start, start + scored.count)
-        if not self._ahead:
+        if self.timeline.groups is not None:
+            groups = self.timeline.groups[samples].astype(np.int64) % self._groups
+        elif not self._ahead:
             groups = samples % self._groups
         elif self.timeline.steps is None:
             groups = samples * self._groups // self._times
@@ -245,10 +261,14 @@ class PairedTest:
         self, name: str, model: Floats, error: float, shares: Floats, scale: float
     ) -> PairedInterval:
         own_error, own_shares = self._linearize(model)
-        lags = math.ceil(2 * max(self._ahead - 1, 0) * self._groups / self._times)
-        half = find_half_width(own_shares - shares, model[:, 0], lags)
+        if self._split_groups:
+            half = find_jackknife_half_width(own_shares - shares, model[:, 0])
+        else:
+            lags = math.ceil(2 * max(self._ahead - 1, 0) * self._groups / self._times)
+            half = find_half_width(own_shares - shares, model[:, 0], lags)
         values = own_error - error - half, own_error - error + half, scale
-        return PairedInterval(name, *(float(f"{value:.{DIGITS}g}") for value in values))
+        low, high, scale = (float(f"{value:.{DIGITS}g}") for value in values)
+        return PairedInterval(name, low, high, scale, self._split_groups)
 
 
 class ModelErrors:

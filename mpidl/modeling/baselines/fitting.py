@@ -14,10 +14,11 @@ from mpidl.data.loading.validate import check_values
 from mpidl.data.schema.description import SampleOrigins
 from mpidl.data.schema.field import Arrays
 from mpidl.data.schema.manifest import Manifest
-from mpidl.data.schema.ranges import Ranges, list_indices
+from mpidl.data.schema.ranges import Indices, Ranges, list_indices
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
+from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.modeling.baselines.logistic import fit_linear_classifier
 from mpidl.modeling.baselines.ridge import LinearModel, fit_ridge, group_by_mask
 from mpidl.modeling.baselines.timeline import (
@@ -65,7 +66,9 @@ def has_baselines(task: Task) -> bool:
     return is_known and not task.gives_tokens
 
 
-def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
+def fit_baselines(
+    task: Task, training: Reader | Mixture, *, use_groups: bool = False
+) -> FittedBaselines:
     """Fit the baselines of a task. Not collective, and independent of the number of ranks."""
     is_linear = not task.spec.tiles and _suits_linear_model(task, training.manifest)
     is_pointwise = not is_linear and has_common_grid(task)
@@ -76,7 +79,8 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     rows = []
     origins = _find_dates(task, training)
     dated = []
-    for pieces, arrays in _read_checked(task, training, names):
+    samples = []  # of each row
+    for pieces, arrays in read_training_sample(task, training, names):
         targets = task._stored_targets(arrays)
         if origins is not None:
             times = read_label_times(origins, list_indices(pieces))
@@ -84,8 +88,11 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
         mean.add(targets)
         if is_linear:
             rows.append((flatten_features(task, arrays), linear_targets(task, targets)))
+            samples.append(list_indices(pieces))
         elif is_pointwise:
             rows.append(_thin_out(task, list_points(task, arrays), targets))
+            points = math.prod(task.input_shape[:-1])
+            samples.append(list_row_samples(pieces, points, _choose_point_stride(task)))
     constant = mean.finish()
     stored = {training.manifest.fields[name].dtype for name in names}
     if constant.size > MAX_VALUES and "float64" not in stored:
@@ -101,13 +108,14 @@ def fit_baselines(task: Task, training: Reader | Mixture) -> FittedBaselines:
     # Targets with different gaps need a decomposition each.
     if len(group_by_mask(y)) * x.shape[1] > MAX_LINEAR_INPUTS:
         return FittedBaselines(constant, season=season)
+    groups = read_sample_groups(training, np.concatenate(samples)) if use_groups else None
     if isinstance(task, Regression):
-        model = fit_ridge(x, y, shares_penalty=False)
+        model = fit_ridge(x, y, shares_penalty=False, groups=groups)
     else:
         scale = np.where(np.ptp(x, axis=0) > 0, x.std(axis=0), 1.0)
         x /= scale
         scaled = fit_linear_classifier(
-            x, y, is_multilabel=isinstance(task, Multilabel), is_quick=True
+            x, y, is_multilabel=isinstance(task, Multilabel), is_quick=True, groups=groups
         )
         model = LinearModel(scaled.center * scale, scaled.weights / scale[:, None], scaled.bias)
     return FittedBaselines(constant, model, is_pointwise, season)
@@ -119,7 +127,7 @@ def fit_median(task: Regression, training: Reader | Mixture) -> NDArray[np.float
     stride = 2 * (MIN_FRAMES * math.prod(task.shape) // MAX_VALUES) + 1
     rows = [
         task._stored_targets(arrays).reshape(-1, task.channels)[::stride].astype(np.float64)
-        for arrays in read_training_sample(task, training, names)
+        for _, arrays in read_training_sample(task, training, names)
     ]
     values = np.concatenate(rows)
     values[:, np.isnan(values).all(axis=0)] = 0
@@ -155,10 +163,20 @@ def list_points(task: Task, arrays: Arrays) -> NDArray[Any]:
     return parts[0] if len(parts) == 1 else np.concatenate(parts, axis=1)
 
 
+def list_row_samples(pieces: Ranges, rows_per_sample: int, stride: int) -> Indices:
+    """Return the sample number of every `stride`-th row of a batch."""
+    samples = list_indices(pieces)
+    return samples[np.arange(0, len(samples) * rows_per_sample, stride) // rows_per_sample]
+
+
+def _choose_point_stride(task: Task) -> int:
+    excess = -(-MIN_FRAMES * math.prod(task.input_shape) // MAX_VALUES)
+    return (MIN_POINT_STRIDE + 1) * excess - 1  # odd, unlike most widths of grids
+
+
 def _thin_out(task: Task, x: NDArray[Any], targets: NDArray[Any]) -> tuple[Any, Any]:
     """Return some points of a batch, so that even `MIN_FRAMES` large fields have few of them."""
-    excess = -(-MIN_FRAMES * math.prod(task.input_shape) // MAX_VALUES)
-    stride = (MIN_POINT_STRIDE + 1) * excess - 1  # odd, unlike most widths of grids
+    stride = _choose_point_stride(task)
     return x[::stride].astype(np.float64), targets.reshape(len(x), -1)[::stride].astype(np.float64)
 
 
@@ -183,14 +201,8 @@ def _suits_linear_model(task: Task, manifest: Manifest) -> bool:
 
 def read_training_sample(
     task: Task, training: Reader | Mixture, names: list[str]
-) -> Iterator[Arrays]:
-    """Yield checked batches of these fields, which together have a bounded size."""
-    return (arrays for _, arrays in _read_checked(task, training, names))
-
-
-def _read_checked(
-    task: Task, training: Reader | Mixture, names: list[str]
 ) -> Iterator[tuple[Ranges, Arrays]]:
+    """Yield ranges and checked batches of these fields, which together have a bounded size."""
     frames = task.ahead if isinstance(task, Rollout) else 1
     fewest = max(2, MIN_FRAMES // frames)
     for reader, pieces, arrays in read_survey(training, names, MAX_VALUES, fewest):

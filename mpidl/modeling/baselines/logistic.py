@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
-from mpidl.modeling.baselines.ridge import LinearModel, Matrix, cross_validate_ridge, decompose_gram
+from mpidl.data.schema.ranges import Indices
+from mpidl.modeling.baselines.ridge import (
+    LinearModel,
+    Matrix,
+    cross_validate_ridge,
+    decompose_gram,
+    list_folds,
+)
 
 PENALTY = 1.0  # as in scikit-learn
+GROUP_PENALTIES = (PENALTY, 10.0, 100.0, 1000.0)
+FOLDS = 5
+CLEAR_GAIN = 1.05  # ratio of out-of-fold losses from which the ridge classifier is preferred
 ITERATIONS = 150
 FEWEST_ITERATIONS = 30
 QUICK_VALUES = 1 << 27  # that the iterations of a quick fit pass over
@@ -24,7 +36,12 @@ def _log_normalizer(logits: Matrix, is_multilabel: bool) -> Matrix:
 
 
 def fit_logistic(
-    x: Matrix, signs: Matrix, *, is_multilabel: bool, is_quick: bool = False
+    x: Matrix,
+    signs: Matrix,
+    *,
+    is_multilabel: bool,
+    is_quick: bool = False,
+    penalty: float = PENALTY,
 ) -> LinearModel:
     """Fit L2-regularized logistic regression, by preconditioned steps with Nesterov momentum.
 
@@ -35,7 +52,7 @@ def fit_logistic(
     center = x.mean(axis=0)
     eigenvalues, basis = decompose_gram(x - center)
     design = np.c_[(x - center) @ basis, np.ones(len(x))]  # its columns are orthogonal
-    penalties = np.r_[np.full(len(eigenvalues), PENALTY), 0][:, None]
+    penalties = np.r_[np.full(len(eigenvalues), penalty), 0][:, None]
     step = 1 / (CURVATURE * np.r_[eigenvalues, len(x)][:, None] + penalties)
     iterations = ITERATIONS
     affordable = QUICK_VALUES // (design.size + PASSES * signs.size)
@@ -54,7 +71,12 @@ def fit_logistic(
 
 
 def fit_linear_classifier(
-    x: Matrix, signs: Matrix, *, is_multilabel: bool, is_quick: bool = False
+    x: Matrix,
+    signs: Matrix,
+    *,
+    is_multilabel: bool,
+    is_quick: bool = False,
+    groups: Indices | None = None,
 ) -> LinearModel:
     """Return logistic regression, or the scaled ridge classifier if that is clearly better.
 
@@ -63,16 +85,41 @@ def fit_linear_classifier(
     Args:
         x: Standardized inputs.
         is_quick: See `fit_logistic`.
+        groups: The group of each row. Both models are then tuned and compared on held-out groups.
     """
-
-    def cross_entropy(logits: Matrix) -> float:
-        return float(_log_normalizer(logits, is_multilabel).sum() - logits[signs > 0].sum())
-
-    ridge, held_out = cross_validate_ridge(x, signs, shares_penalty=True)
+    cross_entropy = partial(_sum_cross_entropy, signs=signs, is_multilabel=is_multilabel)
+    ridge, held_out = cross_validate_ridge(x, signs, shares_penalty=True, groups=groups)
     factors = LOGIT_FACTORS[::4] if is_quick else LOGIT_FACTORS
     loss, factor = min((cross_entropy(factor * held_out), factor) for factor in factors)
-    if x.size * signs.shape[1] <= MAX_PRODUCTS:
-        logistic = fit_logistic(x, signs, is_multilabel=is_multilabel, is_quick=is_quick)
-        if cross_entropy(logistic.predict(x)) < loss:
-            return logistic
-    return LinearModel(ridge.center, factor * ridge.weights, factor * ridge.bias)
+    scaled = LinearModel(ridge.center, factor * ridge.weights, factor * ridge.bias)
+    if x.size * signs.shape[1] > MAX_PRODUCTS:
+        return scaled
+    fit = partial(fit_logistic, x, signs, is_multilabel=is_multilabel, is_quick=is_quick)
+    if groups is not None and (folds := list_folds(groups, FOLDS)):
+        logistic_loss, penalty = _tune_logistic(x, signs, is_multilabel, folds)
+        return fit(penalty=penalty) if logistic_loss < CLEAR_GAIN * loss else scaled
+    logistic = fit()
+    return logistic if cross_entropy(logistic.predict(x)) < loss else scaled
+
+
+def _sum_cross_entropy(logits: Matrix, signs: Matrix, is_multilabel: bool) -> float:
+    return float(_log_normalizer(logits, is_multilabel).sum() - logits[signs > 0].sum())
+
+
+def _tune_logistic(
+    x: Matrix, signs: Matrix, is_multilabel: bool, folds: list[Indices]
+) -> tuple[float, float]:
+    """Raise the penalty while the out-of-fold loss falls; return that loss and the penalty."""
+    best = np.inf, PENALTY
+    for penalty in GROUP_PENALTIES:
+        loss = 0.0
+        for rows in folds:
+            others = np.delete(x, rows, axis=0), np.delete(signs, rows, axis=0)
+            model = fit_logistic(
+                *others, is_multilabel=is_multilabel, is_quick=True, penalty=penalty
+            )
+            loss += _sum_cross_entropy(model.predict(x[rows]), signs[rows], is_multilabel)
+        if loss >= best[0]:
+            break
+        best = loss, penalty
+    return best

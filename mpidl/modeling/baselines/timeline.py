@@ -1,4 +1,4 @@
-"""The times of a forecast's samples, and the baselines that need them."""
+"""The times and groups of held-out samples, and the baselines that need the times."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from mpidl.data.schema.description import GREGORIAN, SampleOrigins
 from mpidl.data.schema.field import is_cut
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.data.storage.reader import Reader
+from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.task import Task
 from mpidl.task.classification import Classification
 from mpidl.task.rollout import Rollout
@@ -34,18 +35,20 @@ SEASONS = {
 
 
 class SampleTimeline(msgspec.Struct, frozen=True):
-    """What the held-out samples of a forecast do not show by themselves. Arrays are (samples,).
+    """What the held-out samples do not show by themselves. Arrays are (samples,).
 
     Attributes:
         steps: The index of each sample's time among the distinct times.
         seconds: The time of each label since 1970, if the samples have dates.
         past_classes: The class at the last step of each window, or -1 if it is not known.
+        groups: The group of each sample, numbered from 0, if the split has kept groups together.
     """
 
     steps: np.ndarray | None = None
     seconds: np.ndarray | None = None
     calendar: str = ""
     past_classes: np.ndarray | None = None
+    groups: np.ndarray | None = None
 
 
 NO_TIMELINE = SampleTimeline()
@@ -67,8 +70,16 @@ def read_label_times(origins: SampleOrigins, samples: Integers) -> Floats | None
     return np.asarray(origins.times.take(samples * frames + frames - 1), np.float64)
 
 
-def read_timeline(task: Task, reader: Reader) -> SampleTimeline:
+def read_timeline(task: Task, reader: Reader, *, use_groups: bool) -> SampleTimeline:
     """Return the timeline of a stored dataset. Not collective."""
+    timeline = _read_times(task, reader)
+    if not use_groups or (groups := read_sample_groups(reader)) is None:
+        return timeline
+    narrow = groups.astype(np.min_scalar_type(groups.max()))  # every rank gets a copy
+    return msgspec.structs.replace(timeline, groups=narrow)
+
+
+def _read_times(task: Task, reader: Reader) -> SampleTimeline:
     ahead = count_steps_ahead(task)
     origins = find_origins(reader) if ahead and len(reader) <= MAX_SAMPLES else None
     if origins is None:

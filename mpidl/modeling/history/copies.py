@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from pathlib import Path
 
 import numpy as np
@@ -31,11 +32,13 @@ def estimate_copies(training: Path, held_out: Path) -> float:
             SurveyReader(training, verify=False) as first,
             SurveyReader(held_out, verify=False) as second,
         ):
-            samples = _read_samples(first)
-            trained = _hash_samples(samples)
-            evaluated = _hash_samples(_read_samples(second))
+            labels = [name for name, *_ in sorted(_list_numeric(first) & _list_numeric(second))]
+            samples, targets = _read_samples(first, labels)
+            held, held_targets = _read_samples(second, labels)
     except (MpidlError, OSError):
         return 0.0
+    trained = _hash_samples(samples)
+    evaluated = _hash_samples(held)
     seen = set(trained)
     duplicates = sum(digest in seen for digest in evaluated)
     if duplicates < LEAST:
@@ -44,19 +47,34 @@ def estimate_copies(training: Path, held_out: Path) -> float:
     share = duplicates / len(evaluated)
     if repeated >= 0.5 * share and _may_be_equal_by_chance(samples, len(seen)):
         return 0.0
+    if labels:  # equal inputs with another measured value are no copies
+        seen = set(_hash_samples(samples | targets))
+        duplicates = sum(digest in seen for digest in _hash_samples(held | held_targets))
+        share = duplicates / len(evaluated) if duplicates >= LEAST else 0.0
     whole = min(1.0, share * len(first) / len(trained))
     return whole if whole > 0.01 else 0.0
 
 
-def _read_samples(reader: Reader) -> Arrays:
-    """Return the features of an evenly spaced subsample."""
+def _list_numeric(reader: Reader) -> set[tuple[str, str]]:
+    """Return the name and the type of each small continuous label."""
+    return {
+        (name, field.type_name)
+        for name, field in reader.fields.items()
+        if field.role == "label" and field.dtype.startswith("float")
+        if not field.ragged and math.prod(field.shape) <= MAX_COLUMNS
+    }
+
+
+def _read_samples(reader: Reader, labels: list[str]) -> tuple[Arrays, Arrays]:
+    """Return the features and the `labels` of an evenly spaced subsample."""
     names = [name for name, field in reader.fields.items() if field.role == "feature"]
     size = sum(reader.fields[name].sample_bytes for name in names)
     most = min(MAX_SAMPLES, MAX_BYTES // max(size, 1))
     if not names or most < LEAST or len(reader) < LEAST:
-        return {}
-    reader.select(names)
-    return reader.read(spread_ranges(len(reader), most, PIECES))
+        return {}, {}
+    reader.select([*names, *labels])
+    arrays = reader.read(spread_ranges(len(reader), most, PIECES))
+    return {name: arrays[name] for name in names}, {name: arrays[name] for name in labels}
 
 
 def _hash_samples(arrays: Arrays) -> list[bytes]:

@@ -50,7 +50,8 @@ def measure_ranges(task: Task, training: Reader | Mixture) -> ColumnRanges | Non
     fields = [f for f in task.spec.features if _count_columns(f) and not stored[f.name].classes]
     if not fields:
         return None
-    batches = list(read_training_sample(task, training, [field.name for field in fields]))
+    sample = read_training_sample(task, training, [field.name for field in fields])
+    batches = [arrays for _, arrays in sample]
     ranges = {}
     for field in fields:
         values = np.concatenate([batch[field.name] for batch in batches], dtype=np.float64)

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from mpidl.config import Config
 from mpidl.config.suggest.refine import TransformAdvice
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.storage.mixture import Mixture
 from mpidl.modeling.baselines.fitting import MAX_LINEAR_INPUTS
-from mpidl.modeling.baselines.ridge import cross_validate_ridge
+from mpidl.modeling.baselines.ridge import Matrix, cross_validate_ridge
 from mpidl.modeling.inputs import choose_task
 from mpidl.modeling.transforms.fit import (
     FLAG_MISSING,
@@ -46,12 +47,16 @@ def advise_transforms(config: Config, training: Mixture) -> TransformAdvice:
     if ROBUST not in usable:
         return TransformAdvice(usable)
     config = replace(config, data=replace(config.data, flag_missing=FLAG_MISSING in usable))
-    errors = {
-        "standard": _measure_error(config, training, robust=False, ramps=0),
-        "robust": _measure_error(config, training, robust=True, ramps=0),
-    }
+    standard, _ = _measure_errors(config, training, robust=False, ramps=0)
+    robust, _ = _measure_errors(config, training, robust=True, ramps=0)
+    errors = {"standard": float(np.nanmean(standard)), "robust": float(np.nanmean(robust))}
     if ramps := count_ramps(task, manifest.samples, has_flags=FLAG_MISSING in usable):
-        errors["ramps"] = _measure_error(config, training, robust=True, ramps=ramps)
+        ramped, groups = _measure_errors(config, training, robust=True, ramps=ramps)
+        errors["ramps"] = float(np.nanmean(ramped))
+        # A few groups often favor ramps by chance, hence the one-standard-error rule. It needs
+        # the same rows, which a large table does not have after thinning.
+        if groups is not None and ramped.shape == robust.shape:
+            errors["ramps"] += _find_standard_error(ramped - robust, groups)
     return TransformAdvice(usable, errors)
 
 
@@ -76,10 +81,20 @@ def count_ramps(task: Task, samples: int, *, has_flags: bool) -> int:
     return ramps if ramps >= MIN_RAMPS else 0
 
 
-def _measure_error(config: Config, training: Mixture, *, robust: bool, ramps: int) -> float:
-    """Return the leave-one-out mean squared error of a linear model on an encoding of a table."""
+def _measure_errors(
+    config: Config, training: Mixture, *, robust: bool, ramps: int
+) -> tuple[Matrix, Indices | None]:
+    """Return a linear model's out-of-fold squared errors on an encoding, and each row's group."""
     config = replace(config, data=replace(config.data, robust=robust, ramps=ramps))
     task = choose_task(training.manifest, config)
-    x, y = read_fitting_rows(task.with_transforms(fit_transforms(config, task, training)), training)
-    held_out = cross_validate_ridge(x, y, shares_penalty=not isinstance(task, Regression))[1]
-    return float(np.nanmean(np.square(y - held_out)))
+    task = task.with_transforms(fit_transforms(config, task, training))
+    x, y, groups = read_fitting_rows(task, training, use_groups=True)
+    shares_penalty = not isinstance(task, Regression)
+    held_out = cross_validate_ridge(x, y, shares_penalty=shares_penalty, groups=groups)[1]
+    return np.square(y - held_out), groups
+
+
+def _find_standard_error(values: Matrix, groups: Indices) -> float:
+    """Return the cluster-robust standard error of the mean of the values that are not NaN."""
+    sums = np.bincount(groups, np.nansum(values - np.nanmean(values), axis=1))
+    return float(np.linalg.norm(sums) / np.count_nonzero(~np.isnan(values)))

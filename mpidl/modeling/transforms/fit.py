@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -12,16 +13,19 @@ from mpidl import checkpoint as ckpt
 from mpidl.config import Config
 from mpidl.config.features import RunFeatures
 from mpidl.data.schema.field import Arrays, Field, is_cut
+from mpidl.data.schema.ranges import Indices, Ranges
 from mpidl.data.storage.mixture import Mixture
 from mpidl.data.storage.reader import Reader
 from mpidl.errors import ConfigError
 from mpidl.log import logger
-from mpidl.modeling.baselines.fitting import read_training_sample
+from mpidl.modeling.baselines.fitting import list_row_samples, read_training_sample
+from mpidl.modeling.baselines.groups import read_sample_groups
 from mpidl.modeling.baselines.ridge import Matrix
 from mpidl.modeling.inputs import read_checkpoint_spec, read_learned_spec
 from mpidl.modeling.transforms.skip import (
     CHANGE,
     LINEAR_PATH,
+    count_row_values,
     find_change_obstacle,
     find_linear_obstacle,
     fit_skip,
@@ -107,16 +111,18 @@ def fit_transforms(config: Config, task: Task, training: Reader | Mixture) -> In
     if config.model.weights and (fits_table or fits_skip):
         _warn_of_refitting(config.model.weights)
     if fits_table:
-        batches = list(_read_batches(task, training))
+        batches = [arrays for _, arrays in _read_batches(task, training)]
         arrays = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
         transforms = replace(transforms, table=fit_table(task.spec, arrays, config.data))
     if fits_skip:
         task = task.with_transforms(transforms)
         _check_settings(config, task, training.manifest.fields)  # there may be more inputs now
-        x, y = read_fitting_rows(task, training)
+        linear = LINEAR_PATH in settings
+        use_groups = linear and bool(config.data.use_groups)
+        x, y, groups = read_fitting_rows(task, training, use_groups=use_groups)
         # The number of ranks sets the number of BLAS threads, which would change the rounding.
         with threadpool_limits(1):
-            skip = fit_skip(task, x, y, change=CHANGE in settings, linear=LINEAR_PATH in settings)
+            skip = fit_skip(task, x, y, change=CHANGE in settings, linear=linear, groups=groups)
         transforms = replace(transforms, skip=skip)
     return transforms
 
@@ -175,29 +181,37 @@ def read_teacher_spec(config: Config) -> InputSpec | None:
     return read_checkpoint_spec(ckpt.find(Path(config.task.distill.run)))
 
 
-def _read_batches(task: Task, training: Reader | Mixture) -> Iterator[Arrays]:
+def _read_batches(task: Task, training: Reader | Mixture) -> Iterator[tuple[Ranges, Arrays]]:
     count = 0
-    for arrays in read_training_sample(task, training, task.spec.field_names):
+    for pieces, arrays in read_training_sample(task, training, task.spec.field_names):
         numbers = count + np.arange(len(next(iter(arrays.values()))))
         count += len(numbers)
         if not task.draws:
-            yield arrays
+            yield pieces, arrays
             continue
         for draw in range(WINDOWS):
-            yield task.draw(arrays, numbers, (0, draw), 0)
+            yield pieces, task.draw(arrays, numbers, (0, draw), 0)
 
 
-def read_fitting_rows(task: Task, training: Reader | Mixture) -> tuple[Matrix, Matrix]:
-    """Return the normalized inputs and targets of a bounded sample of the training data."""
+def read_fitting_rows(
+    task: Task, training: Reader | Mixture, *, use_groups: bool
+) -> tuple[Matrix, Matrix, Indices | None]:
+    """Return the normalized inputs, targets and groups of a bounded sample of the training data."""
     inputs: list[Matrix] = []
     targets: list[Matrix] = []
+    samples: list[Indices] = []
+    rows_per_sample = math.prod(task.input_shape) // count_row_values(task)[0]
     stride = 1
-    for arrays in _read_batches(task, training):
+    for pieces, arrays in _read_batches(task, training):
         x, y = list_rows(task, arrays, stride)
         inputs.append(x)
         targets.append(y)
+        if use_groups:
+            samples.append(list_row_samples(pieces, rows_per_sample, stride))
         if sum(part.size for part in inputs) > MAX_ROW_VALUES:
             stride *= THINNING
             inputs = [part[::THINNING].copy() for part in inputs]
             targets = [part[::THINNING].copy() for part in targets]
-    return np.concatenate(inputs), np.concatenate(targets)
+            samples = [part[::THINNING].copy() for part in samples]
+    groups = read_sample_groups(training, np.concatenate(samples)) if use_groups else None
+    return np.concatenate(inputs), np.concatenate(targets), groups

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mpidl.data.schema.field import Arrays, is_cut
+from mpidl.data.schema.ranges import Indices
 from mpidl.data.schema.sequences import PackedArray
 from mpidl.errors import ConfigError
 from mpidl.modeling.baselines.fitting import MAX_LINEAR_OUTPUTS, is_on_input_grid, linear_targets
@@ -212,7 +213,9 @@ def _find_categories(task: Task, x: Matrix) -> NDArray[np.bool_]:
     return np.asarray(_by_input(task, named) & ((x == 0) | (x == 1)).all(axis=0))
 
 
-def fit_skip(task: Task, x: Matrix, y: Matrix, *, change: bool, linear: bool) -> SkipSpec:
+def fit_skip(
+    task: Task, x: Matrix, y: Matrix, *, change: bool, linear: bool, groups: Indices | None = None
+) -> SkipSpec:
     """Fit the skip path to the result of `list_rows`.
 
     Raises:
@@ -232,10 +235,12 @@ def fit_skip(task: Task, x: Matrix, y: Matrix, *, change: bool, linear: bool) ->
             raise ConfigError(what, setting=LINEAR_PATH, remedy=f"remove {LINEAR_PATH}")
         x = x * (np.ptp(x, axis=0) > ROUNDING)  # the fit would magnify rounding errors
         if isinstance(task, Regression):
-            model, held_out = cross_validate_ridge(x, y, shares_penalty=False)
+            model, held_out = cross_validate_ridge(x, y, shares_penalty=False, groups=groups)
             y = y - held_out
         else:
-            model = fit_linear_classifier(x, y, is_multilabel=isinstance(task, Multilabel))
+            model = fit_linear_classifier(
+                x, y, is_multilabel=isinstance(task, Multilabel), groups=groups
+            )
         bias = path.bias + model.bias - model.center @ model.weights
         path = path._replace(weights=model.weights, bias=bias)
     spread = np.ones(1)

@@ -11,7 +11,6 @@ import shlex
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,7 +20,7 @@ from mpidl.data.custom.names import names_dataset
 from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.fault.flight import SAMPLE
 from mpidl.modeling.history.leaks import list_leaks
-from mpidl.report.comparison import list_likely_causes
+from mpidl.report.causes import LearningCurves, has_diverged, list_likely_causes, smooth_curve
 from mpidl.report.facts import STEP, Rank, RunFacts
 from mpidl.usercode.code import is_code
 
@@ -51,9 +50,6 @@ def _list_leaks(facts: RunFacts) -> list[Advice]:
     return [Advice(leak.what, leak.remedy) for leak in leaks or ()]
 
 
-STRETCHES = 24  # the loss curve is smoothed by averaging over this many equal windows
-FEW = 8  # minimum number of windows to judge a trend
-SUSTAINED_RISE, SUDDEN_RISE = 4, 16  # in units of the noise: about 1 % false alarms
 FEW_CLASSES = 10  # more numbered classes may be a quantity
 LEAST_TESTED = 100  # minimum number of evaluated samples for reliable metrics
 
@@ -72,7 +68,11 @@ def loses_to_baseline(facts: RunFacts) -> Advice | None:
         with suppress(MpidlError, *UNDECODABLE):
             spec = read_input_spec(facts.meta, str(facts.folder))
     has_code = any(is_code(facts.settings.get(f"{part}.name")) for part in ("model", "loss"))
-    causes = list_likely_causes(facts.last_step, _rate(facts), spec, final, has_code=has_code)
+    starts_fitted = bool(facts.settings.get("task.linear_path"))
+    curves = LearningCurves(facts.records, str(facts.settings.get("loss.name")), starts_fitted)
+    causes = list_likely_causes(
+        curves, facts.last_step, _rate(facts), spec, final, has_code=has_code
+    )
     if remedy := final.advise(causes):
         return Advice(final.describe().partition("\n")[0], remedy)
     return None
@@ -85,27 +85,14 @@ def diverges(facts: RunFacts) -> Advice | None:
     if "loss is not finite" in facts.reason:
         return Advice("training diverged: the loss became infinite or NaN", rate)
     losses = smooth_losses(facts)
-    if len(losses) < FEW:
+    if not has_diverged(losses):
         return None
-    first, least, last = losses[0], min(losses), losses[-1]
-    if not (last > 0 and (last > 1.5 * least and last > least + 0.3 * abs(first - least))):
-        return None
-    if not _rises_beyond_noise(losses):
-        return None
+    least = min(losses)
+    last = losses[-1]
     return Advice(
         f"the training loss rises: {last:.3g} at the end, up from a minimum of {least:.3g}",
         f"{rate}, or optim.clip_norm",
     )
-
-
-def _rises_beyond_noise(losses: Sequence[float]) -> bool:
-    """Check whether the final losses exceed the minimum by more than batch noise explains."""
-    # Second differences remove the trend, and their median ignores a jump
-    steps = [after - before for before, after in pairwise(losses)]
-    noise = statistics.median(abs(after - before) for before, after in pairwise(steps))
-    least = min(losses)
-    sustained = statistics.median(losses[-3:]) - least > SUSTAINED_RISE * noise
-    return sustained or losses[-1] - least > SUDDEN_RISE * noise
 
 
 def learns_nothing(facts: RunFacts) -> Advice | None:
@@ -143,12 +130,8 @@ def misses_classes(facts: RunFacts) -> Advice | None:
 
 def overfits(facts: RunFacts) -> Advice | None:
     """Report a validation loss that has risen by at least 10 % from its minimum."""
-    if (
-        facts.comparison is not None
-        and _has_verdict(facts)
-        and not facts.comparison.final.has_failed
-    ):
-        return None  # best.h5 has the model from before
+    if _has_verdict(facts):
+        return None  # best.h5 has the model from before, and a poor verdict has its own diagnosis
     tests = facts.of_kind("evaluation", "loss")
     if len(tests) < 4:
         return None
@@ -164,13 +147,10 @@ def overfits(facts: RunFacts) -> Advice | None:
 
 
 def smooth_losses(facts: RunFacts) -> list[float]:
-    """Return the training loss curve, averaged over up to `STRETCHES` equal ranges of steps."""
+    """Return the training loss curve, averaged over equal ranges of steps."""
     if "phase0_loss" in facts.terms:  # the losses of several optimizers may oppose each other
         return []
-    values = [record["loss"] for record in facts.of_kind("step", "loss")]
-    count = min(STRETCHES, len(values))
-    edges = [number * len(values) // count for number in range(count + 1)] if count else []
-    return [statistics.fmean(values[start:stop]) for start, stop in pairwise(edges)]
+    return smooth_curve([record["loss"] for record in facts.of_kind("step", "loss")])
 
 
 def _rate(facts: RunFacts) -> str:

@@ -80,7 +80,7 @@ def test_the_batch_script_resumes_after_the_time_limit(terminal, submit, slurm_c
 
 
 @pytest.mark.slow
-@shows(PAGE, "44 predictions", "1,600 samples", "velocity: float64")
+@shows(PAGE, "55 predictions", "1,600 samples", "velocity: float64")
 @checks(
     PAGE, commits="writer.resume()", parts="writer.describe(", forecast="mpidl index data/plume"
 )

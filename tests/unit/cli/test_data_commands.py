@@ -118,7 +118,7 @@ def test_real_numbers_as_targets_do_not_become_classes(tmp_path: Path, mpidl: Ru
         "a,b,target\n" + "".join(f"{a:.5f},{b:.5f},{c:.5f}\n" for a, b, c in rows)
     )
     status, made, err = mpidl("shard", tmp_path / "a.csv", "--out", tmp_path / "data")
-    assert status == 0 and "real numbers" in made["notes"][0] and "note:" in err
+    assert status == 0 and made["notes"] == []
     named = ("--set", "task.name=classification")
     status, _, err = mpidl("train", configure(tmp_path), *named)
     assert status == 1 and "real numbers" in err and "regression" in err and "--label" not in err

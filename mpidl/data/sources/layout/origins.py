@@ -104,6 +104,8 @@ def describe_origins(
         _name_map_axes(source),
         initial_times=initial,
         forecast_times=forecast,
+        grouped_by=places.grouped_by,
+        groups=None if places.groups is None else IntSequence.of(places.groups[source.numbers]),
     )
 
 

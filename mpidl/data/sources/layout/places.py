@@ -61,6 +61,8 @@ class SourcePlaces:
         calendar: The CF calendar, if the time coordinate holds dates.
         has_table: Whether a table lists the samples of HDF5 files.
         times: Like `column`, but returns dates as seconds since 1970, and their calendar or "".
+        grouped_by: The column or place whose groups the split keeps together.
+        groups: The group of each source number, if `grouped_by` is set.
     """
 
     blocks: SampleBlocks
@@ -71,6 +73,8 @@ class SourcePlaces:
     windows: WindowPlaces | None = None
     has_table: bool = False
     times: Callable[[str], tuple[NDArray[Any], str]] | None = None
+    grouped_by: str = ""
+    groups: Indices | None = None
 
     def codes(self, name: str, numbers: Indices) -> Indices:
         """Return an integer for the file, group, row or trajectory of some source numbers."""

@@ -47,7 +47,7 @@ def why_identifier(name: str, values: NDArray[Any]) -> str:
     distinct = len(np.unique(values))
     if distinct < FEWEST and not is_row_names(name):
         return ""
-    if _counts_up(values):
+    if _counts_up(values) and (distinct >= MANY or distinct == len(values)):  # not weeks 1 to 12
         return "its values mostly rise by 1 from row to row"
     # Ids are sorted, or lie close together compared with their size; amounts seldom do.
     is_close = np.ptp(values) < max(2 * distinct, values.min())

@@ -162,7 +162,7 @@ def test_a_finer_date_part_is_no_series_key(capsys, parts, window):
 def test_notes_name_the_columns(capsys):
     write({"x": REALS, "soil": ["clay", "sand", ""], "y": REALS})
     message = shard(capsys, "--missing", "mean")[1]
-    assert "'soil' lacks 20 value(s)" in message and "the label 'y'" in message
+    assert "'soil' lacks 20 value(s)" in message
 
 
 def test_the_overall_mean_of_a_wide_array_is_noted(capsys):

@@ -97,6 +97,7 @@ OF_EACH_JOB = (
     *("data.named_axes", "data.share_scales", "data.spatial_weights", "data.tile"),  # of fields
     *("data.by_position", "data.exact_levels", "data.aligned_axes"),  # of fields
     *("data.spatial_axes", "data.ignore_rare_gaps"),  # of fields and forecasts
+    "data.use_groups",  # of grouped splits
     "train.inspect_metrics",
     "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),

@@ -1,0 +1,94 @@
+"""Advice and notes follow the evidence, and the options that they name work."""
+
+import re
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from mpidl.data.schema.manifest import load_manifest
+from mpidl.errors import ConfigError
+from mpidl.modeling.history.copies import estimate_copies
+from tests.support.training.outcome import (
+    command,
+    in_temporary_folder,  # noqa: F401
+    shard_arrays,
+    train,
+)
+
+pytestmark = pytest.mark.ci
+
+
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"task": {"linear_path": True}}, "overfitting"),
+        ({"optim": {"lr": 0.03}}, "overfitting"),
+        ({}, "too few steps"),  # its held-out loss is higher too, but it has learned nothing
+    ],
+)
+def test_a_run_and_its_report_look_at_the_training_error(settings, advice, capsys):
+    x = np.random.default_rng(0).normal(size=(300, 2)).astype("f4")
+    y = x.sum(axis=1) * np.where(np.arange(300) < 200, 1, -2 if settings else 2).astype("f4")
+    shard_arrays({"x": x, "y": y}, 200)
+    remedy = train(train={"epochs": 4}, **settings)[1].rpartition("what to do: ")[2]
+    capsys.readouterr()
+    command("report run")
+    report = capsys.readouterr().out
+    assert remedy.rpartition("(")[0] in report
+    assert re.findall("overfitting|too few steps", report) == [advice]
+
+
+@pytest.mark.parametrize("offset", [0, 300])
+def test_errors_within_rounding_are_a_tie(offset):
+    x = np.random.default_rng(0).normal(size=(6000, 2)).astype("f4")
+    shard_arrays({"x": x, "y": x.sum(axis=1) + offset}, 5000)
+    result, lines = train(task={"linear_path": True}, train={"global_batch": 2048})
+    assert result.comparison.final.verdict == "ties" and lines.count("did not help") <= 1
+
+
+@pytest.mark.parametrize("noise", [0, 1])
+def test_copies_have_equal_numeric_labels(noise, tmp_path):
+    rng = np.random.default_rng(0)
+    x = np.tile(rng.normal(size=(100, 3)), (2, 1))
+    shard_arrays({"x": x, "y": x[:, 0] + noise * rng.normal(size=200)}, 100)
+    assert estimate_copies(tmp_path / "data/train", tmp_path / "data/validation") == 1 - noise
+
+
+def shard_column(values, options, capsys):
+    """Shard a table whose column c has these values, and return the printed lines."""
+    a, y = np.random.default_rng(0).normal(size=(2, 120))
+    a[::4] = np.nan
+    table = pd.DataFrame({"a": a, "c": np.repeat(values, 120 // len(values)), "y": y})
+    table.to_csv("table.csv", index=False)
+    capsys.readouterr()
+    command(f"shard table.csv --missing mean --out data --overwrite {options}")
+    return "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("values", "options"),
+    [
+        (range(30), "--group c --split 0.6,0.2,0.2"),
+        ([*"ABCDEF"], "--group c --split 0.7,0.3"),
+        (["train", "test"], "--split c"),
+        (["Train", "val"], "--split 0.5,0.5"),
+    ],
+)
+def test_a_split_column_that_is_an_input_gets_one_note(values, options, capsys):
+    text = shard_column(values, f"--label y {options}", capsys)
+    assert text.count("--read c=drop") == 1
+    text = shard_column(values, f"--label y {options} --read c=drop", capsys)
+    assert text.count("note:") == text.count("lacks 30 value") == text.count("(label)") == 1
+    assert load_manifest("data/train").fields["features"].columns == ("a",)
+
+
+def test_classes_from_1_get_the_option_that_avoids_class_0(capsys, tmp_path):
+    pytest.importorskip("torch")
+    options = "--label c --split 0.6,0.2,0.2"
+    assert shard_column([1, 2, 3], options, capsys).count("--read c=category") == 1
+    (tmp_path / "net.py").write_text("import torch\ndef net(): return torch.nn.Linear(2, 3)\n")
+    with pytest.raises(ConfigError, match="--read c=category"):
+        train(model={"name": "net.py:net"})
+    shard_column([1, 2, 3], f"{options} --read c=category", capsys)
+    assert load_manifest("data/train").fields["label"].class_names == ("1", "2", "3")
