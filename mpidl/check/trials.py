@@ -47,7 +47,7 @@ def open_on_one_rank(config: Config, context: Context) -> Iterator[Parts]:
     parts = assemble(config, alone, ())
     with closing(parts.data), closing(parts.feed.loader):
         parts.strategy.initialize(config.train.seed)
-        fill_model(parts.model, config.model.weights, parts.data.access, alone)
+        fill_model(parts.model, config.model, parts.data.access, alone)
         parts.strategy.start()
         yield parts
         for binding in parts.model.parameters.bindings.values():

@@ -6,7 +6,7 @@ import math
 import re
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import date, time
 from functools import partial
 from pathlib import Path
@@ -35,9 +35,10 @@ from mpidl.config.sections import (
 from mpidl.data.custom.names import names_dataset
 from mpidl.data.storage.locations import StageConfig
 from mpidl.environment import SECURITY
-from mpidl.errors import ConfigError
+from mpidl.errors import UNDECODABLE, ConfigError
 from mpidl.fault import FaultConfig
 from mpidl.files import read_toml
+from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.files.paths import expand_settings
 from mpidl.models.defaults import add_former_defaults, add_new_defaults
 from mpidl.options import Place, Section
@@ -49,7 +50,7 @@ from mpidl.sync import RunInfo
 from mpidl.task import AUTO, TASKS, check_loss
 from mpidl.task.transforms import TRANSFORM_KEYS
 from mpidl.usercode.allowed import agreed, distrust, guarded
-from mpidl.usercode.code import Code
+from mpidl.usercode.code import Code, is_code
 
 Note = Callable[[str], None]
 DIGITS = "0123456789"
@@ -321,13 +322,22 @@ def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
         return
     if weights.endswith(".h5"):  # a checkpoint of a run, whose file run.toml has the section
         return
+    if (resumed := _recall_model(tree, weights)) is not None:
+        tree["model"] = {**resumed, **given}
+        return
     from mpidl.models.weights import read_settings
+    from mpidl.models.weights.state_dicts import is_pickled, require_pickle_consent
     from mpidl.pretrained.hub import find_file
 
     path = find_file(weights, "model.safetensors", beside="config.json")
-    if read_settings(path).get("name") == "gpt":  # this file may override the end-of-text token
+    allow_pickle = given.get("allow_pickle") is True
+    if is_code(given.get("name")) and is_pickled(path):  # the file has no options for a module
+        require_pickle_consent(path, allow_pickle=allow_pickle)
+        return
+    stored = distrust({"model": read_settings(path, allow_pickle=allow_pickle)})["model"]
+    if stored.get("name") == "gpt":  # this file may override the end-of-text token
         find_file(weights, "model.safetensors", beside="generation_config.json")
-    stored = distrust({"model": read_settings(path)})["model"]
+        stored = distrust({"model": read_settings(path, allow_pickle=allow_pickle)})["model"]
     if "name" in given:
         stored.pop("code", None)  # the user names the code, as it is now
     kind = str(stored.get("name", ""))
@@ -336,9 +346,26 @@ def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
         given = {**stored, **given}
         from mpidl.models.weights import check_model
 
-        if assumed := check_model(path):
+        if assumed := check_model(path, allow_pickle=allow_pickle):
             note(assumed)
     tree["model"] = {**given, "weights": str(path)}
+
+
+def _recall_model(tree: Mapping[str, Any], weights: str) -> dict[str, Any] | None:
+    """Return the model options of the run in `train.output`, if its file of weights is gone."""
+    train = tree.get("train", {})
+    output = train.get("output", TrainConfig().output) if isinstance(train, dict) else None
+    if Path(weights).exists() or not (isinstance(output, str) and _run_checkpoint(Path(output))):
+        return None
+    with suppress(OSError, KeyError, *UNDECODABLE):
+        settings = decode_json(Path(output, "config.json").read_bytes(), dict[str, Any])
+        stored = distrust({"model": decode_tree(settings["model"], dict[str, Any])})["model"]
+        if Path(str(stored.get("weights"))).name != Path(weights).name:
+            return None
+        if is_code(tree["model"].get("name")):
+            return {}
+        return {key: value for key, value in stored.items() if key != "frozen"}
+    return None
 
 
 def _run_checkpoint(folder: Path) -> Path | None:

@@ -49,30 +49,41 @@ class ModelConfig(OpenChoice, frozen=True):
         size: A preset of the model's options, "tiny" or "real". Explicit options override the
             preset.
         weights: Pretrained weights for fine-tuning or transfer learning: a safetensors file, a
-            directory that contains one, a model on the Hugging Face Hub, or a checkpoint (.h5) of a
-            run with the same [model] section.
+            directory that contains one, a model on the Hugging Face Hub, a PyTorch state dict or
+            training checkpoint (see allow_pickle), or a checkpoint (.h5) of a run with the same
+            [model] section.
         frozen: Parameters to freeze during fine-tuning: names of layers or parameters, or patterns
             such as "conv*" (docs/reference/models.md).
+        allow_pickle: Load pickled `weights` (.pth, .pt, .ckpt, .bin), with PyTorch's restricted
+            unpickler. Set it only for a file whose author you trust.
     """
 
     SECTION: ClassVar[str] = "model"
     REGISTRY: ClassVar[Registry[Any]] = MODELS
+    _OVERRIDABLE: ClassVar[tuple[str, ...]] = ("allow_pickle",)
 
     name: Annotated[str, OneOf(MODELS)] = "cnn"
     size: str = ""
     weights: str | None = None
     frozen: tuple[str, ...] = ()
+    allow_pickle: bool = False
 
     def check(self, place: Place) -> None:
         """Warn if parameters are frozen at random values. Custom code may load weights itself."""
+        if self.allow_pickle and not self.weights:
+            place.note(
+                f"{place.name('allow_pickle')} has no effect without {place.name('weights')}"
+            )
         if self.frozen and not self.weights and not is_code(self.name):
             place.note(
                 f"{place.name('frozen')} keeps random values: {place.name('weights')} is not set"
             )
 
     def to_tree(self) -> dict[str, Any]:
-        """Return the settings, omitting `frozen` if it is empty."""
+        """Return the settings, omitting `frozen` and `allow_pickle` if they are not set."""
         tree = super().to_tree()
+        if not (self.allow_pickle or hasattr(self.options, "allow_pickle")):
+            del tree["allow_pickle"]
         return tree if self.frozen else {k: v for k, v in tree.items() if k != "frozen"}
 
     @classmethod

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any
 
-import torch
 from msgspec.structs import asdict
 from torch.nn.parameter import is_lazy
 
@@ -18,6 +17,7 @@ from mpidl.files.weight_index import list_shards
 from mpidl.inference.source import ModelOptions, ModelSource
 from mpidl.modeling.build import model_of_layers
 from mpidl.models.weights.safetensors import PYTHON_STATE, SUFFIX, open_tensors, reject_problems
+from mpidl.models.weights.state_dicts import COUNTER, match_state_names, read_state_dict
 from mpidl.nn import Model
 from mpidl.nn.torch.device import PROCESSORS, TorchDevice, follow_threads
 from mpidl.nn.torch.lightning.adapter import attach_trainer
@@ -105,7 +105,7 @@ def _load_state(module: Any, weights: Path) -> None:
     state, aliases = module.state_dict(keep_vars=True), find_aliases(module)
     loaded: set[str] = set()
     others = {}
-    for name, tensor in _read_tensors(weights):
+    for name, tensor in _read_tensors(weights, state.keys()):
         target = state[name] if name in aliases and not name.endswith("_extra_state") else None
         if target is not None and not is_lazy(target) and target.shape == tensor.shape:
             target.detach().copy_(tensor)
@@ -117,22 +117,24 @@ def _load_state(module: Any, weights: Path) -> None:
     except RuntimeError as error:
         what, remedy = " ".join(str(error).split()), "set the module's sizes with --model-arg"
         raise CheckpointError(what, file=weights, remedy=remedy) from error
+    loaded.update(name for name in aliases if name.endswith(COUNTER))
     problems = [f"{name} is missing" for name in aliases if name not in loaded]
     problems += [f"{name} has no place in the module" for name in unexpected]
     reject_problems(problems, weights)
 
 
-def _read_tensors(weights: Path) -> Iterator[tuple[str, Any]]:
+def _read_tensors(weights: Path, wanted: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the tensors of a file, under the `wanted` names if only a prefix differs."""
     for path in list_shards(weights):
         if path.suffix != SUFFIX:  # `locate_model` has checked the user's consent
-            with loading("the pickled weights", path):
-                state = torch.load(path, map_location="cpu", weights_only=True)
-                state = state.get("state_dict", state)  # as in a checkpoint of Lightning
-                yield from ((name, torch.as_tensor(value)) for name, value in state.items())
+            state = read_state_dict(path)
+            for name, new in match_state_names(state, wanted).items():
+                yield new, state.pop(name)
             continue
         with decrypted_path(path) as plain:
             with open_tensors(plain) as file:
                 names = file.keys()
-            for name in names:  # one mapping for all tensors would keep the whole file resident
+            for name, new in match_state_names(names, wanted).items():
+                # One mapping for all tensors would keep the whole file resident.
                 with open_tensors(plain, "pt") as file:
-                    yield name, file.get_tensor(name)
+                    yield new, file.get_tensor(name)

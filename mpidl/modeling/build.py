@@ -581,14 +581,14 @@ def _tensors(saved: ckpt.Checkpoint, model: Model) -> ckpt.Buffers:
     return tensors | read_external(saved)
 
 
-def fill_model(model: Model, weights: str | None, access: DataAccess, context: Context) -> None:
+def fill_model(model: Model, config: ModelConfig, access: DataAccess, context: Context) -> None:
     """Load pretrained weights, if any, into an initialized model. Collective.
 
     Args:
         model: The model. If its number of outputs differs from the file's, the output layer keeps
             its initial values.
-        weights: Path of a safetensors file or a checkpoint, or None.
     """
+    weights = config.weights
     # A file of weights does not name the seed of its module's constants.
     align_construction(model, 0 if weights else model.runtime.seed, context)
     if not weights:
@@ -604,6 +604,9 @@ def fill_model(model: Model, weights: str | None, access: DataAccess, context: C
         else:
             from mpidl.models.weights import load_weights
 
-            left = load_weights(model, weights, new_outputs=True)
+            left = load_weights(model, weights, new_outputs=True, allow_pickle=config.allow_pickle)
     if left:
-        logger.info(f"another number of outputs: {' and '.join(left)} start anew")
+        from mpidl.models.weights.module import name_in_module
+
+        names = ", ".join(name_in_module(model, name) for name in left)
+        logger.info(f"not loaded from model.weights, because their shapes differ: {names}")

@@ -174,4 +174,4 @@ def _check_start(config: Config, parts: Parts, context: Context) -> None:
     if config.model.weights and parts.model.parameters.count > MAX_WEIGHTS:
         logger.info("model.weights is too large to be loaded and checked on this node")
     elif config.model.weights:
-        fill_model(parts.model, config.model.weights, parts.data.access, context)
+        fill_model(parts.model, config.model, parts.data.access, context)

@@ -245,9 +245,7 @@ class Trainer:
     def _initialize(self) -> None:
         """Set the initial weights, and try the largest and the smallest batches. Collective."""
         self.parts.strategy.initialize(self.config.train.seed)
-        fill_model(
-            self.parts.model, self.config.model.weights, self.parts.data.access, self.context
-        )
+        fill_model(self.parts.model, self.config.model, self.parts.data.access, self.context)
         if self._assembler.revise_for_memory(self.parts):
             self._reassemble()
             self._initialize()

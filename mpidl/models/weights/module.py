@@ -9,6 +9,7 @@ import numpy as np
 
 from mpidl.errors import CheckpointError, ConfigError
 from mpidl.models.weights.formats import Tensor, Tensors
+from mpidl.models.weights.state_dicts import COUNTER, match_state_names
 from mpidl.nn import Model
 from mpidl.nn.frozen import TORCH, ModuleParameter
 
@@ -63,6 +64,66 @@ def find_submodule(model: Any, is_wanted: Callable[[Any], bool], kind: str) -> A
             remedy="choose one of these submodules in Python, from mpidl.load(RUN).module",
         )
     return next(iter(trained or parts.values()), None)
+
+
+def complete_state_dict(model: Model, tensors: Tensors) -> Tensors:
+    """Return a module's tensors without the prefixes of wrappers, and with all its counters."""
+    state = find_module_source(model).module.state_dict(keep_vars=True)
+    renamed = {new: tensors[name] for name, new in match_state_names(tensors, state).items()}
+    for name in state:
+        if name.endswith(COUNTER) and name.removesuffix(COUNTER) + "running_mean" in renamed:
+            renamed.setdefault(name, np.zeros((), np.int64))
+    return renamed
+
+
+def replace_heads(model: Model, tensors: Tensors) -> tuple[Tensors, list[str]]:
+    """Put placeholders in place of the layers that have another number of outputs in the module.
+
+    A hidden layer of another width also changes the inputs of a later layer. So the layers that
+    differ are heads if all of them differ only in their outputs; otherwise nothing is replaced.
+
+    Returns:
+        The tensors, and the names of the model's parameters that must not be loaded from them.
+    """
+    source = find_module_source(model)
+    if source is None:
+        return tensors, []
+    from torch import nn
+
+    is_converted = source is not model.layers[0]
+    prefix = "" if is_converted else f"{source.name}."  # of the names in a run's checkpoint
+    transposed = nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d
+    kinds = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, *transposed
+    placeholders = {}
+    for name, parameter in source.module.named_parameters(remove_duplicate=False):
+        key = name if name in tensors else prefix + name
+        if key not in tensors or nn.parameter.is_lazy(parameter):
+            continue
+        shape = tuple(parameter.shape)
+        stored = tensors[key].shape
+        if stored == shape or (parameter.is_complex() and stored == (*shape, 2)):
+            continue
+        layer = source.module.get_submodule(name.rpartition(".")[0])
+        axis = int(isinstance(layer, transposed) and len(shape) > 1)
+        others = {(len(each), each[:axis], each[axis + 1 :]) for each in (shape, stored)}
+        if len(others) > 1 or not isinstance(layer, kinds):
+            return tensors, []
+        placeholders[key] = np.zeros(shape, tensors[key].dtype)
+    if is_converted:
+        origins = source.origins.items()
+        kept = [n for n, origin in origins if any(t.name in placeholders for t in origin.tensors)]
+    else:
+        kept = [prefix + key.removeprefix(prefix) for key in placeholders]
+    return {**tensors, **placeholders}, kept
+
+
+def name_in_module(model: Model, parameter: str) -> str:
+    """Return the name that a model's parameter has in its module, if it has a module."""
+    source = find_module_source(model)
+    if source is model.layers[0]:
+        return parameter.removeprefix(f"{source.name}.")
+    origin = source.origins.get(parameter) if source else None
+    return str(origin.tensors[0].name) if origin and origin.tensors else parameter
 
 
 def adopt_module_names(model: Model, tensors: Tensors) -> tuple[Tensors, list[str]] | None:

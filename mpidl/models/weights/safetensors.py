@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
@@ -19,6 +19,7 @@ from mpidl.extras import load_extra
 from mpidl.files import check_folder, write_atomically
 from mpidl.files.decoding import decode_json, decode_tree
 from mpidl.files.weight_index import list_shards, read_json_config
+from mpidl.log import route_messages
 from mpidl.models.weights.formats import (
     Format,
     OwnFormat,
@@ -28,7 +29,18 @@ from mpidl.models.weights.formats import (
     WeightSource,
     detect_weight_format,
 )
-from mpidl.models.weights.module import adopt_module_names, find_module_source
+from mpidl.models.weights.module import (
+    adopt_module_names,
+    complete_state_dict,
+    find_module_source,
+    replace_heads,
+)
+from mpidl.models.weights.state_dicts import (
+    is_pickled,
+    list_unwrapped,
+    read_state_dict,
+    require_pickle_consent,
+)
 from mpidl.nn import Model
 from mpidl.nn.frozen import OF_LOSS
 from mpidl.storage import choose_protection, decrypted_path, write_output
@@ -129,6 +141,10 @@ def open_tensors(path: Path | str, framework: str = "numpy") -> Iterator[Any]:
     try:
         with decrypted_path(path) as plain, safetensors.safe_open(plain, framework) as file:
             yield file
+    except FileNotFoundError as error:
+        raise CheckpointError(
+            "there is no such file", file=path, remedy="check the path"
+        ) from error
     except (OSError, safetensors.SafetensorError) as error:
         raise CheckpointError(
             f"the file cannot be read as safetensors: {error}", file=path, remedy="check the file"
@@ -149,18 +165,32 @@ def read_tensors(path: Path | str) -> dict[str, Tensor]:
     return tensors
 
 
-def read_settings(path: Path | str) -> dict[str, Any]:
+def _read_pickled(path: Path | str, allow_pickle: bool) -> dict[str, Tensor]:
+    require_pickle_consent(path, allow_pickle=allow_pickle)
+    states = [read_state_dict(shard) for shard in list_shards(Path(path))]
+    from mpidl.nn.torch.tensors import tensor_to_numpy
+
+    return {name: tensor_to_numpy(state[name].to_dense()) for state in states for name in state}
+
+
+def _name_for_built_in(names: Collection[str]) -> dict[str, str]:
+    """Map names to those of a pretrained format, none of which has the prefix of a wrapper."""
+    exact, *unwrapped = list_unwrapped(names)
+    return unwrapped[-1] if unwrapped and detect_weight_format(names) is not OwnFormat else exact
+
+
+def read_settings(path: Path | str, *, allow_pickle: bool = False) -> dict[str, Any]:
     """Return the [model] settings that can be inferred from a weights file.
 
     Raises:
         CheckpointError: The file cannot be read.
     """
-    shapes, about = _describe(path)
+    shapes, about = _describe(path, allow_pickle)
     is_ours = {"release", "model"} <= about.keys()  # a module may have torchvision's names
     return (OwnFormat if is_ours else detect_weight_format(shapes)).model(shapes, about)
 
 
-def check_model(path: Path | str) -> str:
+def check_model(path: Path | str, *, allow_pickle: bool = False) -> str:
     """Check that the architecture in a file's metadata or config.json is supported.
 
     Returns:
@@ -169,9 +199,12 @@ def check_model(path: Path | str) -> str:
     Raises:
         CheckpointError: The architecture is not supported, or the file cannot be read.
     """
-    shapes, about = _describe(path)
+    return _check_architecture(*_describe(path, allow_pickle), path)
+
+
+def _check_architecture(names: Collection[str], about: Mapping[str, str], path: Path | str) -> str:
     try:
-        assumed = detect_weight_format(shapes).check(about)
+        assumed = detect_weight_format(names).check(about)
     except CheckpointError as error:
         raise error.replace(file=path) from error
     return assumed and f"{path} does not record its architecture; assuming {assumed}"
@@ -179,6 +212,8 @@ def check_model(path: Path | str) -> str:
 
 def read_preprocessing(path: Path | str) -> dict[str, Any]:
     """Return the metadata "preprocessing" of an export; raise one of `UNDECODABLE` if invalid."""
+    if is_pickled(path):
+        return {}
     return decode_json(_describe(path)[1].get("preprocessing", "{}"), dict[str, Any])
 
 
@@ -190,15 +225,20 @@ def read_transform_settings(path: Path | str) -> dict[str, int]:
     return {}
 
 
-def _describe(path: Path | str) -> tuple[Shapes, dict[str, str]]:
+def _describe(path: Path | str, allow_pickle: bool = False) -> tuple[Shapes, dict[str, str]]:
     """Return the tensor shapes of a file, and its metadata merged with its config.json."""
     shapes: dict[str, tuple[int, ...]] = {}
     metadata: dict[str, str] = {}
-    for shard in list_shards(Path(path)):
-        with open_tensors(shard) as file:
-            names = file.keys()  # the file itself is not iterable
-            shapes |= {name: tuple(file.get_slice(name).get_shape()) for name in names}
-            metadata |= file.metadata() or {}
+    if is_pickled(path):
+        with route_messages(None):  # loading the weights logs the notes
+            shapes = {name: each.shape for name, each in _read_pickled(path, allow_pickle).items()}
+    else:
+        for shard in list_shards(Path(path)):
+            with open_tensors(shard) as file:
+                names = file.keys()  # the file itself is not iterable
+                shapes |= {name: tuple(file.get_slice(name).get_shape()) for name in names}
+                metadata |= file.metadata() or {}
+    shapes = {new: shapes[name] for name, new in _name_for_built_in(shapes).items()}
     return shapes, _config_beside(Path(path)) | metadata
 
 
@@ -211,17 +251,32 @@ def _config_beside(path: Path) -> dict[str, str]:
     return {key: str(value) for key, value in settings.items()}
 
 
-def load_weights(model: Model, path: Path | str, *, new_outputs: bool = False) -> list[str]:
-    """Load the weights of a model from a safetensors file, see `load_tensors`."""
-    tensors, about = read_tensors(path), _describe(path)[1]
+def load_weights(
+    model: Model, path: Path | str, *, new_outputs: bool = False, allow_pickle: bool = False
+) -> list[str]:
+    """Load the weights of a model from a safetensors file, see `load_tensors`.
+
+    Args:
+        allow_pickle: Also accept a file of `torch.save`, with PyTorch's restricted unpickler.
+    """
+    tensors: Tensors
+    if is_pickled(path):
+        tensors = _read_pickled(path, allow_pickle)
+        about = _config_beside(Path(path))
+    else:
+        tensors = read_tensors(path)
+        about = _describe(path)[1]
     if find_module_source(model) is None:  # a module's code defines its architecture
-        check_model(path)
+        _check_architecture(tensors, about, path)
+        if not any(hasattr(layer, "adopt") for layer in model.layers):
+            tensors = {new: tensors[name] for name, new in _name_for_built_in(tensors).items()}
     elif about.get("format") != "mpidl":
         try:
             python_state = base64.b64decode(about.get(PYTHON_STATE, ""), validate=True)
         except ValueError as error:
             what = f"its metadata {PYTHON_STATE!r} is not valid base64"
             raise CheckpointError(what, file=path, remedy="check the file") from error
+        tensors = complete_state_dict(model, tensors)
         return load_module_tensors(model, tensors, python_state, path, new_outputs=new_outputs)
     return load_tensors(model, tensors, path, new_outputs=new_outputs)
 
@@ -243,9 +298,15 @@ def load_module_tensors(
     """Load tensors like `load_tensors`, but try the PyTorch module's `state_dict` names first."""
     if python_state and isinstance(model.layers[0], PythonState):
         model.layers[0].import_state(python_state)
+    tensors, kept = replace_heads(model, tensors) if new_outputs else (tensors, [])
     adopted = _adopt(model, tensors, path)
     return _fill(
-        model, tensors if adopted is None else adopted, OwnFormat, path, new_outputs=new_outputs
+        model,
+        tensors if adopted is None else adopted,
+        OwnFormat,
+        path,
+        kept,
+        new_outputs=new_outputs,
     )
 
 
@@ -268,13 +329,14 @@ def load_tensors(
             shape.
     """
     flat = model.parameters
+    tensors, kept = replace_heads(model, tensors) if new_outputs else (tensors, [])
     if not tensors.keys() <= flat.slots.keys() | flat.state_slots.keys():
         tensors = _adopt(model, tensors, path) or tensors
     has_module = find_module_source(model) is not None
     for layer in () if has_module else model.layers:  # modules among other layers
         tensors = layer.adopt(tensors) if hasattr(layer, "adopt") else tensors
     kind = OwnFormat if has_module else detect_weight_format(tensors)
-    return _fill(model, tensors, kind, path, new_outputs=new_outputs)
+    return _fill(model, tensors, kind, path, kept, new_outputs=new_outputs)
 
 
 def _adopt(model: Model, tensors: Tensors, path: Path | str) -> Tensors | None:
@@ -302,18 +364,28 @@ def reject_problems(problems: list[str], path: Path | str) -> None:
 
 
 def _fill(
-    model: Model, tensors: Tensors, kind: type[Format], path: Path | str, *, new_outputs: bool
+    model: Model,
+    tensors: Tensors,
+    kind: type[Format],
+    path: Path | str,
+    kept: Sequence[str],
+    *,
+    new_outputs: bool,
 ) -> list[str]:
+    """Assign all parameters but the `kept` ones, and return the names of those not assigned."""
     sources = {n: s for n, s in kind.sources(model, tensors).items() if not n.startswith(OF_LOSS)}
     used = {source.name for source in sources.values()}
     if used.isdisjoint(tensors) and (used or tensors):
-        raise CheckpointError(
-            "the file has tensors with unknown names, such as "
-            f"{min(tensors, default='none at all')}",
-            file=path,
-            remedy="choose weights of mpidl, a resnet of torchvision or timm, or a GPT-2, for a "
-            "model of that kind",
+        what = "the file has tensors with unknown names, such as "
+        what += min(tensors, default="none at all")
+        remedy = (
+            "choose weights of mpidl, a resnet of torchvision or timm, or a GPT-2, for a model of "
+            'that kind; other weights need their module: model.name = "net.py:Net"'
         )
+        if (source := find_module_source(model)) is not None:
+            what += f", but the module has {min(source.module.state_dict(), default='none')}"
+            remedy = "use the module that has saved the file, or rename the keys of the state dict"
+        raise CheckpointError(what, file=path, remedy=remedy)
     extra = [name for name in tensors if name not in used and not kind.is_ignored(name, tensors)]
     problems = [f"{name} is missing" for name in sorted(used) if name not in tensors]
     problems += [f"{name} has no place in the model" for name in extra]
@@ -323,6 +395,7 @@ def _fill(
     left = [name for name in left if ready[name].shape[:-1] == _shape(model, name)[:-1]]
     problems += [what for name, what in misfits.items() if name not in left]
     reject_problems(problems, path)
+    left += [name for name in ready if name in kept]
     flat = model.parameters
     for name in ready.keys() - left:
         tensor = np.ascontiguousarray(ready[name].astype(flat.dtype))

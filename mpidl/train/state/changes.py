@@ -42,6 +42,8 @@ def settings_to_store(config: Config) -> dict[str, Any]:
     """Return the settings to store. New ones are omitted at their defaults, for older readers."""
     tree = config.to_tree()
     tree["model"] = shorten(tree["model"])
+    if config.model.allow_pickle:  # a consent is not inherited, and only a new run needs it
+        del tree["model"]["allow_pickle"]
     tree["train"].pop("callbacks", None)
     if not rounds_micro_batches(config.train):
         tree["train"].pop("round_micro_batches", None)

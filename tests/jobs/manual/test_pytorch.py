@@ -42,6 +42,17 @@ def test_module(terminal, data, net, loss, config, commands):
     assert np.mean((predicted - rows["price"]) ** 2) < 0.5 * np.var(rows["price"])
 
 
+@pytest.mark.slow
+@shows(PAGE, "not loaded from model.weights")
+@checks(PAGE, **FILES, earlier='"epoch": 90', commands="python earlier.py")
+def test_fine_tuning(terminal, data, net, loss, config, earlier, commands):
+    for name, block in zip((*NAMES, "earlier.py"), (data, net, loss, config, earlier), strict=True):
+        terminal.save(name, block)
+    terminal.run("python data.py")
+    terminal.prepare("shard houses.npz --label price --split 0.8,0.2 --out data/houses")
+    assert "done after 4 epoch(s)" in terminal.run(commands)
+
+
 CONVERTED = """
 np.testing.assert_allclose(outputs, net(torch.zeros(4, 3, 16, 16)).detach(), atol=1e-5)
 """

@@ -99,6 +99,7 @@ OF_EACH_JOB = (
     *("data.spatial_axes", "data.ignore_rare_gaps"),  # of fields and forecasts
     "data.use_groups",  # of grouped splits
     "train.inspect_metrics",
+    "model.allow_pickle",
     "train.round_micro_batches",  # it needs several ranks
     *("data.driver", "data.verify", "data.workers", "data.window_bytes", "data.read_bytes"),
     *("data.weights", "data.collate", "data.ragged", "data.source", "data.code"),
