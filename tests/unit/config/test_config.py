@@ -83,7 +83,7 @@ def test_a_model_follows_the_file_that_it_starts_from(tmp_path: Path) -> None:
     assert found.weights == str(tmp_path / "model.safetensors")
     assert model("model.hidden=[9]").options.hidden == (9,)
     assert model("model.name=cnn").options == ModelConfig.read({}, Place()).options
-    with pytest.raises(CheckpointError, match="as safetensors"):
+    with pytest.raises(CheckpointError, match="no such file"):
         model(f"model.weights={tmp_path}/none.safetensors")
 
 

@@ -167,7 +167,7 @@ def test_a_stop_request_after_the_last_step_skips_them():
     ],
 )
 def test_a_failure_gives_one_note(broken, monkeypatch, capsys):
-    def fail(*args):
+    def fail(*args, **options):
         raise ZeroDivisionError("planted")
 
     monkeypatch.setattr(f"mpidl.{broken}", fail)

@@ -34,7 +34,7 @@ def test_labels_that_are_classes(tmp_path: Path, context: Any) -> None:
     assert shard(tmp_path, context, np.arange(100) % 10)[1] == []
     field, notes = shard(tmp_path, context, np.array([0, 7] * 20))
     assert field.classes == 8 and len(notes) == 1
-    assert re.search(r"6 .*8 classes.*'y'.*1, 2, 3, 4, 5, 6$", notes[0])
+    assert re.search(r"6 .*8 classes.*'y'.*1, 2, 3, 4, 5, 6;", notes[0])
     field, notes = shard(
         tmp_path, context, np.array([0, 1] * 20), metadata={"y": {"class_names": ("a", "b", "c")}}
     )
