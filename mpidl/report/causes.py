@@ -44,6 +44,13 @@ def has_diverged(losses: Sequence[float]) -> bool:
     return sustained or last - least > SUDDEN_RISE * noise
 
 
+def is_past_minimum(losses: Sequence[float]) -> bool:
+    """Return whether validation losses have risen by 10 % from an earlier minimum."""
+    if len(losses) < 4:
+        return False
+    return losses.index(min(losses)) <= len(losses) - 3 and losses[-1] >= 1.1 * min(losses)
+
+
 @dataclass(frozen=True)
 class LearningCurves:
     """The records of a run's metrics.jsonl.
@@ -81,23 +88,28 @@ class LearningCurves:
     def describe_gap(self, scores: BaselineComparison) -> str:
         """Return the evidence that the model fails only on held-out data, or ""."""
         training = self.average_end()
-        held_out = (scores.split == "test" and self.select("test")) or self.select("evaluation")
-        if not (held_out and self.has_learned and 0 <= GAP * training < held_out[-1]):
-            return ""
-        # A model whose training error would lose to the baseline too is still underfitted.
+        validation = self.select("evaluation")
+        held_out = (scores.split == "test" and self.select("test")) or validation
+        start = f"the training loss is {training:.3g}, but"
+        if held_out and self._would_win_on_training_data(scores, held_out[-1]):
+            return f"{start} the {scores.split} loss is {held_out[-1]:.3g}"
+        if is_past_minimum(validation) and training < min(validation):
+            rise = f"from {min(validation):.3g} to {validation[-1]:.3g}"
+            return f"{start} the validation loss has risen {rise}"
+        return ""
+
+    def _would_win_on_training_data(self, scores: BaselineComparison, held_out: float) -> bool:
+        """Return whether the gap to the `held_out` loss is large, and explains the verdict."""
+        training = self.average_end()
+        if not (self.has_learned and 0 <= GAP * training < held_out):
+            return False
         best = scores.ranked[0].metrics
         if "accuracy" in best and self.select("step", "accuracy"):
-            fits = self.average_end("accuracy") > best["accuracy"]
-        else:
-            ratio = training / held_out[-1]
-            if scores.metric in POOLED and self.loss not in POOLED:
-                ratio = math.sqrt(ratio)  # the loss is a squared error, and the metric is not
-            fits = ratio * scores.error(scores.model) < scores.error(best)
-        if not fits:
-            return ""
-        return (
-            f"the training loss is {training:.3g}, but the {scores.split} loss {held_out[-1]:.3g}"
-        )
+            return self.average_end("accuracy") >= best["accuracy"]
+        ratio = training / held_out
+        if scores.metric in POOLED and self.loss not in POOLED:
+            ratio = math.sqrt(ratio)  # the loss is a squared error, and the metric is not
+        return ratio * scores.error(scores.model) < scores.error(best)
 
 
 def list_likely_causes(

@@ -20,7 +20,13 @@ from mpidl.data.custom.names import names_dataset
 from mpidl.errors import UNDECODABLE, MpidlError
 from mpidl.fault.flight import SAMPLE
 from mpidl.modeling.history.leaks import list_leaks
-from mpidl.report.causes import LearningCurves, has_diverged, list_likely_causes, smooth_curve
+from mpidl.report.causes import (
+    LearningCurves,
+    has_diverged,
+    is_past_minimum,
+    list_likely_causes,
+    smooth_curve,
+)
 from mpidl.report.facts import STEP, Rank, RunFacts
 from mpidl.usercode.code import is_code
 
@@ -132,12 +138,10 @@ def overfits(facts: RunFacts) -> Advice | None:
     """Report a validation loss that has risen by at least 10 % from its minimum."""
     if _has_verdict(facts):
         return None  # best.h5 has the model from before, and a poor verdict has its own diagnosis
-    tests = facts.of_kind("evaluation", "loss")
-    if len(tests) < 4:
+    tests = [record["loss"] for record in facts.of_kind("evaluation", "loss")]
+    if not is_past_minimum(tests):
         return None
-    best = min(range(len(tests)), key=lambda index: tests[index]["loss"])
-    if best > len(tests) - 3 or tests[-1]["loss"] < 1.1 * tests[best]["loss"]:
-        return None
+    best = tests.index(min(tests))
     return Advice(
         f"overfitting: the {facts.split} loss was lowest at evaluation {best + 1} of {len(tests)} "
         "and has risen since",
