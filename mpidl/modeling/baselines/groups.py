@@ -17,7 +17,7 @@ def read_sample_groups(data: Reader | Mixture, samples: Indices | None = None) -
     In a mixture, each sample of a dataset without groups is a group of its own. Not collective.
     """
     readers = readers_of(data)
-    stored = [origins and origins.groups for origins in map(find_origins, readers)]
+    stored = [origins.groups if origins else None for origins in map(find_origins, readers)]
     if not any(stored):
         return None
     if samples is None:

@@ -18,6 +18,7 @@ from mpidl.modeling.baselines.ridge import (
 PENALTY = 1.0  # as in scikit-learn
 GROUP_PENALTIES = (PENALTY, 10.0, 100.0, 1000.0)
 FOLDS = 5
+FOLD_VALUES = 1 << 20  # of one iteration in all folds; a large table uses only the first folds
 CLEAR_GAIN = 1.05  # ratio of out-of-fold losses from which the ridge classifier is preferred
 ITERATIONS = 150
 FEWEST_ITERATIONS = 30
@@ -96,6 +97,9 @@ def fit_linear_classifier(
         return scaled
     fit = partial(fit_logistic, x, signs, is_multilabel=is_multilabel, is_quick=is_quick)
     if groups is not None and (folds := list_folds(groups, FOLDS)):
+        folds = folds[: max(1, FOLD_VALUES // (x.size + PASSES * signs.size))]
+        rows = np.concatenate(folds)
+        loss = _sum_cross_entropy(factor * held_out[rows], signs[rows], is_multilabel)
         logistic_loss, penalty = _tune_logistic(x, signs, is_multilabel, folds)
         return fit(penalty=penalty) if logistic_loss < CLEAR_GAIN * loss else scaled
     logistic = fit()
