@@ -1,6 +1,6 @@
 """Flushes the subnormal moments of optimizers to zero, like kernels/cpu/optim_impl.h.
 
-With a zero gradient, as behind a dead ReLU, a moment decays to a subnormal number, and rounding
+With a zero gradient, as for a dead ReLU, a moment decays to a subnormal number, and rounding
 then keeps it there. Many CPUs multiply such numbers very slowly; GPUs do not.
 
 A moment is kept if it could change its weight. Flushing in every step loses at most

@@ -154,7 +154,9 @@ def _explain(rows: Sequence[CheckRow]) -> list[str]:
         explanations += ["", f"{row.title}: {_label(finding)}"]
         labeled = {"": finding.detail, "cause: ": finding.cause, "what to do: ": finding.remedy}
         explanations += [_wrap(label + text) for label, text in labeled.items() if text]
-    if titles := [row.title for row in rows if row.finding.inconclusive]:
+    has_failures = any(row.finding.status == "failed" for row in rows)
+    titles = [row.title for row in rows if row.finding.inconclusive]
+    if titles and not has_failures:
         explanations += [
             "",
             f"The job has not passed, because nothing was compared for: {'; '.join(titles)}",

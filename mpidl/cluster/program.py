@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import io
+import re
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
@@ -26,6 +27,7 @@ from mpidl.log import logger
 SCRIPT, NOTEBOOK = ".py", ".ipynb"
 # Packages that can distribute work across ranks
 TOGETHER = frozenset({"mpidl", "mpi4py", "torch", "jax", "tensorflow", "horovod", "petsc4py"})
+SPAWN = re.compile(r"torch\.multiprocessing(\.spawn)?\.(spawn|start_processes)")
 
 
 def is_program(path: str) -> bool:
@@ -64,12 +66,18 @@ def draft_program(
     """
     _check_options(wish)
     is_module = "--module" in options
+    tree = None
     if is_module:
         _check_module(wish.config, checks_imports=wish.has_software)
     else:
-        check_program(wish.config, checks_imports=wish.has_software)
+        tree = check_program(wish.config, checks_imports=wish.has_software)
     scheduler = find_scheduler(profile.cluster.scheduler)
     request = plan_request(scheduler, wish, profile, JobWorkload())
+    if tree is not None and request.ranks > 1 and _calls_spawn(tree):
+        logger.info(
+            f"{wish.config} calls torch.multiprocessing.spawn, and the job runs {request.ranks} "
+            "copies of it on each node; if it starts its own ranks, use --ranks-per-node 1"
+        )
     run_dir = dict(option.partition("=")[::2] for option in options).get("--run-dir", "")
     if wish.sweep:
         run_dir = run_dir.replace("%a", "0")
@@ -143,8 +151,8 @@ def _check_module(name: str, *, checks_imports: bool) -> None:
         )
 
 
-def check_program(path: str, *, checks_imports: bool = True) -> None:
-    """Check a script's syntax, and warn about imports that are not installed.
+def check_program(path: str, *, checks_imports: bool = True) -> ast.Module:
+    """Return a script's syntax tree, and warn about imports that are not installed.
 
     Raises:
         ConfigError: The file is not a Python script, or has a syntax error.
@@ -176,6 +184,30 @@ def check_program(path: str, *, checks_imports: bool = True) -> None:
             f"{path} imports no distributed package, such as mpidl or mpi4py, so each "
             "rank runs all of it; use --ranks-per-node 1 for one process per node"
         )
+    return tree
+
+
+def _calls_spawn(tree: ast.Module) -> bool:
+    """Return whether a script calls `torch.multiprocessing.spawn`, under any imported name."""
+    imported: dict[str, str] = {}
+    called = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            imported |= {alias.asname: alias.name for alias in node.names if alias.asname}
+        elif isinstance(node, ast.ImportFrom):
+            for alias in node.names:
+                imported[alias.asname or alias.name] = f"{node.module}.{alias.name}"
+        elif isinstance(node, ast.Call):
+            called.append(node.func)
+    for function in called:
+        path = ""
+        owner = function
+        while isinstance(owner, ast.Attribute):
+            path = f".{owner.attr}{path}"
+            owner = owner.value
+        if isinstance(owner, ast.Name) and SPAWN.fullmatch(imported.get(owner.id, owner.id) + path):
+            return True
+    return False
 
 
 def _read_source(path: Path) -> bytes:

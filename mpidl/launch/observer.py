@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakSet
 
 from mpidl.accelerator.gpus import current_gpu, device_module
@@ -39,6 +39,7 @@ from mpidl.files.outages import (
 )
 from mpidl.launch import ending
 from mpidl.launch.checkpoints import CheckpointTracker, last_step
+from mpidl.launch.copies import EqualCopiesWatch
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import MARKERS, wait_for_saves
 from mpidl.launch.stalls import StallClock, describe_stall
@@ -47,6 +48,9 @@ from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.observe.metrics import MetricsLog
 from mpidl.observe.verification import add_repeated_steps, store_finding, update_verification
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 RECORD = 1.0  # maximum seconds between two step records; a young job writes them more often
 POLL = 1.0  # seconds between two looks at the files of other ranks, and at the checkpoints
@@ -113,6 +117,7 @@ class ScriptObserver:
         is_stopping: Whether the script has announced that it stops before it has finished.
         has_saved: Whether this rank has saved a file before any optimizer step.
         has_nan_loss: Whether the script has logged a training loss of NaN.
+        copies: Compares the weights of the ranks, under `mpidl launch`.
         on_poll: Called by the monitor thread every `POLL` seconds.
         on_exit: Called with the job's ending, before this rank ends the job.
     """
@@ -157,7 +162,8 @@ class ScriptObserver:
         self._saved_at = 0  # the step of the last sign that the script saves; 0 if there was none
         self._hooked: WeakSet[Any] = WeakSet()
         self._over = threading.Event()
-        self._counter = StepCounter(self._stepped)
+        self.copies: EqualCopiesWatch | None = None
+        self._counter = StepCounter(self._stepped, self._before_call, self._after_call)
         self._monitor = threading.Thread(target=self._watch, name="mpidl-observer", daemon=True)
         self._monitor.start()
         os.register_at_fork(after_in_child=self._leave)
@@ -172,7 +178,16 @@ class ScriptObserver:
         """Stop observing in a forked process, such as a DataLoader worker."""
         global _current
         self._over, _current = threading.Event(), None
+        self.copies = None
         self._over.set()
+
+    def _before_call(self, optimizer: Optimizer) -> None:
+        if self.copies is not None and self.copies.is_active:
+            self.copies.before_step(optimizer)
+
+    def _after_call(self, optimizer: Optimizer) -> None:
+        if self.copies is not None and self.copies.is_active:
+            self.copies.after_step(optimizer)
 
     def _stepped(self, optimizer: Any) -> None:
         if self._over.is_set():

@@ -41,6 +41,7 @@ from mpidl.files.outages import (
     describe_outage,
 )
 from mpidl.launch import ending
+from mpidl.launch.copies import EqualCopiesWatch
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import wait_for_saves
 from mpidl.launch.files.watch import FileWatch
@@ -53,6 +54,7 @@ from mpidl.launch.placement import JobPlan, place_rank
 from mpidl.launch.process.lifeline import attach_to_launcher, delay_death, shares_terminal
 from mpidl.launch.process.logs import RankLogs
 from mpidl.launch.process.signals import PreemptionWatch, ignore_warning, keep_ignoring_warning
+from mpidl.launch.remedies import SpawnWatch, advise_on_failure
 from mpidl.launch.settings import RUNS, ScriptLaunch
 from mpidl.launch.supervisor.loop import shell_status
 from mpidl.launch.supervisor.notes import JobNotes, note_outage
@@ -65,6 +67,10 @@ ECHO_DELAY = 3.0  # seconds in which the cause of a lost connection can be repor
 SAVING = 3600.0  # seconds that a stopped rank waits for ranks that still save, within the notice
 UNSUPERVISED_SAVING = 60.0  # the same if nothing limits the stop
 EXITING = 120.0  # seconds that a failed rank of a job waits for its threads and exit handlers
+SPAWNED = (
+    "the script has started its own processes with torch.multiprocessing, whose steps mpidl cannot "
+    "record. To record them, let mpidl launch start the ranks (docs/reference/scripts.md)"
+)
 UNCONNECTED = (
     "the script loads MPI, which connects no ranks with one launcher per node or without mpirun. "
     "If it needs MPI, start mpidl launch once per rank with mpirun or srun"
@@ -81,7 +87,8 @@ def run_rank(word: str) -> None:
         attach_to_launcher(settings.lifeline)
     process = os.getpid()
     hook = sys.excepthook
-    observer, arguments = _start(settings)
+    spawns = SpawnWatch()
+    observer, arguments = _start(settings, spawns)
     failure: BaseException | None = None
     status = 0
     try:
@@ -109,12 +116,15 @@ def run_rank(word: str) -> None:
     if failure is not None and status:
         JobNotes(settings.notes).note_hardware(failure)
         _fail(observer, failure, hook, settings.hang_timeout or EXITING * bool(settings.notes))
+    if observer.copies is not None:
+        observer.copies.compare()
     if not (observer.rank or observer.has_stepped):
         observer.find_checkpoint()
         _reject_borrowed_result(observer)
         warn_if_unconnected(observer.ranks)
         if not (settings.is_plain_job or (observer.has_saved and not observer.step)):
-            logger.notice(_describe_idle_end(settings.script, observer.step, failure))
+            idle = _describe_idle_end(settings.script, observer.step, failure)
+            logger.notice(SPAWNED if spawns.has_spawned else idle)
     observer.close("finished")
     if not observer.rank:
         JobNotes(settings.notes).write("end")
@@ -165,7 +175,7 @@ def _describe_idle_end(script: str, step: int, exit_call: BaseException | None) 
     return f'{text}. It has exited at "{call.filename}", line {call.lineno}: {call.line}'
 
 
-def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
+def _start(settings: ScriptLaunch, spawns: SpawnWatch) -> tuple[ScriptObserver, list[str]]:
     """Join the job and start observing. Return the observer and the arguments of the script."""
     try:
         rank, plan = place_rank(settings)
@@ -210,16 +220,23 @@ def _start(settings: ScriptLaunch) -> tuple[ScriptObserver, list[str]]:
     after_import("torch", lambda torch: shield_workers())
     if not rank:
         verify_restarts(observer.run, observer.step)
+        spawns.install(plan.slot(rank).total)
     if observer.checkpoints is not None and plan.restarts:
         latest = observer.checkpoints.latest
         if not (latest.has_steps or plan.step):
             report_finding("restarted: not verified (no PyTorch optimizer has taken a step)")
     files.install()
+    _watch_connections(settings, observer)
+    return observer, arguments
+
+
+def _watch_connections(settings: ScriptLaunch, observer: ScriptObserver) -> None:
+    """Prepare the warnings for a script whose ranks do not communicate."""
+    observer.copies = EqualCopiesWatch(observer.job, observer.rank, observer.ranks)
     if settings.rank == 0 and observer.ranks > 1:
         after_import("mpi4py.MPI", lambda mpi: logger.warning(UNCONNECTED))
-    if not rank and observer.ranks > 1:
+    if not observer.rank and observer.ranks > 1:
         after_import("paddle", lambda paddle: watch_paddle(observer.ranks))
-    return observer, arguments
 
 
 def _note_commit(observer: ScriptObserver, notes: JobNotes, mark: str) -> None:
@@ -362,6 +379,8 @@ def _fail(
         status = LOST
         run = shlex.quote(str(observer.run))
         text += f"another rank has ended or hangs; 'mpidl why {run}' names it\n"
+    elif remedy := advise_on_failure(cause):
+        text += f"  what to do: {remedy}\n"
     text = f"{reason.splitlines()[0]} (exit status {status})\n{text.rstrip()}"
     failure = JobEnding(status, observer.rank, text)
     if redacted:

@@ -206,6 +206,19 @@ def end_backend(backend: Any, *, abort: bool) -> None:
         method()
 
 
+def is_group_unused() -> bool:
+    """Return whether there is one process group, of gloo, which has sent no message so far."""
+    distributed = torch.distributed
+    with suppress(AttributeError, RuntimeError, ValueError):
+        # Other backends have no counter, or do not count point-to-point messages.
+        is_gloo = all(
+            part.endswith(":gloo") for part in distributed.get_backend_config().split(",")
+        )
+        if is_gloo and distributed.get_pg_count() == 1:
+            return not distributed.group.WORLD._get_sequence_number_for_group()
+    return False
+
+
 def has_compiled() -> bool:
     """Return whether torch.compile has compiled anything with its default backend."""
     return "torch._inductor.compile_fx" in sys.modules

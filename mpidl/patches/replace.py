@@ -137,3 +137,6 @@ START_WORKERS = AttributePatch(
     "torch.utils.data.dataloader._MultiProcessingDataLoaderIter.__init__",
     "keep stop signals from killing DataLoader workers",
 )
+SPAWNED_PROCESSES = AttributePatch(
+    "torch.multiprocessing.ProcessContext.__init__", "notice that a script starts its own ranks"
+)

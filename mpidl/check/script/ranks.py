@@ -165,13 +165,34 @@ def check_samples(job: JobRecords) -> CheckResult:
         detail = "ranks 0 and 1 load the same labels in the same order"
     else:
         return CheckResult("passed", f"in {len(first)} steps")
-    return CheckResult(
-        "failed",
-        detail,
-        cause="there is no distributed sampler, so every rank reads the same samples",
-        remedy="pass sampler=DistributedSampler(dataset) to the DataLoader"
-        if a
-        else "select the samples by rank, or draw them with the seed seed + rank",
+    return CheckResult("failed", detail, None, *_explain_shared_samples(a))
+
+
+def _explain_shared_samples(epoch: list[LoadedBatch]) -> tuple[str, str]:
+    """Return why the ranks get the same samples, and a remedy that keeps their distribution."""
+    cause = "there is no distributed sampler, so every rank reads the same samples"
+    if not epoch or epoch[0].sampler == "_InfiniteConstantSampler":  # of an IterableDataset
+        return cause, "select the samples by rank, or draw them with the seed seed + rank"
+    sampler = epoch[0].sampler
+    if epoch[0].has_replacement:
+        return (
+            f"the {sampler} draws the same samples on all ranks",
+            "keep the sampler, pass it generator=torch.Generator().manual_seed(seed + rank), and "
+            "divide its num_samples by the number of ranks",
+        )
+    if sampler == "DistributedSampler":
+        return (
+            "the DistributedSampler does not partition the samples",
+            "give it the same seed on all ranks, and omit its arguments rank and num_replicas",
+        )
+    if sampler == "SubsetRandomSampler":
+        return cause, "load subset = Subset(dataset, indices) with DistributedSampler(subset)"
+    if sampler in ("", "SequentialSampler", "RandomSampler"):
+        return cause, "pass sampler=DistributedSampler(dataset) to the DataLoader"
+    return (
+        f"the sampler ({sampler}) does not partition the samples between the ranks",
+        "keep the sampler, seed it equally on all ranks, and in each epoch give the ranks equally "
+        "long parts of it, as in list(sampler)[rank::world_size]",
     )
 
 

@@ -273,7 +273,10 @@ class StepRecorder:
             size = known_length(dataset)
             is_share = 0 < known_length(sampler) * len(numbers) <= size - len(numbers)
             replaces = getattr(getattr(sampler, "sampler", None), "replacement", False) is True
-            about = size, self._selections[loader], is_share, replaces
+            kind = type(sampler)
+            if kind is torch.utils.data.BatchSampler:
+                kind = type(vars(sampler)["sampler"])
+            about = size, self._selections[loader], is_share, replaces, kind.__name__
             self._record.batches.append(LoadedBatch(loader, is_first, numbers, fields, *about))
             self._random.after_batch(numbers)
 

@@ -105,6 +105,7 @@ class LoadedBatch(msgspec.Struct, frozen=True):
         selection: A checksum of the indices of the `Subset`s within the dataset.
         is_share: A pass covers only a part of the dataset, as with `DistributedSampler`.
         has_replacement: The sampler draws with replacement.
+        sampler: The class name of the sampler, or of a custom batch sampler.
     """
 
     loader: str
@@ -115,6 +116,7 @@ class LoadedBatch(msgspec.Struct, frozen=True):
     selection: int = 0
     is_share: bool = False
     has_replacement: bool = False
+    sampler: str = ""
 
 
 class ScriptStep(msgspec.Struct, tag=True):

@@ -3,9 +3,11 @@
 import itertools
 from types import SimpleNamespace
 
+import msgspec
 import numpy as np
 import pytest
 
+from mpidl.check.findings import CheckRow, format_table
 from mpidl.patches.loaders import LoaderBatch
 
 torch = pytest.importorskip("torch")
@@ -186,6 +188,31 @@ def test_only_a_repeated_shuffle_is_a_fault(orders, status):
 def test_ranks_that_shuffle_the_same_samples_differently_share_them():
     statuses = [ranks.check_samples(loading([A], [other])).status for other in (A, C, B)]
     assert statuses == ["failed", "failed", "passed"]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("sampler", "remedy"),
+    [
+        (torch.utils.data.SequentialSampler(A), "DistributedSampler(dataset)"),
+        (torch.utils.data.WeightedRandomSampler(A, 6), "seed + rank"),
+        (torch.utils.data.WeightedRandomSampler(A, 4, replacement=False), "[rank::world_size]"),
+        (torch.utils.data.SubsetRandomSampler(A), "Subset(dataset, indices)"),
+        (torch.utils.data.DistributedSampler(A, 2, 0), "omit"),
+    ],
+)
+def test_the_remedy_for_shared_samples_fits_the_sampler(sampler, remedy):
+    job = loading([A], [A])
+    about = {"sampler": type(sampler).__name__, "has_replacement": vars(sampler).get("replacement")}
+    job.root[0].batches[0] = msgspec.structs.replace(job.root[0].batches[0], **about)
+    assert remedy in ranks.check_samples(job).remedy
+
+
+def test_a_skipped_comparison_is_not_blamed_beside_a_failure():
+    skipped = CheckRow("ranks", "one rank", ranks.NO_MODULE)
+    failed = CheckRow("samples", "samples", ranks.check_samples(loading([A], [A])))
+    assert "nothing was compared" in format_table([skipped])
+    assert "nothing was compared" not in format_table([failed, skipped])
 
 
 def test_only_a_whole_epoch_may_get_another_order():

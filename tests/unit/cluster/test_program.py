@@ -247,6 +247,14 @@ def test_a_script_that_does_not_resume_ends_at_its_bug(content, starts, stand_in
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_several_copies_of_a_script_that_spawns_get_a_note(ranks, folder, capsys):
+    (folder / "a.py").write_text("import torch.multiprocessing as mp\nmp.spawn(print)\n")
+    assert main(["submit", "a.py", f"--ranks-per-node={ranks}", "--dry-run"]) == 0
+    assert ("multiprocessing.spawn" in capsys.readouterr().err) == (ranks > 1)
+
+
+@pytest.mark.ci
 def test_a_module_and_scheduler_options_are_submitted(folder, capsys):
     (folder / "predict.py").write_text("import torch\n")
     options = "--scheduler-option --mem=64G --scheduler-option=--qos=long --notice 600 --tee 3"

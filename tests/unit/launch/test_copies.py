@@ -1,0 +1,93 @@
+"""The warning of equal copies, and the advice for scripts that expect another launcher."""
+
+import ast
+import os
+
+import pytest
+
+from mpidl.cluster.program import _calls_spawn
+from mpidl.launch import copies, remedies
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.ci
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    texts = []
+    monkeypatch.setattr(copies.logger, "warning", texts.append)
+    monkeypatch.setattr(copies, "is_connected", lambda: False)
+    return texts
+
+
+def train(job, rank, rates):
+    """Call two optimizers in turns, once for each learning rate."""
+    watch = copies.EqualCopiesWatch(job, rank, 3)
+    weights = [torch.nn.Parameter(torch.ones(3)) for _ in range(2)]
+    for call, rate in enumerate(rates):
+        weights[call % 2].grad = torch.ones(3)
+        optimizer = torch.optim.SGD([weights[call % 2]], rate)
+        watch.before_step(optimizer)
+        optimizer.step()
+        watch.after_step(optimizer)
+    return watch
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "in_training", "in_all"),
+    [
+        ([0.1] * 12, [0.1] * 12, 1, 1),
+        ([0.1], [0.1], 0, 1),
+        ([0] * 20 + [0.1] * 20, [0] * 20 + [0.1] * 20, 1, 1),
+        ([0] * 20, [0] * 20, 0, 0),
+        ([0.1] * 12, [0.1, 0.2] * 6, 0, 0),
+        ([0.1] * 12, [], 0, 0),
+    ],
+    ids=["equal", "short", "warmup", "unchanged", "sweep", "idle"],
+)
+def test_only_changed_and_equal_weights_warn(
+    tmp_path, warnings, first, second, in_training, in_all
+):
+    watches = [train(tmp_path, rank, rates) for rank, rates in enumerate([first, second, first])]
+    assert len(warnings) == in_training
+    for watch in watches:
+        watch.compare()
+    assert len(warnings) == in_all
+
+
+def test_trial_steps_before_the_ranks_connect_do_not_warn(tmp_path, warnings, monkeypatch):
+    watches = [train(tmp_path, rank, [0.1]) for rank in range(2)]
+    monkeypatch.setattr(copies, "is_connected", lambda: True)
+    for watch in watches:
+        watch.compare()
+    assert not warnings and not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("code", "advice"),
+    [
+        ("os.environ['SLURM_LOCALID']", "read LOCAL_RANK instead of SLURM_LOCALID"),
+        ("rank = os.getenv('SLURM_PROCID')\nint(rank)", "read RANK instead of SLURM_PROCID"),
+        ("os.getenv('SLURM_PROCID', 0); 1 / 0", ""),
+        ("os.getenv('SLURM_PROCID', os.getenv('RANK')); int(None)", ""),
+    ],
+)
+def test_advice_for_slurm_variables(code, advice, monkeypatch):
+    for name in remedies.SLURM_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    with pytest.raises((KeyError, TypeError, ZeroDivisionError)) as caught:
+        exec(code, {"os": os})
+    assert remedies.advise_on_failure(caught.value).partition(";")[0] == advice
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("import torch.multiprocessing as mp; mp.spawn(f)", True),
+        ("import torch; torch.multiprocessing.start_processes(f)", True),
+        ("from torch.multiprocessing import spawn as start; start(f)", True),
+        ("import torch.multiprocessing as mp; mp.set_start_method('spawn'); rng.spawn(2)", False),
+    ],
+)
+def test_submit_finds_calls_of_spawn(code, expected):
+    assert _calls_spawn(ast.parse(code)) == expected
