@@ -82,10 +82,10 @@ def advise_on_failure(error: BaseException) -> str:
 
 def _find_slurm_variables(frames: Iterable[FrameType]) -> set[str]:
     """Return the variables of srun that the frames' code names, unless it also reads RANK."""
-    texts = {text for frame in frames for text in frame.f_code.co_consts if isinstance(text, str)}
-    if "RANK" in texts:
+    strings = {text for frame in frames for text in frame.f_code.co_consts if isinstance(text, str)}
+    if "RANK" in strings:
         return set()
-    return texts & SLURM_VARIABLES.keys()
+    return strings & SLURM_VARIABLES.keys()
 
 
 def _advise_variables(names: set[str]) -> str:

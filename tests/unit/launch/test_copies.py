@@ -14,10 +14,10 @@ pytestmark = pytest.mark.ci
 
 @pytest.fixture
 def warnings(monkeypatch):
-    texts = []
-    monkeypatch.setattr(copies.logger, "warning", texts.append)
+    messages = []
+    monkeypatch.setattr(copies.logger, "warning", messages.append)
     monkeypatch.setattr(copies, "is_connected", lambda: False)
-    return texts
+    return messages
 
 
 def train(job, rank, rates):
