@@ -111,7 +111,8 @@ def plan_samples(
         parts = {name: labeled_only(part, planner.where, context) for name, part in parts.items()}
     if "" not in parts:
         return parts
-    return choice.split.apply(parts[""], source, context, partial(planner.as_steps, source))
+    steps = partial(planner.as_steps, source)
+    return choice.split.apply(parts[""], source, context, steps, choice.features)
 
 
 class _Planner:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -83,13 +83,19 @@ class SplitChoice:
             split.parse_split(self.text or "", self.names)
 
     def apply(
-        self, source: Source, rows: Source, context: Context | None, steps: Callable[[], Source]
+        self,
+        source: Source,
+        rows: Source,
+        context: Context | None,
+        steps: Callable[[], Source],
+        features: Collection[str] = (),
     ) -> dict[str, Source]:
         """Return the samples of each split. Collective: the ranks read the classes in parallel.
 
         Args:
             rows: The source before its rows were selected or cut into windows.
             steps: Returns `rows` with a sample for each time step.
+            features: The values of --feature.
         """
         notes: list[str] = []
         strata = _read_strata(source, context) if self.stratify else None
@@ -104,7 +110,7 @@ class SplitChoice:
                 if self.seed and not self.shuffle:
                     notes.append("--seed has no effect without fractions in --split")
                 parts = self._read_column(source, notes)
-            notes += self._note_inputs(source)
+            notes += self._note_inputs(source, features)
             if self.group not in (None, *PLACE_NAMES) and (places := source.places):
                 source = replace(source, places=replace(places, ids=(*places.ids, self.group)))
             source = replace(source, notes=(*source.notes, *notes)) if notes else source
@@ -112,7 +118,7 @@ class SplitChoice:
                 "": source
             }
 
-    def _note_inputs(self, source: Source) -> list[str]:
+    def _note_inputs(self, source: Source, features: Collection[str]) -> list[str]:
         """Return a note on each input that decides the split, or that holds names of splits."""
         columns = (source.plan or OPEN).columns
         inputs = {name: plan.words for name, plan in columns.items() if plan.role == "feature"}
@@ -121,15 +127,19 @@ class SplitChoice:
         notes = []
         for name, words in inputs.items():
             splits = {_FOLDERS.get(word.lower()) for word in words}
+            # A dropped array is not read, so it could no longer decide the split.
+            remedy = "add " + write_option("--read", name, "drop" if columns else "other")
+            if name in features:
+                remedy = "omit it from --feature"
             if name == self.column:
                 notes.append(
                     f"{name!r} decides the split, but is also an input, whose held-out values the "
-                    f"model never sees; to ignore it, add {write_option('--read', name, 'drop')}"
+                    f"model never sees; to ignore it, {remedy}"
                 )
             elif splits > {"train"} and None not in splits:
                 notes.append(
                     f"{name!r} holds the names of splits, but is only an input; to split by it, "
-                    f"use --split {shlex.quote(name)} {write_option('--read', name, 'drop')}"
+                    f"use --split {shlex.quote(name)}, and {remedy}"
                 )
         return notes
 

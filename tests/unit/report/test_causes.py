@@ -83,6 +83,17 @@ def test_a_split_column_that_is_an_input_gets_one_note(values, options, capsys):
     assert load_manifest("data/train").fields["features"].columns == ("a",)
 
 
+def test_an_array_that_decides_the_split_gets_an_option_that_works(capsys):
+    x, y = np.random.default_rng(0).normal(size=(2, 60))
+    np.savez("rows.npz", x=x, y=y, well=np.arange(60.0) // 3)
+    line = "shard rows.npz --label y --group well --split 0.5,0.5 --out data --overwrite"
+    command(f"{line} --feature x --feature well")
+    assert "omit it from --feature" in capsys.readouterr().err
+    command(line)
+    command(f"{line} {re.search('--read well=[a-z]+', capsys.readouterr().err)[0]}")
+    assert load_manifest("data/train").fields["well"].role == "other"
+
+
 def test_classes_from_1_get_the_option_that_avoids_class_0(capsys, tmp_path):
     pytest.importorskip("torch")
     options = "--label c --split 0.6,0.2,0.2"
