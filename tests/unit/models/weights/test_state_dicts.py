@@ -124,8 +124,10 @@ def test_a_hidden_layer_of_another_width_is_no_head():
 def test_inference_reads_the_same_files():
     old = save_checkpoint()
     np.save("x.npy", X)
-    command("predict net.py:Net x.npy --weights old.pth --allow-pickle --out y.npy")
-    np.testing.assert_allclose(np.load("y.npy"), old(torch.from_numpy(X)).detach(), atol=1e-6)
+    command("predict net.py:Net x.npy --weights old.pth --allow-pickle --out y.npz")
+    with np.load("y.npz") as file:
+        (outputs,) = (array for array in file.values() if array.ndim == 2)
+    np.testing.assert_allclose(outputs, old(torch.from_numpy(X)).detach(), atol=1e-6)
 
 
 @pytest.mark.slow
