@@ -21,14 +21,6 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Messages of earlier releases name these pages, which only link to their successors.
-exclude_docs: |
-  /how-to/
-  /start/
-  /*.md
-  !/index.md
-  !/architecture.md
-
 nav:
   - Contents: index.md
   - Guide:
@@ -115,13 +107,14 @@ nav:
       - "Differential privacy (DP-SGD)": reference/security/differential-privacy.md
   - Python API reference:
       - Overview: reference/api.md
+      - The core: reference/api/core.md
+      - Layers, losses and models: reference/api/nn.md
+      - Optimizers: reference/api/optim.md
       - Training and prediction: reference/api/training.md
       - PyTorch loops: reference/api/torch.md
-      - Collectives and custom loops: reference/api/distributed.md
-      - Layers, losses and models: reference/api/nn.md
-      - Optimizers and strategies: reference/api/optim.md
-      - Data, augmentation and tasks: reference/api/data.md
-      - Backends and extension points: reference/api/extending.md
+      - Collectives with the names of other libraries: reference/api/distributed.md
+      - Strategies, tasks and backends: reference/api/extending.md
+      - Kept names: reference/api/kept.md
       - Deprecated names: reference/api/deprecated.md
   - Measurements:
       - "Measurements": evidence/summary.md

@@ -1,15 +1,21 @@
 """mpidl: distributed deep learning on HPC clusters over MPI.
 
-Where to start:
+The core, in the order of a program. For details, call `help(mpidl.data.ShardWriter)` and so on, or
+read docs/reference/api/core.md:
 
-    fit(x, y), load(path)       train a model on arrays or files, and open a run
-    init(comm)                  join the ranks of an mpi4py program
-    data.ShardWriter, Reader    write and read HDF5 shards
-    collectives.all_reduce      the ring, and other algorithms
-    nn, optim, fleet            layers, optimizers, and strategies for a custom loop
-    save_model, load_model      keep that loop's model in a file, and differentiate it
+    init(comm)                      join the ranks of an mpi4py program
+    data.ShardWriter(folder)        write each rank's samples to HDF5 shards
+    data.Reader, data.Loader        read them in batches
+    create_ops()                    choose the kernels: CuPy on a GPU, otherwise NumPy and C
+    nn.Model(layers, shape, ops)    run the forward and backward passes
+    collectives.all_reduce(array)   sum the gradients, with the ring or another algorithm
+    optim.Adam(parameters, ops)     update the weights
+    fleet.init(strategy=...)        or train with Hogwild!, gossip or a parameter server
+    save_model, load_model          keep the model in a file, and differentiate it
 
-The core, in the order of a job (docs/architecture.md has a tour):
+Without a loop of your own, `fit(x, y)` trains on arrays or files, and `load(path)` opens its run.
+
+The source code, in the order of a job (docs/architecture.md has a tour):
 
     cluster/                    submits a batch script, and requeues the job at its time limit
     data/storage/reader.py      reads a rank's samples from HDF5 shards, with POSIX or MPI-IO

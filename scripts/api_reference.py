@@ -10,28 +10,37 @@ import importlib
 import inspect
 import re
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.interface.declared import HAS_TORCH, members_of, needs_torch, table
+from tests.interface.declared import HAS_TORCH, members_of, needs_torch, places, table
 
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "docs" / "reference" / "api"
 # File name -> title and packages. The last page also takes all packages that are not listed.
 PAGES = {
-    "training": (
-        "Training and prediction",
-        ("", "errors", "config", "step", "storage", "generation"),
-    ),
-    "torch": ("PyTorch loops", ("torch", "torch.elastic")),
-    "distributed": ("Collectives and custom loops", ("distributed", "fleet", "collectives")),
+    "core": ("The core", ("", "data", "collectives", "fleet", "errors")),
     "nn": ("Layers, losses and models", ("nn", "models", "testing")),
-    "optim": ("Optimizers and strategies", ("optim", "sync", "compression")),
-    "data": ("Data, augmentation and tasks", ("data", "augment", "task")),
-    "extending": ("Backends and extension points", ("backend",)),
+    "optim": ("Optimizers", ("optim",)),
+    "training": ("Training and prediction", ("", "config", "step", "storage", "generation")),
+    "torch": ("PyTorch loops", ("torch", "torch.elastic")),
+    "distributed": ("Collectives with the names of other libraries", ("distributed",)),
+    "extending": ("Strategies, tasks and backends", ("sync", "compression", "task", "backend")),
 }
+# The names that come first, in the order of a program. Those of `mpidl` itself are its core.
+FIRST = {
+    "mpidl": "init Context create_ops Normalization save_model load_model TrainedModel",
+    "mpidl.data": "ShardWriter FieldPart Reader LaneSampler Loader Batch",
+    "mpidl.collectives": "all_reduce broadcast",
+    "mpidl.fleet": "init distributed_optimizer DistributedOptimizer",
+    "mpidl.nn": "Model Layer Loss",
+    "mpidl.optim": "Optimizer",
+}
+HEADER = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
+KEPT = """A new program needs none of these names. They belong to the [public
+interface](../compatibility.md), are tested, and give no warning. Python's `help` describes them."""
 SECTION = re.compile(r"(Args|Attributes|Raises|Returns|Yields|Examples?|Notes?):")
 LISTS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 
@@ -59,48 +68,76 @@ def packages_of(page: str) -> list[str]:
     assigned = {key: [f"mpidl.{p}".rstrip(".") for p in value[1]] for key, value in PAGES.items()}
     packages = assigned[page]
     if page == list(PAGES)[-1]:
-        packages += [p for p in public_names() if not any(p in row for row in assigned.values())]
+        packages += sorted(set(table("documented")).difference(*assigned.values()))
     return packages
+
+
+def names_on(page: str, package: str) -> list[str]:
+    first = FIRST.get(package, "").split()
+    others = sorted(set(table("documented")[package]) - set(first), key=sort_key)
+    if package != "mpidl":
+        return first + others
+    return first if page == "core" else others
 
 
 def index() -> str:
     """Return the table of pages."""
     lines = ["| page | packages |", "| --- | --- |"]
     for page, (title, _) in PAGES.items():
-        packages = ", ".join(f"`{package}`" for package in packages_of(page))
-        lines.append(f"| [{title}](api/{page}.md) | {packages} |")
+        lines.append(f"| [{title}](api/{page}.md) | {quote(packages_of(page))} |")
     return "\n".join(lines) + "\n"
+
+
+def quote(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def pages() -> dict[Path, str]:
     """Return the text of each page. An object with several names is described under the first."""
     links: dict[int, str] = {}
-    result = {}
+    result = {FOLDER / "kept.md": list_kept()}
     for page, (title, _) in PAGES.items():
         if page == "torch" and not HAS_TORCH:
             continue
-        header = "<!-- Generated from docstrings by scripts/document.py -->\n<!-- fmt:off -->"
-        blocks = [f"# {title}", header]
+        blocks = [f"# {title}", HEADER]
         for package in packages_of(page):
-            # The list of owners is for developers, and names private modules.
-            summary = load(package).__doc__.partition("\nConcepts and the modules")[0]
-            blocks += [f"## `{package}`", *markdown(summary)]
-            for name in public_names()[package]:
+            blocks.append(f"## `{package}`")
+            if package != "mpidl":  # which the overview describes
+                # The list of owners is for developers, and names private modules.
+                blocks += markdown(load(package).__doc__.partition("\nConcepts and the modules")[0])
+            for name in names_on(page, package):
                 value, full = load(package, name), f"{package}.{name}"
                 blocks.append(f"### `{full}`")
                 if id(value) in links:
                     blocks.append(wrap(f"Same as {links[id(value)]}."))
                     continue
                 blocks += entry(package, name, value)
-                if (
-                    is_definition(value) and page != "torch"
-                ):  # the other pages must not depend on it
+                if is_definition(value) and page != "torch":  # other pages must not need PyTorch
                     links[id(value)] = f"[`{full}`]({page}.md#{full.replace('.', '').lower()})"
             for name in table("paddle").get(package, ()):
                 blocks.append(f"### `{package}.{name}`")
                 blocks.append(f"Replaces [Paddle's](../paddle.md) `{name}`.")
         result[FOLDER / f"{page}.md"] = "\n\n".join(blocks) + "\n"
     return result
+
+
+def list_kept() -> str:
+    """Return the page with the public names and members that have no entry."""
+    rows = table("kept") | table("kept_members")
+    rows |= {place: names for place, names in table("members").items() if place in places("kept")}
+    lines = [
+        "# Kept names",
+        "",
+        HEADER,
+        "",
+        KEPT,
+        "",
+        "| module or class | names |",
+        "| --- | --- |",
+    ]
+    for owner, names in sorted((key.replace(":", "."), names) for key, names in rows.items()):
+        lines.append(f"| `{owner}` | {quote(sorted(names, key=sort_key))} |")
+    return "\n".join(lines) + "\n"
 
 
 def is_definition(value: Any) -> bool:
@@ -119,7 +156,9 @@ def entry(package: str, name: str, value: Any) -> Iterator[str]:
         yield code(assignment(package, name) or f"{name} = {literal(value)}")
     elif inspect.isclass(value):
         yield code(signature(f"class {name}", value, returns=False))
-        yield from markdown(value.__doc__)
+        yield from markdown(value.__doc__, members_of(value, "kept_members"))
+        if required := sorted(getattr(value, "__abstractmethods__", ())):
+            yield wrap(f"**A subclass must write:** {quote(required)}.")
         if bases := [base.__name__ for base in value.__bases__ if is_definition(base)]:
             yield wrap(f"Subclass of `{'`, `'.join(bases)}`.")
         yield from members(name, value)
@@ -132,7 +171,7 @@ def members(owner: str, cls: type[Any]) -> Iterator[str]:
     """Describe the declared methods and properties that a class adds to its public bases."""
     public = {name for names in public_names().values() for name in names}
     bases = [base for base in cls.__mro__[1:] if base.__name__ in public or not is_definition(base)]
-    declared = members_of(cls)
+    declared = members_of(cls) - members_of(cls, "kept_members")
     seen = {name for base in bases for name in dir(base)}
     for base in cls.__mro__:
         for name, member in vars(base).items():
@@ -206,8 +245,8 @@ def literal(value: Any) -> str:
     return text if is_plain and "<" not in text and len(text) <= 40 else "..."
 
 
-def markdown(docstring: str | None) -> Iterator[str]:
-    """Convert a Google-style docstring to blocks of Markdown."""
+def markdown(docstring: str | None, omitted: Collection[str] = ()) -> Iterator[str]:
+    """Convert a Google-style docstring to blocks of Markdown, without `omitted` attributes."""
     text = inspect.cleandoc(docstring or "")
     text = re.sub(r"(?<!`)docs/([\w/-]+)\.md(#[\w-]+)?", r"[\1](../../\1.md\2)", text)
     section = ""
@@ -223,6 +262,11 @@ def markdown(docstring: str | None) -> Iterator[str]:
         if section in ("Returns", "Yields", "Note", "Notes"):
             yield wrap(f"{label} {body}")
             continue
+        if section == "Attributes":
+            rows = re.split(r"\n\b", body)
+            body = "\n".join(row for row in rows if row.partition(":")[0] not in omitted)
+            if not body:
+                continue
         if label:
             yield label
         if ">>>" in body:

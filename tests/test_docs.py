@@ -28,17 +28,6 @@ OTHER_PAGES = [page for page in PAGES if str(page.relative_to(ROOT)) not in manu
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 BENCH_TABLE = re.compile(r"<!-- begin bench (\S+) -->(.*?)<!-- end bench -->", re.DOTALL)
 LINK = re.compile(r"\[[^\]]+\]\(([^)#\s]*)(?:#([^)]*))?\)")
-# The pages that messages, help texts and generated files of releases up to 0.9.0 name, by folder
-RELEASED_PAGES = {
-    "": "cluster configuration fault-tolerance parallel reliability security serving "
-    "serving-security serving-slurm staging strategies",
-    "start": "installation",
-    "how-to": "clusters containers custom-training embeddings export fine-tuning hdf5 hpc-centers "
-    "large-models loops/collectives loops/paddle loops/trainers not-learning protection python "
-    "pytorch resuming security/policy serving",
-    "reference": "api/deprecated callbacks commands compatibility datasets lightning models "
-    "optimization process recipes settings strategies",
-}
 
 
 def assert_exists(path: Path, anchor: str) -> None:
@@ -122,14 +111,6 @@ def test_pages_that_the_code_names_exist() -> None:
         if not path.is_relative_to(ROOT / "tests"):
             for name, anchor in re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", path.read_text()):
                 assert_exists(ROOT / name, anchor)
-                assert not (ROOT / name).read_text().startswith("# Moved\n"), (path, name)
-
-
-def test_pages_that_earlier_releases_name_lead_somewhere() -> None:
-    for folder, names in RELEASED_PAGES.items():
-        for name in names.split():
-            text = (ROOT / "docs" / folder / f"{name}.md").read_text()
-            assert LINK.search(text) or not text.startswith("# Moved\n"), name
 
 
 def test_the_manual_names_each_benchmark() -> None:

@@ -20,7 +20,8 @@ Concepts and the modules that own them:
 
 from mpidl.compat import provide_former_names
 from mpidl.distributed.channel import Handle
-from mpidl.distributed.environment import ParallelEnv, init_parallel_env
+from mpidl.distributed.environment import ParallelEnv as ParallelEnv
+from mpidl.distributed.environment import init_parallel_env
 from mpidl.distributed.groups import (
     ProcessGroup,
     add_process_set,
@@ -39,9 +40,11 @@ from mpidl.distributed.joining import join
 from mpidl.distributed.objects import (
     all_gather_object,
     broadcast_object,
-    broadcast_object_list,
     broadcast_optimizer_state,
     broadcast_parameters,
+)
+from mpidl.distributed.objects import (
+    broadcast_object_list as broadcast_object_list,
 )
 from mpidl.distributed.operations import (
     all_gather,
@@ -58,7 +61,8 @@ from mpidl.distributed.operations import (
     scatter,
     send,
 )
-from mpidl.distributed.paddle.spelling import REPLACEMENTS, ReduceOp
+from mpidl.distributed.paddle.spelling import REPLACEMENTS
+from mpidl.distributed.paddle.spelling import ReduceOp as ReduceOp
 
 SUM, MEAN, PRODUCT, MIN, MAX = "sum", "mean", "product", "min", "max"
 AVERAGE = MEAN
@@ -72,9 +76,7 @@ __all__ = [
     "PRODUCT",
     "SUM",
     "Handle",
-    "ParallelEnv",
     "ProcessGroup",
-    "ReduceOp",
     "add_process_set",
     "all_gather",
     "all_gather_object",
@@ -83,7 +85,6 @@ __all__ = [
     "barrier",
     "broadcast",
     "broadcast_object",
-    "broadcast_object_list",
     "broadcast_optimizer_state",
     "broadcast_parameters",
     "gather",

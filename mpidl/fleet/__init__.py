@@ -25,7 +25,7 @@ from typing import Any
 
 from mpidl.compat import provide_former_names
 from mpidl.errors import STOPPED
-from mpidl.fleet.epochs import Epoch
+from mpidl.fleet.epochs import Epoch as Epoch
 from mpidl.fleet.optimizer import DistributedOptimizer, distributed_optimizer
 from mpidl.fleet.paddle_strategy import REPLACEMENTS
 from mpidl.fleet.ranks import (
@@ -47,7 +47,6 @@ __all__ = [
     "STOPPED",
     "DistributedOptimizer",
     "DistributedStrategy",
-    "Epoch",
     "Resumed",
     "barrier_worker",
     "create_ops",

@@ -12,7 +12,8 @@ from mpidl.optim.optimizer import (
     mean_over_parts,
 )
 from mpidl.optim.schedules import LearningRate, OneCycle, Plateau, Schedule
-from mpidl.optim.sparse import Adagrad, SparseAdam
+from mpidl.optim.sparse import Adagrad as Adagrad
+from mpidl.optim.sparse import SparseAdam as SparseAdam
 from mpidl.registry import Registry
 
 OPTIMIZERS: Registry[type[Optimizer]] = Registry(
@@ -37,7 +38,6 @@ __all__ = [
     "LBFGS",
     "OPTIMIZERS",
     "SGD",
-    "Adagrad",
     "Adam",
     "AdamW",
     "LearningRate",
@@ -49,7 +49,6 @@ __all__ = [
     "Plateau",
     "RunState",
     "Schedule",
-    "SparseAdam",
     "Stateful",
     "clip_by_global_norm",
     "mean_over_parts",

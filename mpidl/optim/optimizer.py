@@ -181,12 +181,17 @@ def mean_over_parts(parameters: Parameters, figure: float) -> float:
 class Optimizer(ABC):
     """Base class of optimizers, which update `parameters.values` from `parameters.gradients`.
 
+    A subclass names its state in `buffers`, writes `_update`, and may extend `Options`.
+
     Args:
         parameters: The whole flat buffer, or the shard of it that this rank updates.
         options: Fields of `Options`, by keyword.
 
     Attributes:
         options: The validated options.
+        buffers: The names of the state buffers, which start as zeros.
+        momentum_option: The option that `one_cycle` varies. Set it to "" if there is no momentum.
+        takes_control_array: Whether `_update` accepts its learning rate in a GPU array.
         state: State buffers by name, each shaped like the values. Saved in checkpoints.
         capturable: Whether a CUDA graph may capture the update. A user's subclass must set it.
         missed: For each parameter, the number of steps so far in which it had no gradient.
@@ -194,6 +199,23 @@ class Optimizer(ABC):
 
     Raises:
         ConfigError: An option is unknown or invalid.
+
+    Example:
+        >>> from mpidl import create_ops, nn
+        >>> class RMSprop(Optimizer):
+        ...     buffers = ("squares",)
+        ...     momentum_option = ""
+        ...     takes_control_array = False
+        ...
+        ...     def _update(self, lr):
+        ...         gradients, squares = self.parameters.gradients, self.state["squares"]
+        ...         squares += 0.01 * (gradients**2 - squares)
+        ...         self.parameters.values[...] -= lr * gradients / (squares**0.5 + 1e-8)
+        >>> model = nn.Model([nn.Dense(1)], (1,), create_ops("numpy"))
+        >>> model.parameters.gradients[...] = 3
+        >>> RMSprop(model.parameters, model.ops).step(0.1)
+        >>> model.parameters.value("dense1.bias").round(3).tolist()
+        [-1.0]
     """
 
     class Options(Section, frozen=True):
@@ -427,4 +449,8 @@ class Optimizer(ABC):
         return [slice(slots[name].start, slots[name].stop) for name in self._skipped]
 
     @abstractmethod
-    def _update(self, lr: StepRate) -> None: ...
+    def _update(self, lr: StepRate) -> None:
+        """Change `parameters.values` and `state` in place, and apply any `options.weight_decay`.
+
+        `step` calls it after it has raised `count`.
+        """

@@ -9,12 +9,19 @@ from tests.interface.facts import look_up
 
 PATH = Path(__file__).with_name("public.toml")
 HAS_TORCH = importlib.util.find_spec("torch") is not None
+# A table of `table` -> the tables of the file that it joins
+JOINED = {"names": ("documented", "kept"), "members": ("members", "kept_members")}
 
 
 @cache
 def table(name):
     """Return a table of the file, with each string split into its names."""
-    return {key: text.split() for key, text in tomllib.loads(PATH.read_text())[name].items()}
+    tree = tomllib.loads(PATH.read_text())
+    rows = {}
+    for part in JOINED.get(name, [name]):
+        for key, text in tree[part].items():
+            rows.setdefault(key, []).extend(text.split())
+    return rows
 
 
 def needs_torch(place):
@@ -32,14 +39,14 @@ def places(*tables):
 
 
 @cache
-def _classes():
-    rows = table("members").items()
+def _classes(source):
+    rows = table(source).items()
     return [(look_up(place), names) for place, names in rows if is_importable(place)]
 
 
-def members_of(cls):
+def members_of(cls, source="members"):
     """Return the declared members of a class and of its bases."""
-    return {name for owner, names in _classes() if owner in cls.__mro__ for name in names}
+    return {name for owner, names in _classes(source) if owner in cls.__mro__ for name in names}
 
 
 @cache

@@ -69,7 +69,7 @@ def test_a_new_attribute_is_not_public(monkeypatch):
     assert "free" in members and "added" not in members
 
 
-def test_the_manual_and_the_examples_import_only_public_names():
+def test_the_manual_and_the_examples_import_only_documented_names():
     pages = [path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "api"]
     text = "\n".join(path.read_text() for path in [*pages, *ROOT.glob("examples/**/*.py")])
     imported = {
@@ -79,4 +79,24 @@ def test_the_manual_and_the_examples_import_only_public_names():
     }
     modules = declared.table("names")
     assert len(imported) > 30
-    assert {name for name in imported - NAMES if name.replace(":", ".") not in modules} == set()
+    imported -= set(declared.places("documented"))
+    assert {name for name in imported if name.replace(":", ".") not in modules} == set()
+
+
+@pytest.mark.filterwarnings("error:.*outdated")
+def test_kept_names_are_not_deprecated():
+    kept = declared.places("kept")
+    assert set(kept).isdisjoint(declared.places("documented", "deprecated"))
+    for place in filter(declared.is_importable, kept):
+        module, name = place.split(":")
+        assert hasattr(importlib.import_module(module), name)
+
+
+def test_a_star_import_binds_no_new_name():
+    """It could replace a name that a program has imported from another library."""
+    released = facts.read(lists.FOLDER / "0.10.0.txt")
+    for place in filter(declared.is_importable, declared.places("names")):
+        module, name = place.split(":")
+        # `save_model` finds the built-in layers in this list.
+        if module != "mpidl.nn" and f"python {place}" not in released:
+            assert name not in getattr(importlib.import_module(module), "__all__", ()), place

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from mpidl.fault import flight
 from mpidl.fault.diagnosis import diagnose
 from mpidl.observe.metrics import read_history
 from tests.jobs.helpers import LIMIT, Job, environment, has_line, require
+from tests.support.stragglers import report_with_slow_rank
 
 pytestmark = pytest.mark.exhaustive
 
@@ -65,8 +65,7 @@ def test_a_killed_script_restarts_to_the_bits_of_torchrun(
     screen = capsys.readouterr().out
     assert all(term in screen for term in ("finished", "restart 1", "ms/step", "lr 0.01"))
     assert main(["report", "run", "--json"]) == 0
-    advice = json.loads(capsys.readouterr().out)["advice"]["run"]
-    assert has_line("\n".join(tip["what"] for tip in advice), "rank 1", "straggler")
+    assert has_line(report_with_slow_rank(Path("run"), 1), "Rank 1", "straggler")
     assert "Interruptions" in Path("run/report.html").read_text()
 
 

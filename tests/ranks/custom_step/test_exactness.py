@@ -1,5 +1,6 @@
 """A custom step equals one process on the global batch, on any ranks and after a resume."""
 
+import copy
 from functools import partial
 
 import numpy as np
@@ -120,6 +121,16 @@ def test_terms_are_logged_and_evaluated(train, context, folder):
     assert run.evaluations[0]["noise"] == last["noise"]
     again = train("Metrics", task=task, resume=True)  # without a validation loss
     assert again.result.quality.metrics == run.result.quality.metrics
+
+
+@pytest.mark.core
+def test_each_sample_is_validated_if_the_ranks_do_not_divide_the_micro_batches(train):
+    """The 18 samples form 5 or 7 micro-batches, for 2, 3 and 4 ranks."""
+    run = train("Metrics", train={"global_batch": 16, "micro_batches": 4, "epochs": 1})
+    module = copy.deepcopy(run.layer.module).cpu()
+    errors = module.errors(runs.batch_of(slice(None))).detach()
+    assert run.evaluations[-1]["error"] == pytest.approx(errors.mean().item(), 1e-4)
+    assert run.evaluations[-1]["batch"] == (16 * 16 + 2 * 2) / 18
 
 
 def test_epoch_means_of_terms_survive_a_resume(train):

@@ -39,9 +39,15 @@ def public_objects(with_torch):
 @pytest.mark.static
 def test_every_name_of_the_interface_is_on_a_page():
     text = "".join(page.read_text() for page in api_reference.FOLDER.glob("*.md"))
-    names = [name.replace(":", ".") for name in declared.places("names")]
+    names = [name.replace(":", ".") for name in declared.places("documented")]
     assert len(names) > 280
     assert [name for name in names if f"### `{name}`" not in text] == []
+    rows = (api_reference.FOLDER / "kept.md").read_text().splitlines()
+    for source in ("kept", "kept_members"):
+        for owner, names in declared.table(source).items():
+            (row,) = (row for row in rows if row.startswith(f"| `{owner.replace(':', '.')}` |"))
+            assert [name for name in names if f"`{name}`" not in row] == []
+    assert "#### `Optimizer._update`" in text
 
 
 def test_the_pages_are_up_to_date():

@@ -165,3 +165,14 @@ def test_state_resumes_at_the_next_batch(data, tmp_path, wrap, stop):
     state.restore()
     assert labels(state.iterate(loader)) == expected
     assert labels(state.iterate(loader)) == following
+
+
+@pytest.mark.parametrize("shuffle", [True, False])
+@pytest.mark.parametrize("window_bytes", [None, 200])
+def test_a_loop_may_keep_and_change_its_batches(data, shuffle, window_bytes):
+    shards = Shards(data, 4, shuffle=shuffle, window_bytes=window_bytes)
+    for _ in range(2):
+        kept = list(shards)
+        assert sorted(flat(labels(kept))) == list(range(61))
+        for (label,) in kept:
+            label.zero_()
