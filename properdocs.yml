@@ -43,6 +43,7 @@ nav:
       - "Timeouts": reference/timeouts.md
       - "When results are equal bit for bit": reference/reproducibility.md
       - "Packages and versions": reference/installation.md
+      - "Maturity": reference/maturity.md
       - "Compatibility": reference/compatibility.md
       - "What mpidl changes in a process": reference/process.md
   - "Reference: mpi4py programs":

@@ -126,7 +126,8 @@ def test_terms_are_logged_and_evaluated(train, context, folder):
 @pytest.mark.core
 def test_each_sample_is_validated_if_the_ranks_do_not_divide_the_micro_batches(train):
     """The 18 samples form 5 or 7 micro-batches, for 2, 3 and 4 ranks."""
-    run = train("Metrics", train={"global_batch": 16, "micro_batches": 4, "epochs": 1})
+    settings = {"global_batch": 16, "micro_batches": 4, "epochs": 1}
+    run = train("Metrics", task={"best": "error"}, train=settings)
     module = copy.deepcopy(run.layer.module).cpu()
     errors = module.errors(runs.batch_of(slice(None))).detach()
     assert run.evaluations[-1]["error"] == pytest.approx(errors.mean().item(), 1e-4)
