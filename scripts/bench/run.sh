@@ -57,7 +57,7 @@ bench shards 900 python scripts/bench/data/shards.py
 bench first-epoch 300 python scripts/bench/overhead/first_epoch.py
 bench latency 600 python scripts/bench/data/latency.py
 bench drivers 300 mpirun -n 2 python scripts/bench/data/drivers.py
-extra writer 900 python scripts/bench/data/writer.py
+bench writer 900 python scripts/bench/data/writer.py
 bench embed 900 python scripts/bench/serving/embed.py
 bench distributed-inference 600 python scripts/bench/serving/distributed.py
 bench accuracy 3600 python scripts/bench/accuracy.py
@@ -79,6 +79,7 @@ if scripts/netns/cluster.sh possible; then
     bench links 900 scripts/bench/strategies/links.sh
     bench convergence 7200 scripts/bench/strategies/convergence.sh
 fi
+bench straggler 900 mpirun -n 4 python scripts/bench/strategies/straggler.py
 bench recipes 1800 mpirun -n 8 python scripts/bench/strategies/recipes.py
 bench checkpoint 600 mpirun -n 2 python scripts/bench/data/checkpoint.py write
 bench tensor 300 mpirun -n 2 python scripts/bench/step/tensor.py

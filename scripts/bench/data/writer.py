@@ -1,4 +1,4 @@
-"""`ShardWriter` beside h5py and beside release 0.10.0: speed, memory, and the busiest rank's share.
+"""`ShardWriter` beside h5py: speed, memory, and the busiest rank's share.
 
     python scripts/bench/data/writer.py
 
@@ -26,8 +26,6 @@ from mpidl import data
 from mpidl.data.storage.hdf5 import h5py
 from mpidl.files import sync
 
-ROOT = Path(__file__).resolve().parents[3]
-RELEASE = "ca45d587"  # 0.10.0
 BATCH = np.random.default_rng(0).normal(size=(64, 64, 64)).astype(np.float32)  # 1 MiB
 GRID = (256, 256, 256)
 BATCHES = 256
@@ -35,17 +33,11 @@ ROUNDS = 3
 
 
 def with_mpidl(path: Path, batches: int, *, commits: bool = False, **options: bool) -> None:
-    with open_writer(path, **options) as writer:
+    with data.ShardWriter(path, **options) as writer:
         for step in range(1, batches + 1):
             writer.append(x=BATCH)
             if commits and step % 10 == 0:
                 writer.commit(step=step)
-
-
-def open_writer(path: Path, *, shared: bool = False, direct: bool = False) -> data.ShardWriter:
-    if direct:  # 0.10.0 lacks the option
-        return data.ShardWriter(path, direct=True)
-    return data.ShardWriter(path, shared=shared)
 
 
 @cache
@@ -57,7 +49,7 @@ def create_slab() -> tuple[slice, np.ndarray]:
 
 def with_parts(path: Path, batches: int, *, direct: bool = False) -> None:
     rows, slab = create_slab()
-    with open_writer(path, direct=direct) as writer:
+    with data.ShardWriter(path, direct=direct) as writer:
         for step in range(batches * BATCH.nbytes // slab.nbytes):
             writer.append_parts(u=data.FieldPart(slab, rows, GRID))
             writer.commit(step=step)
@@ -159,42 +151,23 @@ def run_rank(names: list[str]) -> None:
         print(json.dumps(results))
 
 
-def run_job(tree: Path, *names: str, ranks: int = 2) -> dict[str, list[float]]:
+def run_job(*names: str, ranks: int = 2) -> dict[str, list[float]]:
     command = ["mpirun", "-n", str(ranks), sys.executable, "-P", __file__, *names]
-    output = subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(tree)})
+    output = subprocess.check_output(command)
     return dict(json.loads(output))
 
 
-def build_release() -> Path:
-    """Return the tree of 0.10.0 from the git history, with its own kernels."""
-    tree = ROOT / "build" / f"writer-{RELEASE}"
-    if not any(tree.glob("kernels/libmpidl*.so")):
-        tree.mkdir(parents=True, exist_ok=True)
-        archive = subprocess.check_output(["git", "archive", RELEASE], cwd=ROOT)
-        subprocess.run(["tar", "-x"], input=archive, cwd=tree, check=True)
-        build = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
-        subprocess.check_output(build, cwd=tree, env=os.environ | {"MPIDL_KERNELS": "native"})
-    return tree
-
-
 def main() -> None:
-    release = build_release()
-    rounds = []
-    for _ in range(ROUNDS):
-        results = run_job(ROOT, *WRITERS)
-        for name, rates in run_job(release, "`append`", "snapshots: `append_parts`").items():
-            results[f"{name} of 0.10.0"] = rates
-        rounds.append(results)
+    rounds = [run_job(*WRITERS) for _ in range(ROUNDS)]
     print("| writer | MiB/s | MiB per CPU second |\n| --- | --- | --- |")
     for name in rounds[0]:
         columns = zip(*(results[name] for results in rounds), strict=True)
         print(f"| {name} |", *(f"{min(rates):,.0f} to {max(rates):,.0f} |" for rates in columns))
-    small, large = run_job(ROOT, "memory")["memory"]
+    small, large = run_job("memory")["memory"]
     print(f"\nA rank's arrays peak at {large:.1f} MiB, and at {small:.1f} MiB for a tenth of this.")
-    print("\n| ranks | busiest rank's MiB per snapshot | with `direct=True` |\n| --- | --- | --- |")
     for ranks in (2, 16):
-        journaled, direct = run_job(ROOT, "traffic", ranks=ranks)["traffic"]
-        print(f"| {ranks} | {journaled:.1f} | {direct:.1f} |")
+        journaled, direct = run_job("traffic", ranks=ranks)["traffic"]
+        print(f"The busiest of {ranks} ranks moves {journaled:.1f} MiB, or {direct:.1f} directly.")
 
 
 if __name__ == "__main__":
