@@ -7,7 +7,7 @@ network runs on its device, and the stages around it run on the host in float64.
 from __future__ import annotations
 
 import math
-from itertools import accumulate
+from itertools import accumulate, pairwise
 
 import numpy as np
 from numpy.typing import NDArray
@@ -60,6 +60,8 @@ def choose_repeats(through: Forward, block: int | None, samples: int, outputs: i
     """Return for how many outputs of a Jacobian each sample is repeated within one pass."""
     if block is None:
         return 1
+    if samples * outputs <= block // FEW_SAMPLES:
+        return outputs
     if _can_repeat_backward(through):  # repeated samples would only add to the forward pass
         block //= FEW_SAMPLES
     passes = math.ceil(outputs / max(block // samples, 1))
@@ -71,15 +73,23 @@ class Linearization:
 
     Args:
         accumulate: Also add to the parameter gradients.
+        is_reused: `pull` will be called several times.
     """
 
     def __init__(
-        self, units: UnitConverter, through: Forward, arrays: Arrays, *, accumulate: bool
+        self,
+        units: UnitConverter,
+        through: Forward,
+        arrays: Arrays,
+        *,
+        accumulate: bool = False,
+        is_reused: bool = False,
     ) -> None:
         self._units = units
         self._through = through
         self._arrays = arrays
-        self._network = _Network(units.model, accumulate, _can_repeat_backward(through))
+        keeps_pass = is_reused and _can_repeat_backward(through)
+        self._network = _Network(units.model, accumulate, keeps_pass)
         self._x = np.array(units.ops.to_host(units.to_inputs(arrays)))
         self._logits: Floats | None = None
         if isinstance(units.task, ClassTask | Multilabel):
@@ -239,7 +249,7 @@ class _Network:
 
 
 def _split(dx: Floats, widths: list[int]) -> list[Floats]:
-    return np.split(dx, list(accumulate(widths[:-1])), axis=-1)
+    return [dx[..., start:stop] for start, stop in pairwise([0, *accumulate(widths[:-1]), None])]
 
 
 def _number_elements(shape: tuple[int, ...]) -> NDArray[np.int64]:

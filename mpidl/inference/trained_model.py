@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 Derivatives = np.ndarray | dict[str, np.ndarray]
-# The attributes that `TrainedModel.__init__` sets
+# The attributes that a copy creates again
 _BOUND = ("_predictor", "_run", "_lock", "model", "_through", "_units", "normalization", "_block")
 
 
@@ -77,6 +77,7 @@ class TrainedModel:
         self._through = self._predictor.through
         self._units = UnitConverter(self._predictor.task, self.model, self._lock)
         self.normalization = Normalization._of(self._units)
+        self._output_shape: tuple[int, ...] | None = None
         self._block = choose_block(self._units)
         if not is_in_pytorch(self.model.parameters.slots):
             self.model.input_gradient = True
@@ -188,10 +189,10 @@ class TrainedModel:
         group = choose_repeats(self._through, self._block, count, outputs)
         if group > 1:
             arrays = {name: array.repeat(group, 0) for name, array in arrays.items()}
-        point = Linearization(self._units, self._through, arrays, accumulate=False)
+        point = Linearization(self._units, self._through, arrays, is_reused=group < outputs)
         for first in range(0, outputs, group):
             unit_vectors = np.eye(group, outputs, first)  # the last group may end with zeros
-            dy = np.tile(unit_vectors, (count, 1)).reshape(-1, *shape)
+            dy = unit_vectors[None].repeat(count, 0).reshape(-1, *shape)
             for name, gradient in point.pull(dy).items():
                 part = jacobians[name][:, first : first + group]
                 part[...] = gradient.reshape(count, group, *part.shape[2:])[:, : outputs - first]
@@ -215,8 +216,11 @@ class TrainedModel:
             yield rows, {name: array[rows] for name, array in arrays.items()}
 
     def _find_output_shape(self, arrays: Arrays) -> tuple[int, ...]:
-        empty = self.model.ops.xp.empty((0, *self._through.output_shape), self._units.task.dtype)
-        return len(next(iter(arrays.values()))), *self._units.from_outputs(empty).shape[1:]
+        if self._output_shape is None:
+            units = self._units
+            empty = units.ops.xp.empty((0, *self._through.output_shape), units.task.dtype)
+            self._output_shape = units.from_outputs(empty).shape[1:]
+        return len(next(iter(arrays.values()))), *self._output_shape
 
     def _require_derivatives(self) -> None:
         if not self.model.input_gradient:
