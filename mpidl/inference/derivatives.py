@@ -43,7 +43,7 @@ def choose_block(units: UnitConverter) -> int | None:
     model = units.model
     if not model._has_plain_cpu_passes:
         return None
-    widest = max(map(math.prod, [units.task.input_shape, *model._layer_shapes]))
+    widest = max(map(math.prod, [units.task.input_shape, *model._shapes_between_layers]))
     elements = max(BLOCK_ELEMENTS, model.parameters.length)  # each pass packs the weights again
     return max(elements // widest, 1)
 
@@ -155,7 +155,7 @@ class _Network:
     def _begin_pass(self, model: Model, x: Floats) -> tuple[Array, BackwardPass]:
         if self._pass is None:
             inputs = self._ops.to_device(x)
-            self._pass = model._forward(inputs, None, 0, train=False, expects_backward=True)
+            self._pass = model._run_chunk_pass(inputs, None, 0, train=False, expects_backward=True)
         return self._pass
 
     def run(self, stage: Forward, x: Floats) -> Floats:

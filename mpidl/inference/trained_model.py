@@ -26,8 +26,11 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 Derivatives = np.ndarray | dict[str, np.ndarray]
+_MANGLED = "_TrainedModel__"  # the prefix of names that cannot collide with those of a subclass
+_RUN = _MANGLED + "run"
 # The attributes that a copy creates again
-_BOUND = ("_predictor", "_run", "_lock", "model", "_through", "_units", "normalization", "_block")
+_BOUND = {"_predictor", "model", "_through", "_units", "normalization", _RUN, _MANGLED + "lock"}
+_COPY_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 
 
 class TrainedModel:
@@ -49,36 +52,45 @@ class TrainedModel:
             raise custom_step_error("pass arrays to", predictor.path)
         self._predictor = predictor
         if isinstance(predictor, LoadedRun):
-            self._run = predictor
+            self.__run = predictor
         else:
-            self._run = cast(LoadedRun, predictor.loaded)
-        self._lock = self._run.lock
+            self.__run = cast(LoadedRun, predictor.loaded)
+        self.__lock = self.__run.lock
         self._bind()
 
+    def __init_subclass__(cls, **options: object) -> None:
+        super().__init_subclass__(**options)
+        has_hooks = any(getattr(cls, n) is not getattr(TrainedModel, n) for n in _COPY_HOOKS)
+        if has_hooks and cls.__copy__ is TrainedModel.__copy__:
+            type.__setattr__(cls, "__copy__", None)  # `copy.copy` then uses the subclass's hooks
+
     def __getstate__(self) -> dict[str, object]:
-        with self._lock:
+        with self.__lock:
             added = {name: value for name, value in vars(self).items() if name not in _BOUND}
-            return added | {"_run": RunCopy.of(self._run)}
+            return added | {_RUN: RunCopy.of(self.__run)}
 
     def __setstate__(self, state: dict[str, object]) -> None:
         vars(self).update(state)
-        if isinstance(run := state.get("_run"), RunCopy):  # a subclass may have its own state
+        if isinstance(run := state.get(_RUN), RunCopy):  # a subclass may have its own state
             TrainedModel.__init__(self, run.restore())
 
     def __copy__(self) -> Self:
         """Return an object that shares the weights and the lock."""
         twin = type(self).__new__(type(self))
         vars(twin).update(vars(self))
+        if isinstance(state := object.__getstate__(self), tuple):  # a subclass has slots
+            for name, value in state[1].items():
+                setattr(twin, name, value)
         return twin
 
     def _bind(self) -> None:
         self.model: Model = self._predictor.model
         self.model.parameters.untouched = False
         self._through = self._predictor.through
-        self._units = UnitConverter(self._predictor.task, self.model, self._lock)
+        self._units = UnitConverter(self._predictor.task, self.model, self.__lock)
         self.normalization = Normalization._of(self._units)
-        self._output_shape: tuple[int, ...] | None = None
-        self._block = choose_block(self._units)
+        self.__output_shape: tuple[int, ...] | None = None
+        self.__block = choose_block(self._units)
         if not is_in_pytorch(self.model.parameters.slots):
             self.model.input_gradient = True
             for layer in self.model.walk():
@@ -102,12 +114,12 @@ class TrainedModel:
 
         Several targets are joined along the last axis.
         """
-        with self._lock:
-            return self._compute_outputs(x)
+        with self.__lock:
+            return self.__compute_outputs(x)
 
     __call__ = predict
 
-    def _compute_outputs(self, x: RawBatch) -> np.ndarray:
+    def __compute_outputs(self, x: RawBatch) -> np.ndarray:
         units = self._units
         # A solver may make this call for every cell, so the common case skips the general checks.
         if self._through is self.model and (inputs := units.scale_directly(x)) is not None:
@@ -144,7 +156,7 @@ class TrainedModel:
         Raises:
             ConfigError: The inputs are tokens, or the model is a PyTorch module.
         """
-        with self._lock:
+        with self.__lock:
             arrays = self._read(x)
             shape = self._find_output_shape(arrays)
             weights = host_array(dy)
@@ -153,9 +165,9 @@ class TrainedModel:
             except ValueError:
                 what = f"dy must have the shape of the outputs, {shape}, but has {weights.shape}"
                 raise ShapeError(what, option="dy", remedy="reshape it") from None
-            self._require_derivatives()
-            gradients = self._allocate(arrays, ())
-            for rows, block in self._split(arrays, None if accumulate else self._block):
+            self.__require_derivatives()
+            gradients = self.__allocate(arrays, ())
+            for rows, block in self.__split(arrays, None if accumulate else self.__block):
                 part = weights[rows].astype(np.float64, order="C")
                 point = Linearization(self._units, self._through, block, accumulate=accumulate)
                 for name, gradient in point.pull(part).items():
@@ -173,20 +185,20 @@ class TrainedModel:
 
         It costs at most one call of `gradient` for each output of a sample.
         """
-        with self._lock:
+        with self.__lock:
             arrays = self._read(x)
             shape = self._find_output_shape(arrays)
-            self._require_derivatives()
-            jacobians = self._allocate(arrays, (math.prod(shape[1:]),))
-            for rows, block in self._split(arrays, self._block):
+            self.__require_derivatives()
+            jacobians = self.__allocate(arrays, (math.prod(shape[1:]),))
+            for rows, block in self.__split(arrays, self.__block):
                 parts = {name: jacobian[rows] for name, jacobian in jacobians.items()}
-                self._fill_jacobians(block, parts, shape[1:])
+                self.__fill_jacobians(block, parts, shape[1:])
             return self._in_form_of(x, arrays, jacobians, shape[1:])
 
-    def _fill_jacobians(self, arrays: Arrays, jacobians: Arrays, shape: tuple[int, ...]) -> None:
+    def __fill_jacobians(self, arrays: Arrays, jacobians: Arrays, shape: tuple[int, ...]) -> None:
         """Fill arrays (n, outputs, ...). Few samples are repeated, for several outputs at once."""
         count, outputs = next(iter(jacobians.values())).shape[:2]
-        group = choose_repeats(self._through, self._block, count, outputs)
+        group = choose_repeats(self._through, self.__block, count, outputs)
         if group > 1:
             arrays = {name: array.repeat(group, 0) for name, array in arrays.items()}
         point = Linearization(self._units, self._through, arrays, is_reused=group < outputs)
@@ -197,13 +209,13 @@ class TrainedModel:
                 part = jacobians[name][:, first : first + group]
                 part[...] = gradient.reshape(count, group, *part.shape[2:])[:, : outputs - first]
 
-    def _allocate(self, arrays: Arrays, outputs: tuple[int, ...]) -> Arrays:
+    def __allocate(self, arrays: Arrays, outputs: tuple[int, ...]) -> Arrays:
         return {
             name: np.empty((len(array), *outputs, *array.shape[1:]), self._units.task.dtype)
             for name, array in arrays.items()
         }
 
-    def _split(self, arrays: Arrays, size: int | None) -> Iterator[tuple[slice, Arrays]]:
+    def __split(self, arrays: Arrays, size: int | None) -> Iterator[tuple[slice, Arrays]]:
         """Yield the rows and the arrays of each block of `size` samples, or of all samples."""
         if not any(map(len, arrays.values())):
             return
@@ -216,13 +228,13 @@ class TrainedModel:
             yield rows, {name: array[rows] for name, array in arrays.items()}
 
     def _find_output_shape(self, arrays: Arrays) -> tuple[int, ...]:
-        if self._output_shape is None:
+        if self.__output_shape is None:
             units = self._units
             empty = units.ops.xp.empty((0, *self._through.output_shape), units.task.dtype)
-            self._output_shape = units.from_outputs(empty).shape[1:]
-        return len(next(iter(arrays.values()))), *self._output_shape
+            self.__output_shape = units.from_outputs(empty).shape[1:]
+        return len(next(iter(arrays.values()))), *self.__output_shape
 
-    def _require_derivatives(self) -> None:
+    def __require_derivatives(self) -> None:
         if not self.model.input_gradient:
             what = "the model is a PyTorch module, which autograd differentiates"
             raise ConfigError(what, remedy="use mpidl.load(RUN).to_torch()")

@@ -280,7 +280,7 @@ class Model:
     def _describe(self, all_layers: Sequence[Layer], shapes: Sequence[Shape]) -> None:
         """Record the properties of the full model, of which this rank may hold a part."""
         layers = [layer for top in all_layers for layer in top.walk()]
-        self._layer_shapes = shapes  # of a sample before each layer, and after the last
+        self._shapes_between_layers = shapes  # of a sample before each layer, and after the last
         self.ends = Ends(shapes[0], shapes[-1], any(layer.takes_ids for layer in layers))
         self.field_dtypes = dict(all_layers[0].field_dtypes) if all_layers else {}
         self.needs_collective = any(layer.needs_collective for layer in layers)
@@ -358,9 +358,9 @@ class Model:
         Raises:
             ShapeError: The shape or the dtype of the samples does not fit the model.
         """
-        return self._forward(x, until, chunk, train=train, expects_backward=train)
+        return self._run_chunk_pass(x, until, chunk, train=train, expects_backward=train)
 
-    def _forward(
+    def _run_chunk_pass(
         self, x: Array, until: str | None, chunk: int, *, train: bool, expects_backward: bool
     ) -> tuple[Array, BackwardPass]:
         x = self._prepare_input(x, takes_ids=self.chunks[chunk].takes_ids)

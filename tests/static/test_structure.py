@@ -20,8 +20,12 @@ pytestmark = pytest.mark.static
 FILE, FUNCTION, PARAMETERS, COLUMNS = 700, 60, 8, 100
 SUFFIXES = {".py", ".md", ".c", ".h", ".cu", ".cuh", ".sh", ".toml", ".sbatch"}
 FINE_TUNED = ROOT / "mpidl/finetune/modules.py"  # its classes are models too
-# These had eight released arguments before they gained `pad_mode` and `direct`.
-GROWN_CONSTRUCTORS = "nn/layers/conv.py", "data/prepare/appending.py"
+# The limits of constructors whose released arguments have gained `pad_mode`, `direct` and `comm`
+GROWN_CONSTRUCTORS = {
+    ROOT / "mpidl/nn/layers/conv.py": 9,
+    ROOT / "mpidl/data/prepare/appending.py": 9,
+    ROOT / "mpidl/data/loading/sampler.py": 13,
+}
 FREE = {"LICENSE"}
 # (importer, imported): imports in functions or for types that may close a cycle
 BACK_REFERENCES = [
@@ -105,7 +109,7 @@ def test_functions_have_few_parameters() -> None:
         and path.relative_to(ROOT).parts[1] != "backend"
         for name, (_, count) in outline(path).functions.items()
         if count
-        > PARAMETERS + (any(map(path.match, GROWN_CONSTRUCTORS)) and name.endswith("__init__"))
+        > (GROWN_CONSTRUCTORS.get(path, PARAMETERS) if name.endswith("__init__") else PARAMETERS)
     }
     assert found == {}
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Literal
 
@@ -90,7 +90,7 @@ def sample_numbers(pieces: tuple[tuple[int, int], ...], rows: Indices) -> Indice
 
 
 @with_former_names
-@dataclass(frozen=True)
+@dataclass(frozen=True, init=False)
 class LaneSampler:
     """A distributed sampler whose global batches do not depend on the number of ranks.
 
@@ -133,18 +133,48 @@ class LaneSampler:
     borders: tuple[int, ...] | None = None
     order: Order = "lanes"
     drop_last: bool = False
-    comm: MPITypes.Comm | Context | None = field(default=None, kw_only=True, repr=False)
 
-    def _take_ranks(self, ranks: Context) -> None:
-        if (self.rank, self.size) not in ((0, 1), (ranks.rank, ranks.size)):
-            what = f"comm has rank {ranks.rank} of {ranks.size}, not {self.rank} of {self.size}"
-            raise ConfigError(what, option="comm", remedy="pass either comm, or rank and size")
-        # A sampler stays a plain value, which can be compared, hashed and pickled.
-        vars(self).update(rank=ranks.rank, size=ranks.size, comm=None)
+    # `comm` is not a field, so a sampler can be pickled, and a subclass can have its own `comm`.
+    def __init__(  # noqa: PLR0913
+        self,
+        samples: int,
+        global_batch: int,
+        rank: int = 0,
+        size: int = 1,
+        seed: int = 0,
+        shuffle: bool = True,
+        window: int | None = None,
+        strata: Strata | None = None,
+        pairs: bool = False,
+        borders: tuple[int, ...] | None = None,
+        order: Order = "lanes",
+        drop_last: bool = False,
+        *,
+        comm: MPITypes.Comm | Context | None = None,
+    ) -> None:
+        if ranks := resolve_ranks(comm, is_collective=False):
+            if (rank, size) not in ((0, 1), (ranks.rank, ranks.size)):
+                what = f"comm has rank {ranks.rank} of {ranks.size}, not {rank} of {size}"
+                raise ConfigError(what, option="comm", remedy="pass either comm, or rank and size")
+            rank = ranks.rank
+            size = ranks.size
+        vars(self).update(
+            samples=samples,
+            global_batch=global_batch,
+            rank=rank,
+            size=size,
+            seed=seed,
+            shuffle=shuffle,
+            window=window,
+            strata=strata,
+            pairs=pairs,
+            borders=borders,
+            order=order,
+            drop_last=drop_last,
+        )
+        self.__post_init__()
 
     def __post_init__(self) -> None:
-        if ranks := resolve_ranks(self.comm, is_collective=False):
-            self._take_ranks(ranks)
         if self.samples < self.global_batch:
             raise DataError(
                 f"{self.samples} samples are too few for a global batch of {self.global_batch}",
