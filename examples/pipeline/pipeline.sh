@@ -27,7 +27,7 @@ export MPIDL_SECURITY=$PWD/../settings/security.toml MPIDL_JOB_CERTIFICATE=digit
 echo "== 1. Shard, encrypt and sign the data"
 python ../make_data.py
 "${ranks[@]}" mpidl shard digits.npz --split 0.8,0.2 --out data --seal-for ada --seal-for digits
-mpidl sign data
+mpidl sign data --splits
 
 echo "== 2. Copy the shards to the nodes, and 3. train with $strategy"
 "${ranks[@]}" mpidl train ../settings/run.toml \

@@ -1,8 +1,7 @@
 """Sign a dataset, a checkpoint, a run or an exported model.
 
 The signature is an OpenSSF model-signing bundle, which `model_signing verify` also accepts. It is
-written to FOLDER/model.sig for a folder, and to FILE.sig for a file. In a folder of splits, each
-unsigned split gets its own signature too.
+written to FOLDER/model.sig for a folder, and to FILE.sig for a file.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ class SignCommand(Command, frozen=True):
     Attributes:
         path: The file or folder to sign.
         out: Write the signature to this file.
+        splits: In a folder of splits, also sign each unsigned split, as a run requires.
     """
 
     ACCESS = Duty(("path",), tells=("identity",))
@@ -32,6 +32,7 @@ class SignCommand(Command, frozen=True):
     path: Annotated[Path, Positional()]
     identity: SignerName = None
     out: Annotated[Path | None, Flag(metavar="FILE")] = None
+    splits: bool = False
 
     def run(self) -> JsonObject:
         signer = site_security().choose(self.identity).load_signer()
@@ -51,11 +52,16 @@ class SignCommand(Command, frozen=True):
     def _choose_splits(self) -> list[Path]:
         """Return the splits to sign too, because a run verifies each of them by itself."""
         chosen = []
-        for split in list_split_folders(self.path):
+        folders = list_split_folders(self.path)
+        if self.splits and not folders:
+            logger.notice(f"--splits has no effect: {self.path} is not a folder of splits")
+        for split in folders:
             if signature_path(split).exists():  # it may be somebody else's
                 logger.notice(f"{split} keeps its signature; 'mpidl sign {split}' replaces it")
             elif self.out or not os.access(split, os.W_OK):
                 logger.notice(f"a run needs a signature in each split: run 'mpidl sign {split}'")
+            elif not self.splits:  # a new file would invalidate a detached signature of the split
+                logger.notice(f"a run needs a signature in {split} too: add --splits")
             else:
                 chosen.append(split)
         return chosen

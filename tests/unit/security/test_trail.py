@@ -100,7 +100,10 @@ def test_one_command_signs_all_splits(mpidl):
     assert "patients/train: is not signed" in mpidl(*train, status=1)["error"]
     mpidl("sign", "patients/test")
     earlier = Path("patients/test/model.sig").read_bytes()
-    mpidl("sign", "patients")
+    mpidl("sign", "patients/train", "--out", "train.sig")
+    assert "--splits" in mpidl("sign", "patients")["error"]
+    mpidl("verify", "patients/train", "--signature", "train.sig")
+    mpidl("sign", "patients", "--splits")
     assert Path("patients/test/model.sig").read_bytes() == earlier
     for folder in ("patients", "patients/train"):
         mpidl("verify", folder)
