@@ -334,6 +334,10 @@ def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
     if is_code(given.get("name")) and is_pickled(path):  # the file has no options for a module
         require_pickle_consent(path, allow_pickle=allow_pickle)
         return
+    if allow_pickle and _requires_signatures(tree) and is_pickled(path):
+        what = "a built-in model must read pickled weights before their signature can be verified"
+        remedy = "convert them to safetensors, and sign that file"
+        raise ConfigError(what, file=path, setting="model.weights", remedy=remedy)
     stored = distrust({"model": read_settings(path, allow_pickle=allow_pickle)})["model"]
     if stored.get("name") == "gpt":  # this file may override the end-of-text token
         find_file(weights, "model.safetensors", beside="generation_config.json")
@@ -349,6 +353,13 @@ def _apply_weight_options(tree: dict[str, Any], note: Note) -> None:
         if assumed := check_model(path, allow_pickle=allow_pickle):
             note(assumed)
     tree["model"] = {**given, "weights": str(path)}
+
+
+def _requires_signatures(tree: Mapping[str, object]) -> bool:
+    section = tree.get("security")
+    if isinstance(section, dict) and section.get("require_signatures"):
+        return True
+    return site_security().require_signatures
 
 
 def _recall_model(tree: Mapping[str, Any], weights: str) -> dict[str, Any] | None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from threading import RLock
+from weakref import WeakSet
+
+_locks: WeakSet[CopyableLock] = WeakSet()
 
 
 class CopyableLock:
@@ -10,6 +14,7 @@ class CopyableLock:
 
     def __init__(self) -> None:
         self._lock = RLock()
+        _locks.add(self)
 
     def __enter__(self) -> None:
         self._lock.acquire()
@@ -19,3 +24,15 @@ class CopyableLock:
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         return CopyableLock, ()
+
+
+def _replace_orphaned_locks() -> None:
+    """Replace the locks whose holders are threads that a fork has not copied."""
+    for each in _locks:
+        if each._lock.acquire(blocking=False):
+            each._lock.release()
+        else:
+            each._lock = RLock()
+
+
+os.register_at_fork(after_in_child=_replace_orphaned_locks)

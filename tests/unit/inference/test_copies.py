@@ -111,7 +111,7 @@ def test_a_module_from_another_folder(rng, monkeypatch):
 
 
 WORKERS = """
-import multiprocessing, sys
+import multiprocessing, sys, threading
 import numpy as np
 import mpidl
 from layers import Gain, save
@@ -129,6 +129,13 @@ if __name__ == "__main__":
     with multiprocessing.get_context(sys.argv[1]).Pool(1) as pool:
         actual, has_mpi = pool.apply_async(work, (model, x)).get(90)
     assert np.array_equal(actual, expected) and has_mpi == (sys.argv[1] == "fork")
+    holder = threading.Thread(target=model._units.lock.__enter__)  # as if it were within a call
+    holder.start()
+    holder.join()
+    child = multiprocessing.get_context("fork").Process(target=model, args=(x,), daemon=True)
+    child.start()
+    child.join(90)
+    assert child.exitcode == 0
 """
 
 

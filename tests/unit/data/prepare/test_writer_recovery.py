@@ -5,11 +5,13 @@ import os
 import shutil
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+import mpidl
 from mpidl.cli.main import main
 from mpidl.data import Reader, ShardWriter
 from mpidl.data.prepare.growing import records, spool, stalls, tallies
@@ -194,6 +196,22 @@ def test_a_slow_commit_names_the_rank_and_succeeds(monkeypatch):
     monkeypatch.setattr(os, "fsync", sync)
     on_ranks(2, run)
     assert reported.is_set() and read_steps() == [0, 1]
+
+
+def test_a_program_may_wait_for_all_of_its_children():
+    def list_children():
+        children = set()
+        for status in Path("/proc").glob("[0-9]*/status"):
+            with suppress(OSError):
+                if f"PPid:\t{os.getpid()}\n" in status.read_text():
+                    children.add(status)
+        return children
+
+    mpidl.init()
+    before = list_children()
+    with ShardWriter(SET, append=True) as writer:
+        assert list_children() <= before
+        advance(writer, 1)
 
 
 def test_the_lock_has_a_heartbeat_without_its_thread(monkeypatch):
