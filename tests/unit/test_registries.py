@@ -26,6 +26,7 @@ from mpidl.optim import OPTIMIZERS, Optimizer
 from mpidl.options import Section, documented, is_section
 from mpidl.registry import Choice, Registry, Selection
 from mpidl.sync import STRATEGIES, Strategy
+from tests.interface import declared
 from tests.paths import ROOT
 from tests.support.requirements import needs_torch
 
@@ -120,6 +121,7 @@ def test_everything_that_is_exported_exists_and_the_other_way_round() -> None:
             assert hasattr(module, name), f"{module.__name__}.{name}"
         if module.__file__ is not None and module.__file__.endswith("__init__.py"):
             hidden = imported(Path(module.__file__)) - set(names)
+            hidden -= set(declared.table("names").get(module.__name__, ()))  # not for `import *`
             assert not hidden, f"{module.__name__} imports {hidden} for nobody"
 
 

@@ -50,6 +50,7 @@ class Process:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.popen.wait(seconds)
         assert self.popen.returncode == status, self.output
+        assert "train equal copies" not in self.output
         return self.output
 
     def stop(self) -> None:
