@@ -59,7 +59,8 @@ def _min_weight(moment: Floats, lr: float, beta: float, eps: float) -> float:
     divisor = abs((1 - float(beta)) * _negligible(moment, eps))
     if not divisor:
         return math.inf
-    return float(np.finfo(moment.dtype).smallest_normal) * max(abs(float(lr)), 1) / divisor
+    rate = float(np.max(np.abs(lr), initial=1))  # without C kernels, each element may have its own
+    return float(np.finfo(moment.dtype).smallest_normal) * rate / divisor
 
 
 def _flush(moment: Floats, weights: Floats, min_weight: float) -> None:

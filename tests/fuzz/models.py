@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.fuzz.target import Target, by_file, target
 
 
-@target("index of sharded weights", "mpidl.pretrained.hub")
+@target("index of sharded weights", "mpidl.files.weight_index")
 def _index(folder: Path) -> Target:
     from mpidl.pretrained.folder import open_folder
 
