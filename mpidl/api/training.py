@@ -98,7 +98,9 @@ def train(
         if ops.memory:
             gradients = f"; gradients: {transport}" if transport else ""
             logger.info(f"computing with {ops.describe()}{gradients}")
-        log_preprocessing(trainer.parts.task, trainer.config)
+        is_stored = "train" not in trainer.config.data.custom_splits
+        names = trainer.config.model.name, trainer.config.loss.name
+        log_preprocessing(trainer.parts.task, *names, is_stored=is_stored)
         folder = trainer.output
         write = partial(_write_settings, tree, folder)
         trainer.context.on_root(write, f"writing {folder / SETTINGS}")

@@ -153,7 +153,9 @@ class _Run:
 
             if shapes := describe_shapes(parts.task, parts.model, parts.data.train.manifest.fields):
                 logger.status(shapes)
-        log_preprocessing(parts.task, trainer.config)
+        is_stored = "train" not in trainer.config.data.custom_splits
+        names = trainer.config.model.name, trainer.config.loss.name
+        log_preprocessing(parts.task, *names, is_stored=is_stored)
         logger.status(parts.plan.describe(has_schedule=parts.has_schedule))
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from mpidl.config import Config
 from mpidl.data.schema.axes import may_have_channels_first
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.plan_options import write_option
@@ -29,17 +28,16 @@ def is_scaled(field: FieldSpec) -> bool:
     return any(field.mean) or any(value != 1 for value in field.std)
 
 
-def log_preprocessing(task: Task, config: Config) -> None:
-    """Log one line on the inputs and targets of a custom model or loss."""
+def log_preprocessing(task: Task, model: str, loss: str, *, is_stored: bool) -> None:
+    """Log one line on the inputs and targets of a custom model or loss, given their names.
+
+    Args:
+        is_stored: Whether the training set is a stored dataset, and not the user's code.
+    """
     spec = task.spec
-    model = config.model.name
-    is_custom = is_code(model) or is_code(config.loss.name)
+    is_custom = is_code(model) or is_code(loss)
     if spec.task == CUSTOM:
-        if (
-            "train" not in config.data.custom_splits
-            and is_code(model)
-            and not model.startswith("mpidl.")
-        ):
+        if is_stored and is_code(model) and not model.startswith("mpidl."):
             logger.status("scaling: none; a training_step gets the stored values")
         return
     if not is_custom or task.gives_tokens:

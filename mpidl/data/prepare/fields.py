@@ -332,7 +332,7 @@ def _note_float_classes(name: str, field: Field, extent: tuple[float, float]) ->
     if is_real and low in (-1, 0, 1) and high.is_integer() and low < high <= SPARSE_CLASSES:
         text = (
             f"the label {name!r} holds real numbers from {low:g} to {high:g}, so it is a "
-            "continuous target; for classes, store it as integers"
+            "regression target; for classes, store it as integers"
         )
         logger.info(MessageText(Phrase("regression_note", text)))
 

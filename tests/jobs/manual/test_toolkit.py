@@ -142,7 +142,7 @@ def test_a_sweep_calibrates_a_parameter(terminal, array, train, calibrate, slurm
 
 
 def test_the_programs_import_only_public_names():
-    public = tomllib.loads((ROOT / "tests/interface/public.toml").read_text())["names"]
+    public = tomllib.loads((ROOT / "tests/interface/public.toml").read_text())["documented"]
     for path in EXAMPLES.glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.ImportFrom) and node.module.startswith("mpidl"):
