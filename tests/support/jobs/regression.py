@@ -51,6 +51,6 @@ def folder(tmp_path: Path) -> Path:
         np.savez(tmp_path / f"{name}.npz", **fields(samples, seed))
         arguments = ("--out", str(tmp_path / name), "--label", "target", "--json")
         job = mpidl(2, "shard", str(tmp_path / f"{name}.npz"), *arguments)
-        assert job.status == 0, job.err
+        assert job.status == 0 and "regression" in job.err, job.err
     (tmp_path / "run.toml").write_text(CONFIG.format(folder=tmp_path))
     return tmp_path
