@@ -203,6 +203,7 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
 }
 NEWEST = [*DEFAULTS][-1]
 BEFORE_0_10 = (None, "0.8", "0.9")
+BEFORE_0_11 = (*BEFORE_0_10, "0.10")
 
 
 def read_release(value: object, where: str) -> str:
@@ -236,6 +237,11 @@ def asks_for_all_space(tree: Mapping[str, Any]) -> bool:
     }
     data |= tree.get("data", {})
     return bool(data.get("named_axes")) and data.get("spatial_axes") == "all"
+
+
+def ties_within_rounding(config: Config) -> bool:
+    """Return whether the verdict is a tie if two errors are as small as float32's rounding."""
+    return config.defaults not in BEFORE_0_11 and config.train.precision != "float64"
 
 
 def _list_entries(release: str | None) -> list[Default]:

@@ -89,7 +89,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
         further: The baselines of `LATER_KINDS`. `whole` has them in `baselines`.
         test: The same comparison on the test set, if the run has one besides this split.
         leaks: None if the data were not searched.
-        is_float32: Whether the model is known to compute with at most the precision of float32.
+        ignores_rounding: Whether errors within float32's rounding count as equal.
     """
 
     split: str = ""
@@ -105,7 +105,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     further: list[Baseline] = []
     test: BaselineComparison | None = None
     leaks: list[Leak] | None = None
-    is_float32: bool = False
+    ignores_rounding: bool = False
 
     def __deepcopy__(self, memo: dict[int, object]) -> _PlainComparison:
         # `dataclasses.asdict` copies the fields of a `RunResult`, and programs pass them to `json`.
@@ -163,7 +163,7 @@ class BaselineComparison(msgspec.Struct, frozen=True):
     def _list_rounded(self, baseline: Baseline) -> list[str]:
         """Return the errors that are within float32's rounding for the model and a linear fit."""
         mean = next((each.metrics for each in self.baselines if each.name == "mean"), None)
-        if not (self.is_float32 and mean and baseline.name in LEARNED):
+        if not (self.ignores_rounding and mean and baseline.name in LEARNED):
             return []
         keys = [quantity.key for quantity in self.quantities]
         limit = ROUNDING

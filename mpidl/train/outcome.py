@@ -16,6 +16,7 @@ import msgspec
 from mpidl.comm import objects
 from mpidl.comm.context import Context
 from mpidl.config import Config
+from mpidl.config.defaults import ties_within_rounding
 from mpidl.data.admission import readers_of
 from mpidl.data.storage.described.origins_file import find_origins
 from mpidl.errors import DataError, MpidlError
@@ -359,15 +360,17 @@ class OutcomeObserver(Observer):
     ) -> BaselineComparison:
         task = self._errors[split].test.task
         comparison = BaselineComparison.of(task, quality, baselines, self._metric)
-        is_float32 = self._config.train.precision != "float64"
-        return msgspec.structs.replace(comparison, split=split, step=step, is_float32=is_float32)
+        return msgspec.structs.replace(
+            comparison, split=split, step=step, ignores_rounding=ties_within_rounding(self._config)
+        )
 
     def _list_leaks(self) -> list[Leak]:
         data = self._config.data
         if len(data.folders) > 1:
             return []
         held_out = {str(split): place for split, place in data.held_out.items()}
-        return list_leaks(Path(data.folders[0]), held_out, self._task.spec.field_names)
+        used = self._task.spec.field_names
+        return list_leaks(Path(data.folders[0]), held_out, used, defaults=self._config.defaults)
 
     def _store_pictures(self, comparison: BaselineComparison) -> None:
         """Write the pictures of this job's best evaluation. Collective."""

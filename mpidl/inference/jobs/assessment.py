@@ -10,6 +10,7 @@ import msgspec
 
 from mpidl.comm import objects
 from mpidl.comm.context import Context
+from mpidl.config.defaults import ties_within_rounding
 from mpidl.data.schema.manifest import NAME
 from mpidl.data.storage.reader import SurveyReader
 from mpidl.errors import DataError, MpidlError
@@ -124,9 +125,9 @@ class Assessment:
         leaks = [
             leak._replace(split="") for leak in self._stored.leaks or () if leak.split in splits
         ]
-        is_float32 = predictor.config.train.precision != "float64"
+        ignores_rounding = ties_within_rounding(predictor.config)
         return msgspec.structs.replace(
-            comparison, step=predictor.meta.step, leaks=leaks, is_float32=is_float32
+            comparison, step=predictor.meta.step, leaks=leaks, ignores_rounding=ignores_rounding
         )
 
     def draw(self, result: Evaluation, comparison: BaselineComparison) -> Pictures:

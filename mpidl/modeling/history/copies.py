@@ -21,18 +21,22 @@ MIN_DISTINCT = 30  # fewer distinct samples are categories, such as sites with t
 LEAST = 5  # minimum number of duplicates to report an overlap
 
 
-def estimate_copies(training: Path, held_out: Path) -> float:
+def estimate_copies(training: Path, held_out: Path, *, by_label: bool = True) -> float:
     """Estimate the fraction of the held-out samples that are also training samples.
 
     Compares a subsample of each dataset. Returns 0 if a dataset cannot be read, or if the features
     have so few distinct values that independent samples would be equal too.
+
+    Args:
+        by_label: Whether a copy must also have the same continuous labels.
     """
     try:
         with (
             SurveyReader(training, verify=False) as first,
             SurveyReader(held_out, verify=False) as second,
         ):
-            labels = [name for name, *_ in sorted(_list_numeric(first) & _list_numeric(second))]
+            common = _list_numeric(first) & _list_numeric(second)
+            labels = [name for name, _ in sorted(common)] if by_label else []
             samples, targets = _read_samples(first, labels)
             held, held_targets = _read_samples(second, labels)
     except (MpidlError, OSError):

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mpidl.config.defaults import BEFORE_0_11
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan
@@ -35,16 +36,25 @@ class Leak(NamedTuple):
     split: str = ""
 
 
-def list_leaks(training: Path, held_out: Mapping[str, str], used: Sequence[str] = ()) -> list[Leak]:
+def list_leaks(
+    training: Path,
+    held_out: Mapping[str, str],
+    used: Sequence[str] = (),
+    *,
+    defaults: str | None = None,
+) -> list[Leak]:
     """Return the findings in bounded samples of the datasets. Unreadable ones have none.
 
     Args:
         held_out: The folder of each split.
         used: The fields that the model gets, if not all.
+        defaults: The run's `defaults`. From "0.11" on, copies must have equal numeric labels.
     """
     leaks = []
     for split, folder in held_out.items():
-        if Path(folder).is_dir() and (share := estimate_copies(training, Path(folder))):
+        if not Path(folder).is_dir():
+            continue
+        if share := estimate_copies(training, Path(folder), by_label=defaults not in BEFORE_0_11):
             what = (
                 f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
                 f"{split} results are too optimistic"

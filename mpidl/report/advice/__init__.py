@@ -52,7 +52,8 @@ def _list_leaks(facts: RunFacts) -> list[Advice]:
     leaks = facts.comparison.leaks if facts.comparison else None
     if leaks is None and "data.train" in facts.data and isinstance(place, str):
         splits = (split for split in ("test", "validation") if f"data.{split}" in facts.data)
-        leaks = list_leaks(Path(place), {s: str(facts.settings[f"data.{s}"]) for s in splits})
+        held_out = {split: str(facts.settings[f"data.{split}"]) for split in splits}
+        leaks = list_leaks(Path(place), held_out, defaults=facts.settings.get("defaults"))
     return [Advice(leak.what, leak.remedy) for leak in leaks or ()]
 
 

@@ -43,7 +43,7 @@ def test_a_run_and_its_report_look_at_the_training_error(settings, advice, capsy
 def test_errors_within_rounding_are_a_tie(offset):
     x = np.random.default_rng(0).normal(size=(6000, 2)).astype("f4")
     shard_arrays({"x": x, "y": x.sum(axis=1) + offset}, 5000)
-    result, lines = train(task={"linear_path": True}, train={"global_batch": 2048})
+    result, lines = train(task={"linear_path": True}, train={"global_batch": 2048}, defaults="0.11")
     assert result.comparison.final.verdict == "ties" and lines.count("did not help") <= 1
 
 
@@ -53,6 +53,22 @@ def test_copies_have_equal_numeric_labels(noise, tmp_path):
     x = np.tile(rng.normal(size=(100, 3)), (2, 1))
     shard_arrays({"x": x, "y": x[:, 0] + noise * rng.normal(size=200)}, 100)
     assert estimate_copies(tmp_path / "data/train", tmp_path / "data/validation") == 1 - noise
+
+
+@pytest.mark.parametrize("defaults", [None, "0.10"])
+def test_earlier_defaults_compare_even_rounding_errors(defaults):
+    x = np.random.default_rng(0).normal(size=(6000, 2)).astype("f4")
+    shard_arrays({"x": x, "y": x.sum(axis=1)}, 5000)
+    result, _ = train(task={"linear_path": True}, train={"global_batch": 2048}, defaults=defaults)
+    assert result.comparison.final.verdict == "loses"  # as in 0.10.0
+
+
+@pytest.mark.parametrize(("defaults", "leaks"), [(None, 1), ("0.10", 1), ("0.11", 0)])
+def test_earlier_defaults_find_copies_by_their_inputs_alone(defaults, leaks):
+    rng = np.random.default_rng(0)
+    x = np.tile(rng.normal(size=(100, 3)), (2, 1))
+    shard_arrays({"x": x, "y": rng.normal(size=200)}, 100)
+    assert len(train(defaults=defaults)[0].comparison.leaks) == leaks
 
 
 def shard_column(values, options, capsys):
