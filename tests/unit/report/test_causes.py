@@ -5,9 +5,11 @@ import re
 import numpy as np
 import pandas as pd
 import pytest
+from msgspec.structs import replace
 
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.errors import ConfigError
+from mpidl.modeling.baselines.scoring import LINEAR, Baseline
 from mpidl.modeling.history.copies import estimate_copies
 from tests.support.training.outcome import (
     command,
@@ -55,12 +57,15 @@ def test_copies_have_equal_numeric_labels(noise, tmp_path):
     assert estimate_copies(tmp_path / "data/train", tmp_path / "data/validation") == 1 - noise
 
 
-@pytest.mark.parametrize("defaults", [None, "0.10"])
-def test_earlier_defaults_compare_even_rounding_errors(defaults):
+@pytest.mark.parametrize(
+    ("defaults", "verdict"), [(None, "loses"), ("0.10", "loses"), ("0.11", "ties")]
+)
+def test_earlier_defaults_compare_even_rounding_errors(defaults, verdict):
     x = np.random.default_rng(0).normal(size=(6000, 2)).astype("f4")
     shard_arrays({"x": x, "y": x.sum(axis=1)}, 5000)
     result, _ = train(task={"linear_path": True}, train={"global_batch": 2048}, defaults=defaults)
-    assert result.comparison.final.verdict == "loses"  # as in 0.10.0
+    comparison = replace(result.comparison.final, model={"rmse": 3e-7})
+    assert comparison.judge(Baseline(LINEAR, {"rmse": 1e-7})) == verdict
 
 
 @pytest.mark.parametrize(("defaults", "leaks"), [(None, 1), ("0.10", 1), ("0.11", 0)])
