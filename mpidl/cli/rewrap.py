@@ -13,7 +13,7 @@ from typing import Annotated
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.comm.context import init
-from mpidl.errors import ConfigError, SecurityError
+from mpidl.errors import ConfigError, MpidlError, SecurityError
 from mpidl.log import logger
 
 
@@ -36,14 +36,14 @@ class RewrapCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Change the recipients, splitting the files over the ranks. Collective."""
-        from mpidl.cli.sealed_paths import each_file, require_finished_datasets
+        from mpidl.cli.sealed_paths import each_file
         from mpidl.security.sealing.files import encrypt_anew, rewrap
         from mpidl.storage.sealed import is_sealed, signature_path
 
         if not (self.add or self.remove or self.new_key):
             raise ConfigError("no change was requested", remedy="give --add, --remove or --new-key")
         if self.remove or self.new_key:
-            check = partial(require_finished_datasets, self.paths, accepts_sealed=False)
+            check = partial(_check_unfinished, self.paths, self.remove, new_key=self.new_key)
             init().on_root(check, "looking for files")
         if self.remove:
             _check_removed(self.paths, self.remove)
@@ -70,6 +70,25 @@ class RewrapCommand(Command, frozen=True):
                 "any more: check with 'mpidl verify', and sign again with 'mpidl sign'"
             )
         return {"recipients": recipients}
+
+
+def _check_unfinished(paths: Sequence[Path], removed: Sequence[str], *, new_key: bool) -> None:
+    """Reject an unfinished dataset if it is to lose a recipient or its data keys."""
+    from mpidl.cli.sealed_paths import find_unfinished_datasets, require_published
+    from mpidl.security.sealing.files import recipients
+    from mpidl.storage.sealed import is_sealed
+
+    def is_affected(file: Path) -> bool:
+        if not (file.is_file() and is_sealed(file)):
+            return False
+        try:
+            return new_key or not set(removed).isdisjoint(recipients(file))
+        except MpidlError:  # a kill has cut off its header
+            return True
+
+    folders = find_unfinished_datasets(paths)
+    affected = [folder for folder in folders if any(map(is_affected, folder.rglob("*")))]
+    require_published(affected, accepts_sealed=False)
 
 
 def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:

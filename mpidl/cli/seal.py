@@ -33,7 +33,7 @@ class SealCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Encrypt the files, splitting them over the ranks. Collective."""
-        from mpidl.cli.sealed_paths import each_file, require_finished_datasets
+        from mpidl.cli.sealed_paths import each_file
         from mpidl.comm.context import init
         from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file
@@ -42,7 +42,7 @@ class SealCommand(Command, frozen=True):
 
         envelope = envelope_for(self.recipients)
         if self.out is None:
-            check = partial(require_finished_datasets, self.paths, accepts_sealed=True)
+            check = partial(_check_unfinished, self.paths)
             init().on_root(check, "looking for files")
 
         def seal(path: Path, target: Path) -> bool:
@@ -69,3 +69,9 @@ class SealCommand(Command, frozen=True):
                 f"{len(files):,} hidden, linked or unfinished file(s) stay in plaintext, such as "
                 f"{', '.join(files[:3])}\n  what to do: delete them, or name them in this command"
             )
+
+
+def _check_unfinished(paths: tuple[Path, ...]) -> None:
+    from mpidl.cli.sealed_paths import find_unfinished_datasets, require_published
+
+    require_published(find_unfinished_datasets(paths), accepts_sealed=True)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from mpidl.comm.context import init
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
-from mpidl.data.schema.manifest import STATE, WORK, report_unpublished
+from mpidl.data.schema.manifest import NAME, STATE, WORK, report_unpublished
 from mpidl.errors import DataError, MpidlError
 from mpidl.files.folders import list_temporary
 from mpidl.files.lock import LOCK_NAME, check_unlocked
@@ -102,18 +102,27 @@ def _holds_plaintext(file: Path) -> bool:
     return file.is_file() and file.stat().st_size > 0 and not is_sealed(file)
 
 
-def require_finished_datasets(paths: Sequence[Path], *, accepts_sealed: bool) -> None:
+def find_unfinished_datasets(paths: Sequence[Path]) -> list[Path]:
+    """Return the folders below `paths` in which a `ShardWriter` has not finished."""
+    folders = []
+    for work in (work for path in paths for work in path.rglob(WORK) if work.is_dir()):
+        is_dataset = any((work.parent / name).exists() for name in (NAME, STATE))
+        if is_dataset or work.parent.suffix == ".partial":  # its name before the first commit
+            folders.append(work.parent)
+    return folders
+
+
+def require_published(folders: Sequence[Path], *, accepts_sealed: bool) -> None:
     """Reject datasets with unpublished files, whose recipients only their writer can change.
 
     Args:
         accepts_sealed: Accept a dataset whose writer has encrypted all of these files.
     """
-    for work in (work for path in paths for work in path.rglob(WORK) if work.is_dir()):
+    for folder in folders:
         from mpidl.data.schema.unpublished import advise_publishing
         from mpidl.data.storage.folder import explaining_lock
 
-        folder = work.parent
-        files = [*work.iterdir(), *folder.glob("*.partial")]
+        files = [*(folder / WORK).iterdir(), *folder.glob("*.partial")]
         if accepts_sealed:
             files = list(filter(_holds_plaintext, files))
         if files:

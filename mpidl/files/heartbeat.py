@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from mpidl.files import lock
+from mpidl.files.interpreter import find_interpreter
 from mpidl.log import logger
 
 EXIT_SECONDS = 5.0  # to wait for the heartbeat process, which may be blocked in a file call
@@ -46,9 +46,7 @@ while not select.select([0], [], [], float(seconds))[0]:
 def beating_without_gil(held: lock.LockFile) -> Iterator[None]:
     """Let a small process back up the heartbeat of a lock within a `with` block."""
     arguments = held.directory / lock.LOCK_NAME, held.token, os.getpid(), lock.HEARTBEAT_SECONDS
-    # The executable of a frozen program is the program itself.
-    python = "" if getattr(sys, "frozen", False) else sys.executable
-    command = [python or "", "-ISc", _PROGRAM, *map(str, arguments)]
+    command = [find_interpreter(), "-ISc", _PROGRAM, *map(str, arguments)]
     ours, theirs = socket.socketpair()
     quiet = subprocess.DEVNULL
     with ours:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 from mpidl.comm import mpi
 from mpidl.comm.context import Context
 from mpidl.environment import WATCHDOG
+from mpidl.files.interpreter import find_interpreter
 
 # h5py holds the GIL in these calls, so only another process can keep their deadline.
 _TIMER = """
@@ -36,7 +36,7 @@ def mpi_io_deadline(context: Context, activity: str, *, ends_job: bool = True) -
         ends_job: Also end the job. Use it only if the ranks have just been synchronized.
     """
     limit = min(mpi.set_limit(None), mpi.LONGEST)
-    if context.size == 1 or not limit or not sys.executable:
+    if context.size == 1 or not limit or not (python := find_interpreter()):
         yield
         return
     text = (
@@ -45,7 +45,7 @@ def mpi_io_deadline(context: Context, activity: str, *, ends_job: bool = True) -
         'system and the other ranks; shards and the driver "posix" need no MPI-IO'
     )
     process = str(os.getpid()) if ends_job else ""
-    command = [sys.executable, "-ISc", _TIMER, str(limit), process, text]
+    command = [python, "-ISc", _TIMER, str(limit), process, text]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as timer:
         try:
             yield

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import shutil
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -103,6 +104,29 @@ def test_a_removed_recipient_keeps_no_journal(keys):
     assert main(["rewrap", "set", "--remove=alice"]) != 0
     simulate()
     assert main(["rewrap", "set", "--remove=alice"]) == 0
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("readers", [[], ["bob"]])
+def test_rewrap_accepts_an_unfinished_dataset_that_it_does_not_affect(keys, readers):
+    with Operation(seal_for=readers):
+        leave_killed_job()
+    Path("notes", WORK).mkdir(parents=True)  # a user's folder of that name
+    for name in ("text", f"{WORK}/draft"):
+        Path("notes", name).write_text("words")
+    assert main(["seal", "notes", "--for=alice", "--for=bob"]) == 0
+    assert main(["rewrap", "set", "notes", "--remove=alice"]) == 0
+
+
+@pytest.mark.ci
+def test_a_writer_does_not_start_the_solver_that_embeds_python(monkeypatch, capfd):
+    solver = Path("solver").absolute()
+    solver.write_text("#!/bin/sh\ntouch started\n")
+    solver.chmod(0o700)
+    mpidl.init()
+    monkeypatch.setattr(sys, "executable", str(solver))
+    simulate(2)
+    assert not Path("started").exists() and "heartbeat" not in capfd.readouterr().err
 
 
 def test_a_recovery_first_frees_the_files_of_killed_attempts(monkeypatch):
