@@ -135,6 +135,16 @@ def _forget_backend() -> None:
     this_process.selects_gpus = False
 
 
+@pytest.fixture(autouse=True)
+def _ignore_earlier_communicators() -> Iterator[None]:
+    """Keep the GPU groups that earlier tests have left from counting against the limit."""
+    with pytest.MonkeyPatch.context() as patch:
+        if nccl := sys.modules.get("mpidl.comm.device.nccl"):
+            limit = nccl.MAX_COMMUNICATORS + len(nccl._communicators)
+            patch.setattr(nccl, "MAX_COMMUNICATORS", limit)
+        yield
+
+
 @pytest.fixture(autouse="MPIDL_TEST_DEVICE" in os.environ)
 def _reject_races() -> Generator[None]:
     """Fail a test in which a real GPU could have reordered two accesses to the same memory."""

@@ -101,7 +101,8 @@ class Group(Activity):
     buffers have no lock. A thread that communicates concurrently needs its own group.
 
     Each group that sends GPU arrays opens its own NCCL communicator, which holds GPU memory until
-    `free`. On one GPU, NCCL can deadlock unless all ranks call their groups in the same order.
+    `free`. If the same ranks have 16 of these, further groups use MPI. On one GPU, NCCL can
+    deadlock unless all ranks call their groups in the same order.
 
     Args:
         comm: Communicator of the ranks; it is cloned.
@@ -142,7 +143,7 @@ class Group(Activity):
             self._connect(comm)
         self.route: Route | None = None
         self._routes: dict[str, Route] = {}  # by PyTorch's device type, or "cupy"
-        self._run: int | None = None  # see `share_within_run`
+        self._sharing_run: int | None = None  # see `share_within_run`
         self.is_concurrent = False
         # A training step orders the calls of its groups, so these share one process group.
         self.is_in_step = False
@@ -229,9 +230,9 @@ class Group(Activity):
 
     def _sharing_key(self, caller: Hashable, kind: str = "cupy") -> CommunicatorKey:
         """Return a key that is equal only for groups of one run with the same ranks and caller."""
-        if self._run is None or self.is_concurrent:
+        if self._sharing_run is None or self.is_concurrent:
             return CommunicatorKey(kind, tuple(self.world), object())
-        return CommunicatorKey(kind, tuple(self.world), (self._run, caller))
+        return CommunicatorKey(kind, tuple(self.world), (self._sharing_run, caller))
 
     def _may_share(self) -> bool:
         room = objects.smallest(self.comm, int(has_room(BYTES * self.node_comm.Get_size())))
@@ -336,7 +337,7 @@ def share_within_run(group: Group) -> Group:
 
     NCCL matches calls only by their order, so a group that a program calls itself must not share.
     """
-    group._run = current_run()
+    group._sharing_run = current_run()
     return group
 
 

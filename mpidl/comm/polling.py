@@ -27,7 +27,8 @@ def drive_mpi() -> None:
 
 def sleep_with_progress(seconds: float) -> None:
     """Sleep, and drive MPI meanwhile if this thread has initialized it."""
-    if not mpi.is_main_thread():
+    # At the level "serialized", a thread of the program may be within an MPI call.
+    if not mpi.is_main_thread() or mpi.load().Query_thread() == mpi.load().THREAD_SERIALIZED:
         time.sleep(seconds)
         return
     deadline = time.monotonic() + seconds

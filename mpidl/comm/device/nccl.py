@@ -11,7 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -33,6 +33,7 @@ TYPES = {
 }
 OPERATIONS = {"sum": 0, "product": 1, "max": 2, "min": 3}
 CONNECT_SECONDS = 180.0  # timeout for creating a communicator, and for its first all-reduce
+MAX_COMMUNICATORS = 16  # for the same ranks, so that groups that are never freed cannot fill a GPU
 _FAILED, _RUNNING, _DONE = range(3)
 
 
@@ -247,7 +248,7 @@ def shared_communicator(
     """Return the communicator that is cached for `key`, or create one. Collective.
 
     Returns:
-        The communicator, or on all ranks the reason why a rank has failed.
+        The communicator, or on all ranks the reason why there is none.
     """
     failed = key._replace(users=None)
     cached = _communicators.get(key) or _communicators.get(failed)
@@ -255,6 +256,11 @@ def shared_communicator(
         cached is not None and not cached.lost and cached.gpu == gpu
     )
     if not objects.smallest(comm, int(is_current)) or cached is None:
+        if not objects.smallest(comm, int(_count_communicators(key) < MAX_COMMUNICATORS)):
+            reason = f"these ranks already have {MAX_COMMUNICATORS} GPU communicators"
+            if comm.Get_rank() == 0:
+                _report_limit(reason)
+            return reason
         # Connect all algorithms now: a failure in a later all-reduce would have no fallback.
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
         cached = create()
@@ -267,6 +273,23 @@ def shared_communicator(
     if not isinstance(cached, str):
         cached.users += 1
     return cached
+
+
+@cache
+def _report_limit(reason: str) -> None:
+    logger.notice(
+        f"further groups communicate through MPI, which is slower: {reason}\n"
+        "  what to do: free the groups and close the fleet optimizers that you no longer need"
+    )
+
+
+def _count_communicators(key: CommunicatorKey) -> int:
+    """Return the number of open communicators with the kind and the ranks of `key`."""
+    return sum(
+        other.kind == key.kind and other.world == key.world
+        for other, cached in _communicators.copy().items()  # another thread may add one
+        if not (isinstance(cached, str) or cached.lost)
+    )
 
 
 def connect(comm: Any, key: CommunicatorKey) -> Any:

@@ -143,6 +143,17 @@ def test_groups_of_users_and_of_different_runs_share_no_communicator(context, cu
     assert not nccl._communicators
 
 
+@pytest.mark.ci
+def test_groups_that_are_not_freed_cannot_fill_the_gpu(context, monkeypatch):
+    monkeypatch.setattr(nccl, "MAX_COMMUNICATORS", 2)
+    groups = [Group(context), Group(context)]
+    assert all(group.connect_devices().by_nccl for group in groups)
+    assert "already have 2" in words(context) and len(nccl._communicators) == 2
+    groups.pop().free()
+    assert words(context).startswith("NCCL")
+    groups.pop().free()
+
+
 def test_groups_of_one_run_share_a_communicator(context: Any, cupy: Any) -> None:
     groups = [share_within_run(Group(context.comm, name=name)) for name in ("one", "other")]
     made = [group.connect_devices().by_nccl for group in groups]
