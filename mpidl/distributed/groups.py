@@ -83,6 +83,7 @@ class ProcessGroup:
 
     Attributes:
         ranks: The members' ranks in the world.
+        nranks: Paddle's name of `size`.
         rank: Rank of this process in the group, -1 if it is not a member.
         active: (P,) booleans: True for each rank that had not called `join` when the ranks last
             announced an operation. Applies to a joinable world group.
@@ -98,6 +99,7 @@ class ProcessGroup:
         joinable: bool = False,
     ) -> None:
         self.ranks = tuple(members)
+        self.nranks = len(self.ranks)
         self.name = name
         self.joinable = joinable
         self._group: Group | None = None
@@ -115,11 +117,6 @@ class ProcessGroup:
     def size(self) -> int:
         """Number of ranks."""
         return len(self.ranks)
-
-    @property
-    def nranks(self) -> int:
-        """Paddle's name of `size`."""
-        return self.size
 
     def is_member(self) -> bool:
         """Return `included()`; this is Paddle's name."""

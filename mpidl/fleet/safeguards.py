@@ -44,7 +44,9 @@ class LoopSafeguards:
         self._mistakes: set[LoopMistake] = set()
         self._has_noted_range = False
         self._steps = 0
-        self._weights: tuple[int, int] | None = None  # `Strategy._assignments`, and a checksum
+        self._weights: tuple[int, int] | None = (
+            None  # `Strategy._master_copy_version`, and a checksum
+        )
 
     def note_range(self, steps: int, workers: int) -> None:
         """Log once that the numbers of `iterate_steps` exceed its argument."""
@@ -77,7 +79,7 @@ class LoopSafeguards:
 
     def record_weights(self) -> None:
         """Note the weights that the strategy hands to the loop, if it has its own copy."""
-        assignments = self._strategy._assignments
+        assignments = self._strategy._master_copy_version
         if assignments is None or LoopMistake.DISCARDED_CHANGE in self._mistakes:
             return
         if self._weights is None or self._weights[0] != assignments:
@@ -89,7 +91,10 @@ class LoopSafeguards:
             return
         assignments, checksum = self._weights
         self._weights = None
-        if assignments == self._strategy._assignments and checksum != self._compute_checksum():
+        if (
+            assignments == self._strategy._master_copy_version
+            and checksum != self._compute_checksum()
+        ):
             self._report(LoopMistake.DISCARDED_CHANGE)
 
     def _compute_checksum(self) -> int:

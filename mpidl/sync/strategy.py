@@ -316,7 +316,7 @@ class Strategy(ABC):
         return not self.averages_locally
 
     @property
-    def _assignments(self) -> int | None:
+    def _master_copy_version(self) -> int | None:
         """How often the strategy has assigned the model's parameters from its own copy.
 
         Only a change of the count matters. None if there is no such copy, so that a loop's changes

@@ -419,7 +419,7 @@ def _build_standard_model(
             warn_of_former_axes(task, readers_of(reader)[0].manifest)
     if saved.statistics is not None:
         fields = reader.manifest.fields
-        task = task._with_spec(keep_saved_rounding(task.spec, saved.statistics, fields))
+        task = task._copy_with_input_spec(keep_saved_rounding(task.spec, saved.statistics, fields))
     return task, model
 
 

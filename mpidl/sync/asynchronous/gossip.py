@@ -75,7 +75,7 @@ class AsyncGossip(AsynchronousStrategy):
         self._seen = 0
 
     @property
-    def _assignments(self) -> int | None:
+    def _master_copy_version(self) -> int | None:
         return self._mirror.assignments
 
     def load_values(self, whole: Any) -> None:

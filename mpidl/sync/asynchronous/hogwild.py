@@ -120,7 +120,7 @@ class Hogwild(AsynchronousStrategy):
         self.load_values(start)
 
     @property
-    def _assignments(self) -> int | None:
+    def _master_copy_version(self) -> int | None:
         return self._mirror.assignments if self._mirror.is_copy else None
 
     def load_values(self, whole: Any) -> None:

@@ -9,7 +9,11 @@ import pytest
 
 import mpidl
 from mpidl import data, nn
+from mpidl.collectives import Group
+from mpidl.distributed import ProcessGroup
 from mpidl.inference.trained_model import TrainedModel
+from mpidl.sync import Strategy
+from mpidl.task import Task
 
 pytestmark = pytest.mark.ci
 X = np.eye(3, dtype=np.float32)
@@ -81,3 +85,24 @@ def test_a_writer_may_advance_its_simulation(tmp_path):
     with Simulation(tmp_path / "data") as writer:
         writer._advance()
     assert writer.manifest.samples == len(X)
+
+
+def test_a_group_may_have_its_own_run_method():
+    class Solver(Group):
+        def _run(self):
+            return self.size
+
+    group = Solver(mpidl.init().comm)
+    assert group._run() == 1
+    group.free()
+
+
+def test_a_port_from_paddle_may_set_nranks():
+    group = ProcessGroup(None, [1, 2], "others", threads=False)
+    assert group.nranks == 2
+    group.nranks = group.size
+
+
+@pytest.mark.parametrize(("kind", "name"), [(Strategy, "_assignments"), (Task, "_label_columns")])
+def test_no_property_blocks_the_attribute_of_a_subclass(kind, name):
+    assert not hasattr(kind, name)

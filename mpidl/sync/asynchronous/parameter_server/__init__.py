@@ -183,7 +183,7 @@ class ParameterServer(ServerStrategy):
         self._table_counts: Counter[str] = Counter()
         if tables := parameters.tables:
             self.partition = layout.pieces  # checkpoints then gather no optimizer state
-        self._loads = 0
+        self._master_copy_loads = 0
         self.server: ShardServer | None = None
         self.worker: GradientWorker | None = None
         if self.serves:
@@ -210,11 +210,11 @@ class ParameterServer(ServerStrategy):
             comm.Free()
 
     @property
-    def _assignments(self) -> int | None:
-        return self._loads
+    def _master_copy_version(self) -> int | None:
+        return self._master_copy_loads
 
     def load_values(self, whole: Any) -> None:
-        self._loads += 1
+        self._master_copy_loads += 1
         self.parameters.values[...] = whole
         for flat, packed in self._slices:
             self.shard.values[packed] = whole[flat]
@@ -238,7 +238,7 @@ class ParameterServer(ServerStrategy):
             self.optimizer.count = dense.count
 
     def next_step(self) -> int | None:
-        self._loads += 1
+        self._master_copy_loads += 1
         number = self.worker.next_step() if self.worker is not None else None
         self._is_claimed = number is not None
         return number
@@ -261,7 +261,7 @@ class ParameterServer(ServerStrategy):
     # --- consistency ---
     def synchronize(self) -> StepScalars:
         """Broadcast the servers' parameters to all ranks."""
-        self._loads += 1
+        self._master_copy_loads += 1
         self._gather(self.shard.values, self.parameters.values)
         return StepScalars()
 
@@ -376,7 +376,7 @@ class OneSidedParameterServer(ServerStrategy):
         )
 
     @property
-    def _assignments(self) -> int | None:
+    def _master_copy_version(self) -> int | None:
         return self._mirror.assignments
 
     def load_values(self, whole: Any) -> None:
