@@ -239,9 +239,9 @@ def asks_for_all_space(tree: Mapping[str, Any]) -> bool:
     return bool(data.get("named_axes")) and data.get("spatial_axes") == "all"
 
 
-def ties_within_rounding(config: Config) -> bool:
+def ties_within_rounding(defaults: str | None, precision: str) -> bool:
     """Return whether the verdict is a tie if two errors are as small as float32's rounding."""
-    return config.defaults not in BEFORE_0_11 and config.train.precision != "float64"
+    return defaults not in BEFORE_0_11 and precision != "float64"
 
 
 def _list_entries(release: str | None) -> list[Default]:

@@ -360,8 +360,9 @@ class OutcomeObserver(Observer):
     ) -> BaselineComparison:
         task = self._errors[split].test.task
         comparison = BaselineComparison.of(task, quality, baselines, self._metric)
+        ignores_rounding = ties_within_rounding(self._config.defaults, self._config.train.precision)
         return msgspec.structs.replace(
-            comparison, split=split, step=step, ignores_rounding=ties_within_rounding(self._config)
+            comparison, split=split, step=step, ignores_rounding=ignores_rounding
         )
 
     def _list_leaks(self) -> list[Leak]:

@@ -125,7 +125,8 @@ class Assessment:
         leaks = [
             leak._replace(split="") for leak in self._stored.leaks or () if leak.split in splits
         ]
-        ignores_rounding = ties_within_rounding(predictor.config)
+        config = predictor.config
+        ignores_rounding = ties_within_rounding(config.defaults, config.train.precision)
         return msgspec.structs.replace(
             comparison, step=predictor.meta.step, leaks=leaks, ignores_rounding=ignores_rounding
         )
