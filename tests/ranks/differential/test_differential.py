@@ -62,6 +62,15 @@ def test_cases_that_found_faults_equal_pytorch(name, context, folder):
     assert outcome.verdict == "equal", str(outcome)
 
 
+@pytest.mark.ci
+@pytest.mark.ranks(2)
+def test_a_branch_on_some_ranks_does_not_deadlock_with_batch_norm(context, folder):
+    blocks = ("counter through data", "no_grad", "batch norm 2d", "rare branch")
+    recipe = Recipe(1460, "run", blocks, ONCE * 4, overlap="layers")
+    outcome = run_case(recipe, context, folder)
+    assert outcome.verdict == "equal", str(outcome)
+
+
 @pytest.mark.slow
 @pytest.mark.ranks(3)
 def test_third_derivatives_of_batch_norm_get_a_warning(context, folder):
