@@ -44,9 +44,8 @@ class LoopSafeguards:
         self._mistakes: set[LoopMistake] = set()
         self._has_noted_range = False
         self._steps = 0
-        self._weights: tuple[int, int] | None = (
-            None  # `Strategy._master_copy_version`, and a checksum
-        )
+        # `Strategy._master_copy_version`, and a checksum
+        self._weights: tuple[int, int] | None = None
 
     def note_range(self, steps: int, workers: int) -> None:
         """Log once that the numbers of `iterate_steps` exceed its argument."""
