@@ -153,8 +153,8 @@ class DistributedOptimizer:
             broadcast(array, comm=self.strategy.group, name="parameters")
         self.strategy.load_values(values)
         self.strategy.start()
-        self.__safeguards = LoopSafeguards(self.strategy, self._settings.strategy)
-        self.__safeguards.record_weights()
+        self._loop_safeguards = LoopSafeguards(self.strategy, self._settings.strategy)
+        self._loop_safeguards.record_weights()
 
     def close(self) -> None:
         """Synchronize the ranks, and free communicators, windows and threads. Collective.
@@ -256,7 +256,7 @@ class DistributedOptimizer:
         if "_checkpoints" in vars(self):  # created by `resume`
             self._checkpoints.lock.before_step()
         lr, count, loss, correct = map(as_number, (lr, count, loss, correct))
-        self.__safeguards.before_step(lr)
+        self._loop_safeguards.before_step(lr)
         self._passes.finish(count)
         if not self._step and self.context.is_root:
             self._warn_if_count_missing()
@@ -265,7 +265,7 @@ class DistributedOptimizer:
         sums = self._finish.run(local, lr)
         self._has_save_request = bool(sums.due)
         self._dynamic.end_step()
-        self.__safeguards.sample_weights()
+        self._loop_safeguards.sample_weights()
         if isinstance(self.strategy, SynchronousStrategy):
             stops.record(sums.stop)
         self._begin(self._step + 1)
@@ -338,7 +338,7 @@ class DistributedOptimizer:
         if not isinstance(self.strategy, AsynchronousStrategy):
             yield from range(steps)
             return
-        self.__safeguards.note_range(steps, self.strategy.workers)
+        self._loop_safeguards.note_range(steps, self.strategy.workers)
         yield from self._claim_steps(steps * self.strategy.workers)
 
     def _claim_steps(
@@ -347,7 +347,7 @@ class DistributedOptimizer:
         """Yield this rank's part of the numbers below `budget`, or serve. Collective."""
         strategy = self.strategy
         assert isinstance(strategy, AsynchronousStrategy)
-        safeguards = self.__safeguards
+        safeguards = self._loop_safeguards
         safeguards.check_weights()
         safeguards.share()
         if self.context.rank >= strategy.workers:
@@ -378,14 +378,14 @@ class DistributedOptimizer:
         """
         self._require_open()
         if isinstance(self.strategy, AsynchronousStrategy):
-            self.__safeguards.check_weights()
+            self._loop_safeguards.check_weights()
         with self._resources.collect():
             self._shared.synchronize()
         sums = self.strategy.synchronize()
-        self.__safeguards.record_weights()
+        self._loop_safeguards.record_weights()
         asked = sums.stop
         if isinstance(self.strategy, AsynchronousStrategy):
-            self.__safeguards.share()
+            self._loop_safeguards.share()
             asked = objects.largest(self.context.comm, stops.requested)
         stops.agreed |= bool(asked)
 
@@ -492,7 +492,7 @@ class DistributedOptimizer:
             return None
         resumed, taken = loaded
         self._begin(taken)
-        self.__safeguards.record_weights()
+        self._loop_safeguards.record_weights()
         return resumed
 
     def _require_synchronous(self, what: str) -> None:

@@ -162,7 +162,7 @@ class AllReduce(SynchronousStrategy):
         has_gpu_module = parameters.ops.name == "torch" and bool(parameters.ops.memory)
         self._waits = has_gpu_module and self.run.needs_collective and not self.run.mixed
         self.sends_early = self.overlap != "off" and context.size > 1 and not self._waits
-        self.__deferred: list[Bucket] = []  # complete buckets that wait for the end of the pass
+        self._deferred_buckets: list[Bucket] = []  # complete ones that wait for the end of the pass
         self.allows_extra_gradients = not chosen.masked
         # a compressor has a per-rank residual, which it updates before communicating
         self.replicated = self.compressor is None
@@ -275,7 +275,7 @@ class AllReduce(SynchronousStrategy):
         # If a module's ranks take different branches, one could block in this all-reduce while
         # another waits for it in a batch norm.
         if self.overlap == "layers" and self.run.needs_collective and self.run.autocasts:
-            self.__deferred.append(bucket)
+            self._deferred_buckets.append(bucket)
         else:
             self.exchange.begin(bucket)
 
@@ -307,7 +307,7 @@ class AllReduce(SynchronousStrategy):
     def begin_step(self) -> None:
         """Mark all buckets as unsent."""
         self.dispatcher.restart()
-        self.__deferred.clear()
+        self._deferred_buckets.clear()
 
     @property
     def way(self) -> str:
@@ -320,8 +320,8 @@ class AllReduce(SynchronousStrategy):
     def queue_exchange(self) -> None:
         """All-reduce the remaining gradient buckets, and then the loss, counts and flags."""
         self.dispatcher.flush()
-        while self.__deferred:
-            self.exchange.begin(self.__deferred.pop(0))
+        while self._deferred_buckets:
+            self.exchange.begin(self._deferred_buckets.pop(0))
         self.exchange.finish()
         if not self._single:
             self._sum(self.parameters.spare, "scalars")
