@@ -36,15 +36,16 @@ class RewrapCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Change the recipients, splitting the files over the ranks. Collective."""
-        from mpidl.cli.sealed_paths import each_file
+        from mpidl.cli.sealed_paths import UnfinishedDatasets, each_file
         from mpidl.security.sealing.files import encrypt_anew, rewrap
         from mpidl.storage.sealed import is_sealed, signature_path
 
         if not (self.add or self.remove or self.new_key):
             raise ConfigError("no change was requested", remedy="give --add, --remove or --new-key")
+        unfinished = UnfinishedDatasets(accepts_sealed=False)
         if self.remove or self.new_key:
-            check = partial(_check_unfinished, self.paths, self.remove, new_key=self.new_key)
-            init().on_root(check, "looking for files")
+            find = partial(_find_affected, self.paths, self.remove, new_key=self.new_key)
+            init().on_root(lambda: unfinished.examine(find()), "looking for files")
         if self.remove:
             _check_removed(self.paths, self.remove)
         change = encrypt_anew if self.new_key else rewrap
@@ -52,7 +53,14 @@ class RewrapCommand(Command, frozen=True):
         def rewrap_file(path: Path, target: Path) -> tuple[str, ...]:
             return change(path, add=self.add, remove=self.remove) if is_sealed(path) else ()
 
-        done = each_file("re-wrapping", self.paths, None, rewrap_file, quiet=self.json)
+        done = each_file(
+            "re-wrapping",
+            self.paths,
+            None,
+            rewrap_file,
+            quiet=self.json,
+            skipped=unfinished.folders,
+        )
         if self.remove and not self.new_key:
             logger.notice(
                 f"{', '.join(self.remove)} may have kept the data key or a copy: what is written "
@@ -69,12 +77,18 @@ class RewrapCommand(Command, frozen=True):
                 f"{', '.join(signatures)}: a signature that was made of sealed files does not hold "
                 "any more: check with 'mpidl verify', and sign again with 'mpidl sign'"
             )
+        for folder in unfinished.leftovers:
+            logger.warning(
+                f"{folder} is unfinished, so it was skipped, and stays readable as before\n"
+                "  what to do: delete it unless a job is still writing it"
+            )
+        init().on_root(unfinished.reject, "looking for files")
         return {"recipients": recipients}
 
 
-def _check_unfinished(paths: Sequence[Path], removed: Sequence[str], *, new_key: bool) -> None:
-    """Reject an unfinished dataset if it is to lose a recipient or its data keys."""
-    from mpidl.cli.sealed_paths import find_unfinished_datasets, require_published
+def _find_affected(paths: Sequence[Path], removed: Sequence[str], *, new_key: bool) -> list[Path]:
+    """Return the unfinished datasets that are to lose a recipient or their data keys."""
+    from mpidl.cli.sealed_paths import find_unfinished_datasets
     from mpidl.security.sealing.files import recipients
     from mpidl.storage.sealed import is_sealed
 
@@ -87,8 +101,7 @@ def _check_unfinished(paths: Sequence[Path], removed: Sequence[str], *, new_key:
             return True
 
     folders = find_unfinished_datasets(paths)
-    affected = [folder for folder in folders if any(map(is_affected, folder.rglob("*")))]
-    require_published(affected, accepts_sealed=False)
+    return [folder for folder in folders if any(map(is_affected, folder.rglob("*")))]
 
 
 def _check_removed(paths: Sequence[Path], names: Sequence[str]) -> None:

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from mpidl.cli.command import Command, Duty, Flag, JsonObject, Positional
 from mpidl.log import logger
+
+if TYPE_CHECKING:
+    from mpidl.cli.sealed_paths import UnfinishedDatasets
 
 
 class SealCommand(Command, frozen=True):
@@ -33,7 +36,7 @@ class SealCommand(Command, frozen=True):
 
     def run(self) -> JsonObject:
         """Encrypt the files, splitting them over the ranks. Collective."""
-        from mpidl.cli.sealed_paths import each_file
+        from mpidl.cli.sealed_paths import UnfinishedDatasets, each_file, find_unfinished_datasets
         from mpidl.comm.context import init
         from mpidl.files import write_file
         from mpidl.security.sealing.files import seal_file
@@ -41,9 +44,12 @@ class SealCommand(Command, frozen=True):
         from mpidl.storage.sealed import SUFFIX, is_sealed
 
         envelope = envelope_for(self.recipients)
+        unfinished = UnfinishedDatasets(accepts_sealed=True)
         if self.out is None:
-            check = partial(_check_unfinished, self.paths)
-            init().on_root(check, "looking for files")
+            init().on_root(
+                lambda: unfinished.examine(find_unfinished_datasets(self.paths)),
+                "looking for files",
+            )
 
         def seal(path: Path, target: Path) -> bool:
             if is_sealed(path) and path == target:
@@ -55,23 +61,21 @@ class SealCommand(Command, frozen=True):
             seal_file(path, target, envelope)
             return True
 
-        done = each_file("sealing", self.paths, self.out, seal, quiet=self.json)
+        done = each_file(
+            "sealing", self.paths, self.out, seal, quiet=self.json, skipped=unfinished.folders
+        )
         sealed = [str(path) for path, changed in done if changed]
         if self.out is None:
-            init().on_root(self._warn_of_plaintext, "looking for files")
+            init().on_root(partial(self._report_plaintext, unfinished), "looking for files")
         return {"sealed": sealed, "unchanged": len(done) - len(sealed)}
 
-    def _warn_of_plaintext(self) -> None:
+    def _report_plaintext(self, unfinished: UnfinishedDatasets) -> None:
         from mpidl.cli.sealed_paths import list_skipped_plaintext
 
-        if files := list_skipped_plaintext(self.paths):
+        if files := list_skipped_plaintext(self.paths, unfinished):
             logger.warning(
                 f"{len(files):,} hidden, linked or unfinished file(s) stay in plaintext, such as "
-                f"{', '.join(files[:3])}\n  what to do: delete them, or name them in this command"
+                f"{', '.join(files[:3])}\n  what to do: delete them unless a job is still "
+                "writing them, or name them in this command"
             )
-
-
-def _check_unfinished(paths: tuple[Path, ...]) -> None:
-    from mpidl.cli.sealed_paths import find_unfinished_datasets, require_published
-
-    require_published(find_unfinished_datasets(paths), accepts_sealed=True)
+        unfinished.reject()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from mpidl.data.schema.manifest import NAME, STATE, WORK, report_unpublished
 from mpidl.errors import DataError, MpidlError
 from mpidl.files.folders import list_temporary
 from mpidl.files.lock import LOCK_NAME, check_unlocked
+from mpidl.log import logger
 from mpidl.security.sealing.files import JOURNAL
 from mpidl.storage import current_operation
 from mpidl.storage.sealed import SUFFIX, is_sealed
@@ -26,6 +27,7 @@ def each_file(
     action: Callable[[Path, Path], Done],
     *,
     quiet: bool,
+    skipped: Set[Path] = frozenset(),
 ) -> list[tuple[Path, Done]]:
     """Apply `action` to each file, splitting the files over the ranks. Collective.
 
@@ -34,6 +36,7 @@ def each_file(
         paths: Files, or folders to search. Links, hidden files and partial files are skipped.
         out: Output folder that mirrors the input tree, or None to work in place.
         action: Called on one rank with a file and its output path.
+        skipped: Folders whose files the search omits. Only the value of rank 0 counts.
 
     Returns:
         The (file, result) pairs of all ranks.
@@ -46,7 +49,9 @@ def each_file(
         confirm_shared(context, folder)
     confirm_inputs(context, paths)
     files = context.on_root(
-        lambda: _numbered(_files(paths, out)), "looking for files", list[tuple[int, str, str]]
+        lambda: _numbered(_files(paths, out, skipped)),
+        "looking for files",
+        list[tuple[int, str, str]],
     )
     done = []
     with context.fail_together(doing):
@@ -76,14 +81,17 @@ def _numbered(files: Iterable[tuple[Path, Path]]) -> list[tuple[int, str, str]]:
     return numbered
 
 
-def _files(paths: Sequence[Path], out: Path | None) -> Iterator[tuple[Path, Path]]:
+def _files(
+    paths: Sequence[Path], out: Path | None, skipped: Set[Path]
+) -> Iterator[tuple[Path, Path]]:
     """Yield each file with its path relative to the given folder."""
     for path in (*paths, *_frozen_to_copy(paths, out)):
         if path.is_dir():
             for file in sorted(path.rglob("*")):
                 if file.name == WORK:
                     report_unpublished(file.parent)
-                if file.is_file() and not _is_skipped(file, path):
+                is_omitted = _is_skipped(file, path) or not skipped.isdisjoint(file.parents)
+                if file.is_file() and not is_omitted:
                     yield file, file.relative_to(path)
         elif path.is_file():
             yield path, Path(path.name)
@@ -112,41 +120,79 @@ def find_unfinished_datasets(paths: Sequence[Path]) -> list[Path]:
     return folders
 
 
-def require_published(folders: Sequence[Path], *, accepts_sealed: bool) -> None:
-    """Reject datasets with unpublished files, whose recipients only their writer can change.
+class UnfinishedDatasets:
+    """Datasets with unpublished files, whose recipients only their writer can change.
+
+    A command skips them, processes all other files, and then calls `reject`. Only rank 0 fills it.
 
     Args:
-        accepts_sealed: Accept a dataset whose writer has encrypted all of these files.
+        accepts_sealed: Do not skip a dataset whose writer has encrypted all of these files.
+
+    Attributes:
+        errors: The reason for skipping each dataset that has commits.
+        leftovers: The skipped temporary folders without a commit, which nobody can publish.
     """
-    for folder in folders:
+
+    def __init__(self, *, accepts_sealed: bool) -> None:
+        self._accepts_sealed = accepts_sealed
+        self.errors: dict[Path, MpidlError] = {}
+        self.leftovers: list[Path] = []
+
+    def examine(self, folders: Iterable[Path]) -> None:
+        """Decide which results of `find_unfinished_datasets` to skip."""
+        for folder in folders:
+            try:
+                self._require_published(folder)
+            except MpidlError as error:
+                if folder.suffix == ".partial" and not (folder / STATE).exists():
+                    self.leftovers.append(folder)
+                else:
+                    self.errors[folder] = error
+
+    def _require_published(self, folder: Path) -> None:
         from mpidl.data.schema.unpublished import advise_publishing
         from mpidl.data.storage.folder import explaining_lock
 
         files = [*(folder / WORK).iterdir(), *folder.glob("*.partial")]
-        if accepts_sealed:
+        if self._accepts_sealed:
             files = list(filter(_holds_plaintext, files))
         if files:
-            report_unpublished(folder)
-            state = "in plaintext" if accepts_sealed else "readable as before"
+            state = "in plaintext" if self._accepts_sealed else "readable as before"
             raise DataError(
-                f"the dataset is unfinished, and its files in {WORK} would stay {state}",
+                f"the dataset is unfinished, so it was skipped, and stays {state}",
                 file=folder,
                 remedy=f"{advise_publishing(folder)}; then repeat this command",
             )
-        if not (accepts_sealed and is_sealed(folder / STATE)):
+        if not (self._accepts_sealed and is_sealed(folder / STATE)):
             with explaining_lock():
                 check_unlocked(folder)  # a running writer would add such files
 
+    @property
+    def folders(self) -> set[Path]:
+        return {*self.errors, *self.leftovers}
 
-def list_skipped_plaintext(paths: Sequence[Path]) -> list[str]:
-    """Return the unencrypted files that `each_file` skips, and those of temporary folders."""
-    files: list[Path] = []
+    def reject(self) -> None:
+        """Raise the error of the last dataset with commits, after logging the other errors."""
+        if self.errors:
+            *others, last = self.errors.values()
+            for error in others:
+                logger.error(str(error))
+            raise last
+
+
+def list_skipped_plaintext(paths: Sequence[Path], unfinished: UnfinishedDatasets) -> list[str]:
+    """Return the unencrypted files that `each_file` skips, and those of temporary folders.
+
+    The datasets that `unfinished` rejects are omitted, since their files must not be deleted.
+    """
+    files = {file for folder in unfinished.leftovers for file in folder.rglob("*")}
     for path in filter(Path.is_dir, paths):
-        files += [file for file in path.rglob("*") if _is_skipped(file, path)]
+        files.update(file for file in path.rglob("*") if _is_skipped(file, path))
         for suffix in (".partial", ".old", ".kept"):
             for folder in list_temporary(path.resolve(), suffix):
-                files += folder.rglob("*")
-    return sorted(str(file) for file in files if _holds_plaintext(file))
+                files.update(folder.rglob("*"))
+    unreported = (file for file in files if unfinished.errors.keys().isdisjoint(file.parents))
+    return sorted(str(file) for file in unreported if _holds_plaintext(file))
 
 
 def _frozen_to_copy(paths: Sequence[Path], out: Path | None) -> list[Path]:

@@ -96,6 +96,32 @@ def test_seal_leaves_no_commit_in_plaintext(keys, capfd):
     assert all(map(is_sealed, SET.rglob("*"))) and "0123abcd.kept" in capfd.readouterr().err
 
 
+@pytest.mark.core("False-seal --for=bob")
+@pytest.mark.ci
+@pytest.mark.parametrize("line", ["seal --for=bob", "rewrap --remove=alice", "rewrap --new-key"])
+@pytest.mark.parametrize("has_commits", [False, True])
+def test_unfinished_datasets_do_not_stop_the_others(keys, capfd, line, has_commits):
+    def read_files(pattern):
+        return {path: path.read_bytes() for path in Path("all").glob(pattern) if path.is_file()}
+
+    suffix = "" if has_commits else "-0123abcd.partial"
+    with Operation(seal_for=["alice", "bob"] if "rewrap" in line else []):
+        leave_killed_job()
+        for name in ("first-killed", "last-killed"):
+            omitted = shutil.ignore_patterns(*(() if has_commits else (STATE, NAME)))
+            shutil.copytree(SET, f"all/{name}{suffix}", ignore=omitted)
+        simulate()
+    SET.rename("all/good")
+    killed, good = read_files("*killed*/**/*"), read_files("good/*")
+    capfd.readouterr()
+    assert main([*line.split(), "all"]) == has_commits
+    assert good and all(is_sealed(path) and path.read_bytes() != old for path, old in good.items())
+    assert killed and read_files("*killed*/**/*") == killed
+    messages = capfd.readouterr().err
+    assert "first-killed" in messages and ("delete" in messages) != has_commits
+    assert not has_commits or messages.count("was skipped") == 2
+
+
 @pytest.mark.ci
 def test_a_removed_recipient_keeps_no_journal(keys):
     with Operation(seal_for=["alice", "bob"]):
