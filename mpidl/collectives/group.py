@@ -232,7 +232,7 @@ class Group(Activity):
         """Return a key that is equal only for groups of one run with the same ranks and caller."""
         if self._sharing_run is None or self.is_concurrent:
             return CommunicatorKey(kind, tuple(self.world), object())
-        return CommunicatorKey(kind, tuple(self.world), (self._sharing_run, caller))
+        return CommunicatorKey(kind, tuple(self.world), caller, self._sharing_run)
 
     def _may_share(self) -> bool:
         room = objects.smallest(self.comm, int(has_room(BYTES * self.node_comm.Get_size())))

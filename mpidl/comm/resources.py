@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from itertools import count
 from typing import Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 
 class Freeable(Protocol):
@@ -22,6 +23,7 @@ class Freeable(Protocol):
 
 Resource = TypeVar("Resource", bound=Freeable)
 _numbers = count(1)
+_active: WeakValueDictionary[int, RunResources] = WeakValueDictionary()
 _owner: ContextVar[RunResources | None] = ContextVar("owner", default=None)
 
 
@@ -31,6 +33,7 @@ class RunResources:
     def __init__(self) -> None:
         self.resources: list[Freeable] = []
         self.number = next(_numbers)
+        _active[self.number] = self
 
     @contextmanager
     def collect(self) -> Iterator[None]:
@@ -45,12 +48,18 @@ class RunResources:
         """Free the resources, the newest first. Collective."""
         while self.resources:
             self.resources.pop().free()
+        _active.pop(self.number, None)
 
 
 def current_run() -> int:
     """Return the number of the `RunResources` that is collecting, or 0."""
     owner = _owner.get()
     return 0 if owner is None else owner.number
+
+
+def is_run_active(number: int) -> bool:
+    """Return whether this rank has neither freed nor dropped the `RunResources` of a number."""
+    return number in _active
 
 
 def free_with_run(resource: Resource) -> Resource:

@@ -5,6 +5,7 @@ Calls are enqueued on CuPy's current stream, like kernels, and return before any
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 import time
@@ -12,14 +13,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from mpidl.comm import mpi, objects
+from mpidl.comm.resources import is_run_active
 from mpidl.environment import nccl_abort
 from mpidl.extras import PIP_INSTALL
 from mpidl.log import logger
+
+if TYPE_CHECKING:
+    from mpi4py import MPI as MPITypes
 
 BYTE = 0  # ncclInt8
 # dtype number -> (NCCL type code, NCCL values per element). NCCL has no int16, and would accumulate
@@ -76,6 +81,7 @@ class SharedCommunicator(ABC):
         pads: Whether blocks of unequal length are padded, instead of being sent one by one.
         lost: Whether the communicator was aborted or freed.
         users: Number of groups that share it.
+        serial: Identifies it among the communicators of these ranks; equal on all of them.
     """
 
     gpu: Any
@@ -83,6 +89,7 @@ class SharedCommunicator(ABC):
     pads = False
     lost = False
     users = 0
+    serial = 0
 
     def problem(self) -> str:
         """Return the text of an asynchronous error, such as a lost connection, or ""."""
@@ -229,17 +236,21 @@ class CommunicatorKey(NamedTuple):
     Attributes:
         kind: "cupy", or PyTorch's device type.
         world: The ranks in MPI.COMM_WORLD.
-        users: Identifies groups whose calls have one order on all ranks.
+        users: Identifies the groups of a run whose calls have one order on all ranks.
+        run: The number of their `RunResources`, or 0.
     """
 
     kind: str
     world: tuple[int, ...]
     users: Hashable
+    run: int = 0
 
 
-# A string, under a key without users, is the reason why these ranks could not connect. They do not
-# try again, since each attempt can take minutes.
+# A string, under a key with `_NO_USERS`, is the reason why these ranks could not connect. They do
+# not try again, since each attempt can take minutes.
 _communicators: dict[CommunicatorKey, SharedCommunicator | str] = {}
+_NO_USERS = object()
+_serials = itertools.count(1)
 
 
 def shared_communicator(
@@ -250,12 +261,14 @@ def shared_communicator(
     Returns:
         The communicator, or on all ranks the reason why there is none.
     """
-    failed = key._replace(users=None)
+    failed = CommunicatorKey(key.kind, key.world, _NO_USERS)
     cached = _communicators.get(key) or _communicators.get(failed)
     is_current = isinstance(cached, str) or (
         cached is not None and not cached.lost and cached.gpu == gpu
     )
-    if not objects.smallest(comm, int(is_current)) or cached is None:
+    if not objects.smallest(comm, int(is_current)):
+        cached = _inherit_communicator(comm, key, gpu)
+    if cached is None:
         if not objects.smallest(comm, int(_count_communicators(key) < MAX_COMMUNICATORS)):
             reason = f"these ranks already have {MAX_COMMUNICATORS} GPU communicators"
             if comm.Get_rank() == 0:
@@ -268,11 +281,35 @@ def shared_communicator(
             _communicators.pop(key, None)
             _communicators[failed] = cached
         else:
+            cached.serial = objects.bcast(comm, next(_serials), int)
             _communicators[key] = cached
             mpi.before_finalize(cached.free)
     if not isinstance(cached, str):
         cached.users += 1
     return cached
+
+
+def _inherit_communicator(
+    comm: MPITypes.Comm, key: CommunicatorKey, gpu: object
+) -> SharedCommunicator | None:
+    """Give `key` a communicator whose run all ranks have dropped, if there is one. Collective.
+
+    The communicator is not destroyed, because a model may still use a group of that run. Only the
+    same caller inherits it, so that all calls keep one order.
+    """
+    unused: dict[int, tuple[CommunicatorKey, SharedCommunicator]] = {}
+    for other, cached in _communicators.copy().items():
+        if isinstance(cached, str) or cached.lost or cached.gpu != gpu:
+            continue
+        is_dropped = other.run != 0 and not is_run_active(other.run)
+        if is_dropped and is_run_active(key.run) and other._replace(run=key.run) == key:
+            unused[cached.serial] = other, cached
+    common = set(unused).intersection(*objects.allgather(comm, list(unused), list[int]))
+    if not common:
+        return None
+    other, inherited = unused[min(common)]
+    _communicators[key] = _communicators.pop(other)
+    return inherited
 
 
 @cache

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 import mpidl.distributed as dist
+from mpidl import fleet, nn, optim
 from mpidl.collectives import Group, all_reduce
 from mpidl.collectives.group import share_within_run
 from mpidl.comm.device import nccl
@@ -152,6 +153,45 @@ def test_groups_that_are_not_freed_cannot_fill_the_gpu(context, monkeypatch):
     groups.pop().free()
     assert words(context).startswith("NCCL")
     groups.pop().free()
+
+
+def test_a_run_inherits_only_a_communicator_that_all_ranks_have_dropped(context, cupy):
+    runs, groups = {}, []
+
+    def connect(name):
+        with runs.setdefault(name, RunResources()).collect():
+            groups.append(share_within_run(Group(context)))
+        return groups[-1].connect_devices().by_nccl.communicator
+
+    first, second = connect("first"), connect("second")
+    del runs["first" if context.is_root else "second"]
+    assert connect("third") not in (first, second)
+    runs.pop("second", None)
+    assert connect("fourth") is second and connect("fifth") is not second
+    runs["fourth"].free()
+    assert connect("sixth") is second
+    for group in reversed(groups):
+        array = cupy.ones(3)
+        all_reduce(array, comm=group)
+        assert array.get().tolist() == [context.size] * 3
+        group.free()
+    assert not nccl._communicators
+
+
+@pytest.mark.ci("allreduce")
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["allreduce", "zero", "local_sgd", "gossip"])
+def test_a_sweep_that_keeps_its_models_needs_two_communicators(context, cupy, strategy):
+    fleet.init(strategy)
+    ops = fleet.create_ops("cupy")
+    models = [nn.Model([nn.Dense(2), nn.BatchNorm()], (3,), ops) for _ in range(5)]
+    for model in models:
+        optimizer = fleet.distributed_optimizer(optim.SGD(model.parameters, ops), model)
+        for _ in range(2):
+            outputs, backward = model.forward(cupy.ones((4, 3), np.float32), train=True)
+            backward(outputs)
+            optimizer.step(0.1, count=4)
+    assert 1 <= len(nccl._communicators) <= 2
 
 
 def test_groups_of_one_run_share_a_communicator(context: Any, cupy: Any) -> None:
