@@ -299,6 +299,15 @@ is_cluster() {
     [ -n "$(type -P sbatch)" ] && ! has_unused_slurm
 }
 
+install_clone_finder() {
+    local name=mpidl_clone_finder folder
+    for folder in "$VENV"/lib/python3*/site-packages; do
+        cmp -s "scripts/$name.py" "$folder/$name.py" && [ -s "$folder/$name.pth" ] && continue
+        cp "scripts/$name.py" "$folder"
+        echo "import $name" >"$folder/$name.pth"
+    done
+}
+
 this_package() {  # this_package KERNELS: a value of MPIDL_KERNELS
     local want kernels=$1
     want=$( {
@@ -521,6 +530,7 @@ stamp_is packages "$(packages_key "$LOCK")" || locked_packages "$RUN_LOCK" run
 [ -z "$SITE_MPI" ] || check_site_mpi
 wait "$system"
 this_package "$kernels"
+install_clone_finder
 [ "${1:-}" = run ] && exit
 if [ "${1:-}" = tests ]; then # keeps the prebuilt h5py
     locked_packages "$LOCK" packages

@@ -242,3 +242,19 @@ def test_the_gpu_extra_is_installed_on_request(own):
     assert done.returncode == 0 and "cupy-cuda1" in own.calls.read_text(), done.stderr
     failed = own.run(BARE, "gpu", PYTHONPATH=paths, PIP_FAILS="install")
     assert failed.returncode != 0 and "pip fails" in failed.stderr
+
+
+@pytest.mark.ci
+def test_a_folder_named_mpidl_does_not_hide_the_installation(tmp_path: Path) -> None:
+    def find_package(**variables: str) -> Path:
+        code = "import importlib.util as u; print(u.find_spec('mpidl').origin)"
+        command = [sys.executable, "-c", code]
+        output = subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables)
+        return Path(output.decode().strip()).parent
+
+    (tmp_path / "mpidl").symlink_to(ROOT)
+    assert (find_package(PYTHONPATH="") / "errors.py").is_file()
+    other = tmp_path / "other" / "mpidl"
+    other.mkdir(parents=True)
+    (other / "__init__.py").touch()
+    assert find_package(PYTHONPATH=str(other.parent)) == other
