@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 import numpy as np
@@ -153,6 +153,13 @@ class LoadedModel(ABC):
         self.ops = backend
         self.scoring_ops = self.ops
         announce_gpus(self.ops, context)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(  # the type that callers of `pickle` expect
+            "cannot pickle or deep-copy a Predictor, or a Run that has loaded its model\n"
+            f"  what to do: use mpidl.load_model({str(self.path)!r}), which can be copied, or pass "
+            "the path to the other process and load it there"
+        )
 
     @property
     @abstractmethod

@@ -147,3 +147,16 @@ def test_workers(method):
     Path("layers.py").write_text("\n".join(sources))
     Path("workers.py").write_text(WORKERS)
     subprocess.run([sys.executable, "workers.py", method], check=True)
+
+
+def test_a_run_that_has_predicted_names_what_can_be_pickled(rng):
+    x = rng.normal(size=(40, 3))
+    run = mpidl.fit(x, x.sum(axis=1), epochs=1, verbose=False)
+    unused = pickle.dumps(run)
+    expected = run.predict(x)
+    for twin in (pickle.loads(unused), copy.copy(run)):
+        np.testing.assert_equal(twin.predict(x), expected)
+    for loaded in (run, mpidl.Predictor(run.path)):
+        for duplicate in (pickle.dumps, copy.deepcopy):
+            with pytest.raises(TypeError, match="load_model"):
+                duplicate(loaded)

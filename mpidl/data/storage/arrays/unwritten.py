@@ -19,6 +19,7 @@ from mpidl.data.storage.hdf5 import h5py
 from mpidl.errors import DataError
 
 MAX_LISTED = 3
+GUESSED = " (judged by their values)"
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,7 @@ def _judge_by_values(
         ranges = find_blank_rows(dataset, path, axis)
     except (OSError, DataError):  # a damaged chunk is reported if its rows are used
         ranges = []
-    where += " (judged by their values)"
+    where += GUESSED
     return UnwrittenRows(where, None if ranges and axis is None else ranges)
 
 
@@ -96,9 +97,12 @@ def note_unwritten(descriptions: Iterable[str]) -> list[str]:
     """Return one note for all results of `UnwrittenRows.describe`, or none if all are empty."""
     places = list(dict.fromkeys(filter(None, descriptions)))
     more = f"; and {len(places) - MAX_LISTED:,} more" if len(places) > MAX_LISTED else ""
+    finding, remedy = "were never written", "Complete"
+    if all(place.endswith(GUESSED) for place in places):  # a program may have written these values
+        finding, remedy = "may be unwritten", "If so, complete"
     note = (
-        "some samples were never written, wholly or in part, and read as the fill value (0 by "
-        f"default): {'; '.join(places[:MAX_LISTED])}{more}. Complete or omit these files, or "
-        "select the written samples with 'mpidl index --rows'"
+        f"some samples {finding}, wholly or in part, and read as the fill value (0 by default): "
+        f"{'; '.join(places[:MAX_LISTED])}{more}. {remedy} or omit these files, or select the "
+        "written samples with 'mpidl index --rows'"
     )
     return [note] if places else []

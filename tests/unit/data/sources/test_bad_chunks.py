@@ -89,7 +89,7 @@ def test_preallocated_samples_are_reported(run, command):
             command = command.replace(" a", " aa")
             write(command, np.s_[:rows], dcpl=preallocated(), **options)
             status, output = run(command)
-            assert status == 0 and ("never written" in output) == (rows < 16), output
+            assert status == 0 and ("may be unwritten" in output) == (rows < 16), output
             assert rows != 11 or "(11:16)" in output
 
 
