@@ -1,414 +1,255 @@
-"""Module paths of earlier releases that have been moved or merged."""
+"""Module paths of earlier releases that have been moved or merged.
 
-# One row for each module: its deprecated path and its path in the release that moved it
-_ROWS = """
-mpidl.api.inputs.columns mpidl.api.inputs.arrays
-mpidl.api.inputs.ranks mpidl.api.inputs.storing
-mpidl.api.words mpidl.api.rendering
-mpidl.assembly mpidl.modeling
-mpidl.assembly.build mpidl.modeling.build
-mpidl.assembly.divided_forward mpidl.modeling.model_parallel
-mpidl.assembly.evaluate mpidl.modeling.evaluate
-mpidl.assembly.inputs mpidl.modeling.inputs
-mpidl.assembly.own_model mpidl.modeling.model_source
-mpidl.assembly.own_rows mpidl.modeling.model_parallel
-mpidl.assembly.rank_samples mpidl.modeling.model_parallel
-mpidl.augment.crop mpidl.augment.transforms
-mpidl.augment.cutmix mpidl.augment.mixing
-mpidl.augment.cutout mpidl.augment.transforms
-mpidl.augment.flip mpidl.augment.transforms
-mpidl.augment.jitter mpidl.augment.transforms
-mpidl.augment.mixup mpidl.augment.mixing
-mpidl.augment.noise mpidl.augment.transforms
-mpidl.augment.patch mpidl.augment.transforms
-mpidl.augment.registry mpidl.augment
-mpidl.augment.roll mpidl.augment.transforms
-mpidl.augment.rotate mpidl.augment.transforms
-mpidl.backend.bfloat16 mpidl.backend.numpy_ops
-mpidl.backend.binder mpidl.backend.signature
-mpidl.backend.contract.base mpidl.backend.contract.basic
-mpidl.backend.contract.batch_norm mpidl.backend.contract.normalization
-mpidl.backend.contract.dense mpidl.backend.contract.basic
-mpidl.backend.contract.group_norm mpidl.backend.contract.normalization
-mpidl.backend.contract.loss mpidl.backend.contract.basic
-mpidl.backend.contract.norm mpidl.backend.contract.normalization
-mpidl.backend.contract.pointwise mpidl.backend.contract.basic
-mpidl.backend.cuda.batch_norm mpidl.backend.cuda.normalization
-mpidl.backend.cuda.checks.problems mpidl.backend.select
-mpidl.backend.cuda.group_norm mpidl.backend.cuda.normalization
-mpidl.backend.cuda.links mpidl.comm.device.nccl
-mpidl.backend.cuda.numbers mpidl.backend.cuda.staging
-mpidl.backend.cuda.products mpidl.backend.cuda.matmul
-mpidl.backend.cuda.products.cublas mpidl.backend.cuda.matmul.gemm
-mpidl.backend.cuda.products.cublaslt mpidl.backend.cuda.matmul.cublaslt
-mpidl.backend.cuda.products.dense mpidl.backend.cuda.matmul.dense
-mpidl.backend.cuda.products.gemm mpidl.backend.cuda.matmul.gemm
-mpidl.backend.cuda.products.plan mpidl.backend.cuda.matmul.plan
-mpidl.backend.cuda.products.stacks mpidl.backend.cuda.matmul.stacks
-mpidl.backend.cuda.products.strips mpidl.backend.cuda.matmul.strips
-mpidl.backend.cuda.products.sums mpidl.backend.cuda.matmul.strips
-mpidl.backend.examples.arguments mpidl.backend.examples.cases
-mpidl.backend.headers mpidl.backend.kernels
-mpidl.backend.plain.loss mpidl.backend.plain.basic
-mpidl.backend.plain.norm mpidl.backend.plain.basic
-mpidl.backend.plain.pointwise mpidl.backend.plain.basic
-mpidl.backend.recording mpidl.backend.numpy_ops
-mpidl.backend.tables mpidl.backend.layer_table
-mpidl.backend.tables.augment mpidl.backend.table
-mpidl.backend.tables.conv mpidl.backend.layer_table
-mpidl.backend.tables.optim mpidl.backend.table
-mpidl.backend.tables.segment mpidl.backend.layer_table
-mpidl.backend.tables.sequence mpidl.backend.layer_table
-mpidl.checkpoint.code mpidl.checkpoint.origin
-mpidl.checkpoint.file.blocks mpidl.checkpoint.file.layout
-mpidl.checkpoint.lock.file mpidl.fault.lock
-mpidl.checkpoint.progress mpidl.checkpoint.restarts
-mpidl.checkpoint.snapshot.placement mpidl.checkpoint.snapshot.run_arrays
-mpidl.checkpoint.snapshot.selection mpidl.checkpoint.snapshot.pieces
-mpidl.checkpoint.snapshot.snapshot mpidl.checkpoint.snapshot.pieces
-mpidl.checkpoint.stores.complete mpidl.checkpoint.stores.partner
-mpidl.cli.completion mpidl.cli.main
-mpidl.cli.plan_machine mpidl.cli.plan
-mpidl.cluster.mpirun mpidl.cluster.script
-mpidl.cluster.probe.folders mpidl.cluster.probe.facts
-mpidl.cluster.probe.login mpidl.cluster.probe.examine
-mpidl.cluster.probe.measure mpidl.cluster.probe.job
-mpidl.cluster.probe.node mpidl.cluster.probe.job
-mpidl.cluster.probe.versions mpidl.cluster.probe.advice
-mpidl.cluster.sweep mpidl.cluster.sizing
-mpidl.collectives.algorithms.hierarchical mpidl.collectives.algorithms
-mpidl.collectives.algorithms.native mpidl.collectives.algorithms
-mpidl.collectives.algorithms.nccl mpidl.collectives.algorithms
-mpidl.collectives.algorithms.pairwise mpidl.collectives.algorithms
-mpidl.collectives.algorithms.rabenseifner mpidl.collectives.algorithms
-mpidl.collectives.algorithms.recursive_doubling mpidl.collectives.algorithms
-mpidl.collectives.algorithms.ring mpidl.collectives.ring
-mpidl.collectives.algorithms.tree mpidl.collectives.algorithms
-mpidl.collectives.engine mpidl.collectives
-mpidl.collectives.engine.device mpidl.collectives.device
-mpidl.collectives.engine.execute mpidl.collectives.execute
-mpidl.collectives.engine.node_memory mpidl.collectives.shared
-mpidl.collectives.engine.plans mpidl.collectives.group
-mpidl.collectives.engine.reduction mpidl.collectives.reduction
-mpidl.collectives.engine.route mpidl.collectives.device
-mpidl.collectives.engine.select mpidl.collectives.dispatch
-mpidl.collectives.engine.shared mpidl.collectives.shared
-mpidl.collectives.engine.simulate mpidl.collectives.simulate
-mpidl.collectives.point_to_point mpidl.collectives.api
-mpidl.collectives.safety mpidl.collectives
-mpidl.collectives.safety.checks mpidl.collectives.checks
-mpidl.collectives.safety.watchdog mpidl.comm.watchdog
-mpidl.collectives.window mpidl.collectives.api
-mpidl.comm.channels mpidl.comm.protected
-mpidl.comm.clocks mpidl.comm.context
-mpidl.comm.device.queued mpidl.comm.activity
-mpidl.comm.device.streams mpidl.comm.transport
-mpidl.comm.device.transport mpidl.comm.transport
-mpidl.comm.monitoring mpidl.comm
-mpidl.comm.monitoring.activity mpidl.comm.activity
-mpidl.comm.monitoring.journal mpidl.comm.journal
-mpidl.comm.monitoring.losses mpidl.comm.losses
-mpidl.comm.monitoring.phases mpidl.comm.phases
-mpidl.comm.monitoring.spans mpidl.comm.journal
-mpidl.comm.progress mpidl.collectives.shared
-mpidl.comm.startup mpidl.comm
-mpidl.comm.startup.arrival mpidl.comm.context
-mpidl.comm.startup.binding mpidl.comm.binding
-mpidl.comm.startup.launcher mpidl.comm.launcher
-mpidl.comm.startup.mpi_init mpidl.comm.mpi
-mpidl.comm.startup.own_environment mpidl.comm.context
-mpidl.comm.startup.patience mpidl.comm.mpi
-mpidl.comm.startup.vendor mpidl.comm.vendor
-mpidl.comm.thread mpidl.comm.transport
-mpidl.compression.choice mpidl.compression
-mpidl.compression.compressor mpidl.compression
-mpidl.compression.former mpidl.compression.error_feedback
-mpidl.compression.half mpidl.compression.quantization
-mpidl.compression.int8 mpidl.compression.quantization
-mpidl.compression.quantized mpidl.compression.quantization
-mpidl.compression.sign mpidl.compression.quantization
-mpidl.config.beside mpidl.config.inputs
-mpidl.config.suggest.forecast mpidl.config.suggest.collect
-mpidl.config.suggest.toml mpidl.config.suggest
-mpidl.data.conventions mpidl.data.schema
-mpidl.data.conventions.axes mpidl.data.sources.axes
-mpidl.data.conventions.axis_names mpidl.data.sources.axes
-mpidl.data.conventions.cf_time mpidl.data.sources.variables
-mpidl.data.conventions.marks mpidl.data.schema.missing
-mpidl.data.conventions.packing mpidl.data.schema.packing
-mpidl.data.formats.csv mpidl.data.formats.tabular
-mpidl.data.formats.hdf5_table mpidl.data.formats.tabular
-mpidl.data.formats.idx mpidl.data.formats.numpy_arrays
-mpidl.data.formats.parquet mpidl.data.formats.tabular
-mpidl.data.order mpidl.data.loading
-mpidl.data.order.dealing mpidl.data.loading.drawing
-mpidl.data.order.drawing mpidl.data.loading.drawing
-mpidl.data.order.former_order mpidl.data.loading.legacy_sampler
-mpidl.data.order.loader mpidl.data.loading.loader
-mpidl.data.order.members mpidl.data.loading.training
-mpidl.data.order.poisson mpidl.data.loading.poisson
-mpidl.data.order.sampler mpidl.data.loading.sampler
-mpidl.data.order.strata mpidl.data.loading.drawing
-mpidl.data.order.training mpidl.data.loading.training
-mpidl.data.prepare.apart mpidl.data.prepare.isolation
-mpidl.data.prepare.index_views mpidl.data.sources.layout.hdf5_unpacking
-mpidl.data.prepare.likeness mpidl.data.prepare.matching
-mpidl.data.prepare.look mpidl.data.prepare.inspection
-mpidl.data.prepare.validate mpidl.data.loading.validate
-mpidl.data.prepare.views mpidl.data.prepare.inspection
-mpidl.data.reading mpidl.data.schema
-mpidl.data.reading.plan mpidl.data.schema.plan
-mpidl.data.reading.plan_file mpidl.data.schema.plan_options
-mpidl.data.reading.words mpidl.data.schema.plan_options
-mpidl.data.schema.meaning mpidl.data.schema.field
-mpidl.data.schema.stored_windows mpidl.data.schema.manifest
-mpidl.data.series mpidl.data.sources
-mpidl.data.series.clock mpidl.data.sources.series_order
-mpidl.data.series.cut mpidl.data.sources.series_windows
-mpidl.data.series.order mpidl.data.sources.series_order
-mpidl.data.series.windows mpidl.data.sources.series_windows
-mpidl.data.sources.attributes mpidl.data.sources.hdf5_attributes
-mpidl.data.sources.examine mpidl.data.sources.hdf5_discovery
-mpidl.data.sources.held_arrays mpidl.data.sources.array_files
-mpidl.data.sources.image_files mpidl.data.sources.image_decoding
-mpidl.data.sources.masks mpidl.data.sources.image_decoding
-mpidl.data.sources.parts mpidl.data.sources.array_files
-mpidl.data.sources.text_tokens mpidl.data.formats.text
-mpidl.data.staging.garbage mpidl.data.storage.gc_control
-mpidl.data.staging.holding mpidl.data.staging.receiver
-mpidl.data.staging.original mpidl.data.staging.store
-mpidl.data.staging.queue mpidl.data.staging.broadcast
-mpidl.data.staging.section mpidl.data.storage.locations
-mpidl.data.staging.sources mpidl.data.storage.locations
-mpidl.data.staging.spread mpidl.data.staging.broadcast
-mpidl.data.storage.direct mpidl.data.storage.row_readers
-mpidl.data.storage.node_copy mpidl.data.storage.staged_copy
-mpidl.data.storage.partial mpidl.data.storage.staged_copy
-mpidl.data.storage.pieces mpidl.data.storage.staged_copy
-mpidl.data.storage.sealed_rows mpidl.data.storage.row_readers
-mpidl.data.tables.columns.day_or_month mpidl.data.tables.columns.dates
-mpidl.data.tables.columns.encode mpidl.data.tables.columns.encoding
-mpidl.data.tables.columns.fields mpidl.data.tables.columns.encoding
-mpidl.data.tables.columns.numbers mpidl.data.tables.columns.profile
-mpidl.data.tables.frame mpidl.data.tables.stored
-mpidl.data.tables.text.scan mpidl.data.tables.text.table
-mpidl.data.tables.text.workbook mpidl.data.tables.text.content
-mpidl.data.tables.united mpidl.data.tables.union
-mpidl.distributed.handles mpidl.distributed.groups
-mpidl.doctor.compute mpidl.doctor.examine
-mpidl.doctor.extras mpidl.doctor.examine
-mpidl.doctor.libraries mpidl.doctor.examine
-mpidl.fault.assignment mpidl.fault.pool
-mpidl.fault.grammar mpidl.fault.injection
-mpidl.fault.monitor mpidl.fault.survive
-mpidl.fault.presence mpidl.fault.survive
-mpidl.fault.section mpidl.fault
-mpidl.fault.stacks mpidl.fault.flight
-mpidl.fleet.described mpidl.fleet.saving
-mpidl.fleet.former mpidl.fleet.ranks
-mpidl.fleet.passes mpidl.fleet.optimizer
-mpidl.former mpidl.compat
-mpidl.former.calls mpidl.compat.names
-mpidl.former.modules mpidl.compat.modules
-mpidl.former.names mpidl.compat.names
-mpidl.former.rows mpidl.compat.rows
-mpidl.former.tables mpidl.compat.tables
-mpidl.former.tables.backend mpidl.compat.tables
-mpidl.former.tables.checkpoint mpidl.compat.tables
-mpidl.former.tables.collectives mpidl.compat.tables
-mpidl.former.tables.comm mpidl.compat.tables
-mpidl.former.tables.compression mpidl.compat.tables
-mpidl.former.tables.data mpidl.compat.tables
-mpidl.former.tables.distributed mpidl.compat.tables
-mpidl.former.tables.fleet mpidl.compat.tables
-mpidl.former.tables.models mpidl.compat.tables
-mpidl.former.tables.nn mpidl.compat.tables
-mpidl.former.tables.optim mpidl.compat.tables
-mpidl.former.tables.sync mpidl.compat.tables
-mpidl.former.tables.task mpidl.compat.tables
-mpidl.former.tables.testing mpidl.compat.tables
-mpidl.former.warning mpidl.compat.names
-mpidl.generation.blocks mpidl.generation.engine
-mpidl.inference.export.experts mpidl.inference.export.composite
-mpidl.inference.export.joined mpidl.inference.export.composite
-mpidl.inference.export.sequence mpidl.inference.export.composite
-mpidl.inference.export.spectral mpidl.inference.export.composite
-mpidl.inference.inputs.grid mpidl.inference.inputs.samples
-mpidl.inference.inputs.raw mpidl.inference.inputs.samples
-mpidl.inference.jobs.shares mpidl.inference.jobs.sharded
-mpidl.inference.quantization.int8 mpidl.inference.quantization.fold
-mpidl.migrations.data_set_3 mpidl.migrations
-mpidl.migrations.releases mpidl.migrations.opening
-mpidl.models.added mpidl.models.defaults
-mpidl.models.base mpidl.models
-mpidl.models.cnn mpidl.models.architectures
-mpidl.models.experts mpidl.models.architectures
-mpidl.models.fno mpidl.models.architectures
-mpidl.models.mlp mpidl.models.architectures
-mpidl.models.own mpidl.models.custom
-mpidl.models.recurrent mpidl.models.architectures
-mpidl.models.resnet mpidl.models.architectures
-mpidl.models.transformer mpidl.models.architectures
-mpidl.models.unet mpidl.models.architectures
-mpidl.models.weights.gpt2 mpidl.models.weights.pretrained
-mpidl.models.weights.torchvision mpidl.models.weights.pretrained
-mpidl.nn.activations mpidl.nn.layer
-mpidl.nn.described mpidl.nn.model
-mpidl.nn.fuse mpidl.nn.layers.containers
-mpidl.nn.init mpidl.nn.specs
-mpidl.nn.layers.along mpidl.nn.layers.reshape
-mpidl.nn.layers.batch_norm mpidl.nn.layers.norm
-mpidl.nn.layers.composite mpidl.nn.layers.containers
-mpidl.nn.layers.coordinates mpidl.nn.layers.constant
-mpidl.nn.layers.joins mpidl.nn.layers.graph
-mpidl.nn.layers.per_field mpidl.nn.layers.containers
-mpidl.nn.layers.pool mpidl.nn.layers.conv
-mpidl.nn.layers.recompute mpidl.nn.layers.containers
-mpidl.nn.losses.bce mpidl.nn.losses.builtin
-mpidl.nn.losses.cross_entropy mpidl.nn.losses.builtin
-mpidl.nn.losses.h1 mpidl.nn.losses.builtin
-mpidl.nn.losses.huber mpidl.nn.losses.builtin
-mpidl.nn.losses.mae mpidl.nn.losses.builtin
-mpidl.nn.losses.mse mpidl.nn.losses.builtin
-mpidl.nn.losses.own mpidl.nn.losses.custom
-mpidl.nn.losses.relative_l2 mpidl.nn.losses.builtin
-mpidl.nn.slab mpidl.nn.specs
-mpidl.nn.storage mpidl.nn.parameters
-mpidl.nn.tied mpidl.nn.parameters
-mpidl.nn.torch.arguments mpidl.nn.torch.tensors
-mpidl.nn.torch.convert.einsum mpidl.nn.torch.convert.rewrites
-mpidl.nn.torch.convert.joined mpidl.nn.torch.convert.joins
-mpidl.nn.torch.convert.layout mpidl.nn.torch.convert.context
-mpidl.nn.torch.convert.made mpidl.nn.torch.convert.context
-mpidl.nn.torch.convert.major mpidl.nn.torch.convert.rewrites
-mpidl.nn.torch.convert.operations mpidl.nn.torch.convert.conversion
-mpidl.nn.torch.convert.own mpidl.nn.torch.convert.factory
-mpidl.nn.torch.convert.parts mpidl.nn.torch.convert.axes
-mpidl.nn.torch.convert.plain mpidl.nn.torch.convert.unary
-mpidl.nn.torch.convert.replay mpidl.nn.torch.convert.trace
-mpidl.nn.torch.gradients mpidl.nn.torch.binding.gradients
-mpidl.nn.torch.norm mpidl.nn.torch.batch_norm
-mpidl.observe.confusion mpidl.observe.plot
-mpidl.optim.adam mpidl.optim.algorithms
-mpidl.optim.clipping mpidl.optim.gradients
-mpidl.optim.lamb mpidl.optim.algorithms
-mpidl.optim.lars mpidl.optim.algorithms
-mpidl.optim.lbfgs mpidl.optim.algorithms
-mpidl.optim.one_cycle mpidl.optim.schedules
-mpidl.optim.plateau mpidl.optim.schedules
-mpidl.optim.scaling mpidl.optim.gradients
-mpidl.optim.sgd mpidl.optim.algorithms
-mpidl.optim.state mpidl.optim.optimizer
-mpidl.optim.tensors mpidl.optim.algorithms
-mpidl.own mpidl.usercode
-mpidl.own.allowed mpidl.usercode.allowed
-mpidl.own.code mpidl.usercode.code
-mpidl.own.registry mpidl.usercode.registry
-mpidl.own.signature mpidl.usercode.signature
-mpidl.own.source mpidl.usercode.source
-mpidl.parallel.exchange mpidl.parallel.samples
-mpidl.parallel.layers.heads mpidl.parallel.layers.sharded
-mpidl.parallel.layers.linear mpidl.parallel.layers.sharded
-mpidl.parallel.layers.vocabulary mpidl.parallel.layers.sharded
-mpidl.parallel.layers.wrapper mpidl.parallel.layers.sharded
-mpidl.parallel.losses mpidl.parallel.loss
-mpidl.parallel.losses.cross_entropy mpidl.parallel.loss
-mpidl.parallel.losses.relative_l2 mpidl.parallel.loss
-mpidl.parallel.pipeline.wire mpidl.parallel.pipeline.neighbors
-mpidl.performance.links mpidl.performance.split
-mpidl.performance.spread mpidl.performance.step
-mpidl.performance.traffic mpidl.performance.stages
-mpidl.privacy.accounting mpidl.privacy.section
-mpidl.privacy.noise mpidl.privacy.steps
-mpidl.privacy.norms mpidl.privacy.passes
-mpidl.report.advice.cost mpidl.report.advice
-mpidl.report.advice.leaks mpidl.report.advice
-mpidl.report.advice.learning mpidl.report.advice
-mpidl.report.advice.overlap mpidl.report.advice
-mpidl.report.advice.rule mpidl.report.advice
-mpidl.report.advice.samples mpidl.report.advice
-mpidl.report.curves mpidl.report.charts
-mpidl.report.defaults mpidl.report.page
-mpidl.report.runs mpidl.report.facts
-mpidl.report.screen mpidl.report.status
-mpidl.report.speed mpidl.report.facts
-mpidl.report.timing mpidl.report.page
-mpidl.security.audit.journal mpidl.storage.journal
-mpidl.security.audit.lines mpidl.security.audit.log
-mpidl.security.audit.record mpidl.security.audit.chain
-mpidl.security.authority.browser_root mpidl.security.authority.authority
-mpidl.security.authority.succession mpidl.security.authority.authority
-mpidl.security.channel.credentials mpidl.security.channel.encrypted_ranks
-mpidl.security.channel.section mpidl.storage.settings
-mpidl.security.identity.der mpidl.security.identity.certificates
-mpidl.security.identity.former mpidl.security.identity.identity
-mpidl.security.identity.key_pair mpidl.security.identity.keystore
-mpidl.security.policy.objects mpidl.security.policy.policy
-mpidl.security.policy.signed_policy mpidl.security.policy.access
-mpidl.security.section mpidl.storage.settings
-mpidl.serving.access.limits mpidl.serving.access.rules
-mpidl.serving.access.login mpidl.serving.access.tls
-mpidl.serving.access.server_tls mpidl.serving.access.secured
-mpidl.serving.endpoints.http_answer mpidl.serving.endpoints.http_access
-mpidl.serving.endpoints.intake mpidl.serving.endpoints.grpc
-mpidl.serving.endpoints.text_body mpidl.serving.endpoints.generate
-mpidl.serving.endpoints.write mpidl.serving.endpoints.generate
-mpidl.serving.garbage mpidl.serving.workers.worker
-mpidl.serving.models.versions mpidl.serving.models.repository
-mpidl.serving.scheduling.latency mpidl.serving.scheduling.stats
-mpidl.serving.scheduling.queue mpidl.serving.scheduling.batcher
-mpidl.serving.workers.model mpidl.serving.workers.worker
-mpidl.serving.workers.texts mpidl.serving.workers.worker
-mpidl.sync.asynchronous.parameter_server.clocks mpidl.sync.asynchronous.parameter_server.protocol
-mpidl.sync.asynchronous.parameter_server.messages mpidl.sync.asynchronous.parameter_server.protocol
-mpidl.sync.asynchronous.parameter_server.one_sided mpidl.sync.asynchronous.parameter_server
-mpidl.sync.asynchronous.parameter_server.roles mpidl.sync.asynchronous.parameter_server
-mpidl.sync.asynchronous.parameter_server.server mpidl.sync.asynchronous.parameter_server.protocol
-mpidl.sync.asynchronous.parameter_server.strategy mpidl.sync.asynchronous.parameter_server
-mpidl.sync.asynchronous.parameter_server.worker mpidl.sync.asynchronous.parameter_server.protocol
-mpidl.sync.synchronous.robust.screening mpidl.sync.synchronous.robust
-mpidl.sync.synchronous.robust.strategy mpidl.sync.synchronous.robust
-mpidl.sync.synchronous.zero.layout mpidl.sync.synchronous.zero.storage
-mpidl.task.multilabel mpidl.task.classification
-mpidl.task.segmentation mpidl.task.classification
-mpidl.toml mpidl.files
-mpidl.torch.exchange mpidl.torch.gradients.exchange
-mpidl.torch.grouped mpidl.torch.collectives
-mpidl.torch.operations mpidl.torch.collectives
-mpidl.train.observers.flight mpidl.train.observers.defaults
-mpidl.train.observers.report mpidl.train.observers.defaults
-mpidl.train.observers.stopping mpidl.train.observers.defaults
-mpidl.train.provenance mpidl.cli.provenance
-mpidl.train.state.folder mpidl.train.state.saver
-mpidl.train.step.rates mpidl.train.optimization.build
+A row has the form "PACKAGE: MODULE MODULE ...", and "OLD>NEW" marks a package or a module whose
+name has changed. For example, "mpidl.train>mpidl.fault: watching>limits" moves
+`mpidl.train.watching` to `mpidl.fault.limits`. A module that was split appears once for each part.
 """
 
-_FIFTH_ROWS = """
-mpidl.backend.cuda.checks.ways mpidl.backend.cuda.checks.fast_paths
-mpidl.distributed.values mpidl.comm.codec
-mpidl.fault.lock mpidl.files.lock
-mpidl.generation.pretrained mpidl.generation.transformers_engine
-mpidl.hub mpidl.pretrained.hub
-mpidl.inference.custom.job mpidl.inference.jobs.job
-mpidl.inference.export.adapter mpidl.inference.export.folder
-mpidl.nn.torch.cuda mpidl.nn.torch.device
-mpidl.nn.torch.snapshot.generators mpidl.usercode.generators
-mpidl.paths mpidl.files.paths
-mpidl.sharedfs mpidl.files.sharedfs
-mpidl.sharedfs.kinds mpidl.files.sharedfs.kinds
-mpidl.sharedfs.lookup mpidl.files.sharedfs.lookup
-mpidl.sharedfs.pages mpidl.files.sharedfs.pages
-mpidl.synonyms mpidl.options.synonyms
-mpidl.torch.backend.untraced mpidl.patches.untraced
-"""
-
-MOVED_IN_FOURTH: dict[str, str] = dict(row.split() for row in _ROWS.strip().splitlines())
-MOVED_IN_FIFTH: dict[str, str] = dict(row.split() for row in _FIFTH_ROWS.strip().splitlines())
-MOVED_IN_NINTH = {"mpidl.collectives.watchdog": "mpidl.comm.watchdog"}
-
-
-def current_path(module: str) -> str:
-    """Return the current path of a module of release 0.3.0 or later."""
-    module = MOVED_IN_FOURTH.get(module, module)
-    module = MOVED_IN_FIFTH.get(module, module)
-    return MOVED_IN_NINTH.get(module, module)
+# By the release that moved the modules, in ascending order. A later release may move them again.
+MOVED = {
+    "0.2.0": """
+mpidl.cluster>mpidl.comm: signals
+mpidl.data: importers>sources.source importers>formats importers>formats.idx
+mpidl.nn>mpidl: activation>nn attention>nn composite>nn conv>nn dense>nn embedding>nn loss>nn
+mpidl.nn>mpidl: norm>nn pool>nn recurrent>nn reshape>nn spectral>nn
+mpidl.optim>mpidl: layerwise>optim
+mpidl.sync>mpidl: allreduce>sync async_gossip>sync gossip>sync hogwild>sync independent>sync
+mpidl.sync>mpidl: local_sgd>sync parameter_server>sync remote_server>sync replicas>sync zero>sync
+mpidl.train>mpidl: config
+""",
+    "0.3.0": """
+mpidl: settings>environment
+mpidl.backend>mpidl.backend.tables: augment_table>augment
+mpidl.backend.cuda>mpidl.backend.cuda.products: gemm>cublas
+mpidl.cli: renew_root>key_actions
+mpidl.data.formats>mpidl.data.series: series>windows
+mpidl.train>mpidl.report: runs
+mpidl.comm: own_environment>context
+mpidl.data>mpidl.data.order: drawing loader members poisson sampler strata training
+mpidl.data>mpidl.data.prepare: apart fields index look split validate views writer
+mpidl.data>mpidl.data.schema: manifest manifest>field meaning missing moments part>field
+mpidl.data>mpidl.data.sources: alike>examine in_place>examine in_place>attributes
+mpidl.data>mpidl.data.storage: chunks direct folder hdf5 mixture native reader sealed_rows
+mpidl.data>mpidl.data.storage: shard_file written_file
+mpidl.data.staging>mpidl.data.storage: copy>node_copy partial stream>pieces
+mpidl.data.staging: worker>holding
+mpidl.data.formats>mpidl.data.sources: channels image_files masks source words>labels
+mpidl.fault: roll>presence seats>assignment
+mpidl.inference>mpidl.inference.inputs: ids raw samples
+mpidl.inference>mpidl.inference.jobs: job sharded shares watch
+mpidl.inference>mpidl.inference.quantization: fold int8 quantize quantized
+mpidl.inference>mpidl.inference.results: output sealed_store store
+mpidl.parallel>mpidl.parallel.losses: cross_entropy relative_l2
+mpidl.parallel>mpidl.parallel.pipeline: cut lending neighbors schedule simulate wire
+mpidl.security>mpidl.security.audit: journal
+mpidl.security>mpidl.security.authority: enrolment requests succession
+mpidl.security>mpidl.security.channel: aead credentials encrypted_ranks handshake records
+mpidl.security>mpidl.security.channel: sealed_messages>messages secure_comm>comm session
+mpidl.security>mpidl.security.identity: certificates der former jws keystore names revocation
+mpidl.security>mpidl.security.identity: subject validation
+mpidl.security>mpidl.security.policy: access objects signed_policy tokens
+mpidl.security>mpidl.security.sealing: key_files sealed_file>reader sealed_format>format
+mpidl.security>mpidl.security.sealing: sealed_writer>writer sealing_keys>keys
+mpidl.security>mpidl.checkpoint: code
+mpidl.security>mpidl.security.signing: envelope signer statement trusted
+mpidl.serving>mpidl.serving.access: limits login secured tls
+mpidl.serving>mpidl.serving.client: folder_client>folder query
+mpidl.serving>mpidl.serving.endpoints: channel grpc http http_access intake json_body metrics
+mpidl.serving>mpidl.serving.endpoints: text_body write
+mpidl.serving>mpidl.serving.load: load_client>client load_grpc>grpc load_rest>rest
+mpidl.serving>mpidl.serving.models: describe repository versions
+mpidl.serving>mpidl.serving.protocol: endpoint errors messages tensors
+mpidl.serving>mpidl.serving.scheduling: batcher latency outliers queue stats
+mpidl.serving>mpidl.serving.workers: bell>transport dispatch generation line>transport
+mpidl.serving>mpidl.serving.workers: link>transport model texts worker
+mpidl.task: statistics>spec
+mpidl.train>mpidl: checkpoint
+mpidl.train>mpidl.assembly: build divided_forward evaluate inputs own_rows
+mpidl.train>mpidl.checkpoint: origin
+mpidl.train>mpidl.comm: signals
+mpidl.train>mpidl.fault: watching>limits
+mpidl.train>mpidl.checkpoint.snapshot: placing>placement run_arrays
+mpidl.train>mpidl.data: admission
+mpidl.train>mpidl.train.feed: augmented>augmentation shares staged>data_sets teacher
+mpidl.train>mpidl.train.observers: audited>audit events recorded>flight simulated>faults
+mpidl.train>mpidl.train.observers: usual>defaults
+mpidl.train>mpidl.train.recovery: copies>snapshots memory>snapshots remembering>snapshots
+mpidl.train>mpidl.train.state: course>folder position restoring>restorer saving>saver
+mpidl.train>mpidl.train.step: accumulation apart>asynchronous divided engine passes shared_state
+mpidl.train.checkpoint>mpidl.checkpoint: attempts>restarts interval>retention restarts retention
+mpidl.train.checkpoint>mpidl.checkpoint.file: blocks format layout loader reader sealed writer
+mpidl.train.checkpoint>mpidl.checkpoint.snapshot: selection snapshot
+mpidl.train.checkpoint>mpidl.checkpoint.stores: node_files>node_memory partners>partner
+""",
+    "0.4.0": """
+mpidl.api.inputs: columns>arrays ranks>storing
+mpidl.api: words>rendering
+mpidl: assembly>modeling former>compat own>usercode toml>files
+mpidl.assembly>mpidl.modeling: build divided_forward>model_parallel evaluate inputs
+mpidl.assembly>mpidl.modeling: own_model>model_source own_rows>model_parallel
+mpidl.assembly>mpidl.modeling: rank_samples>model_parallel
+mpidl.augment: crop>transforms cutmix>mixing cutout>transforms flip>transforms jitter>transforms
+mpidl.augment: mixup>mixing noise>transforms patch>transforms roll>transforms rotate>transforms
+mpidl.augment>mpidl: registry>augment
+mpidl.backend: bfloat16>numpy_ops binder>signature headers>kernels recording>numpy_ops
+mpidl.backend: tables>layer_table
+mpidl.backend.contract: base>basic batch_norm>normalization dense>basic group_norm>normalization
+mpidl.backend.contract: loss>basic norm>normalization pointwise>basic
+mpidl.backend.cuda: batch_norm>normalization group_norm>normalization numbers>staging
+mpidl.backend.cuda: products>matmul
+mpidl.backend.cuda.checks>mpidl.backend: problems>select
+mpidl.backend.cuda>mpidl.comm.device: links>nccl
+mpidl.backend.cuda.products>mpidl.backend.cuda.matmul: cublas>gemm cublaslt dense gemm plan stacks
+mpidl.backend.cuda.products>mpidl.backend.cuda.matmul: strips sums>strips
+mpidl.backend.examples: arguments>cases
+mpidl.backend.plain: loss>basic norm>basic pointwise>basic
+mpidl.backend.tables>mpidl.backend: augment>table conv>layer_table optim>table segment>layer_table
+mpidl.backend.tables>mpidl.backend: sequence>layer_table
+mpidl.checkpoint: code>origin progress>restarts
+mpidl.checkpoint.file: blocks>layout
+mpidl.checkpoint.lock>mpidl.fault: file>lock
+mpidl.checkpoint.snapshot: placement>run_arrays selection>pieces snapshot>pieces
+mpidl.checkpoint.stores: complete>partner
+mpidl.cli: completion>main plan_machine>plan
+mpidl.cluster: mpirun>script sweep>sizing
+mpidl.cluster.probe: folders>facts login>examine measure>job node>job versions>advice
+mpidl.collectives.algorithms>mpidl.collectives: hierarchical>algorithms native>algorithms
+mpidl.collectives.algorithms>mpidl.collectives: nccl>algorithms pairwise>algorithms
+mpidl.collectives.algorithms>mpidl.collectives: rabenseifner>algorithms
+mpidl.collectives.algorithms>mpidl.collectives: recursive_doubling>algorithms ring tree>algorithms
+mpidl.collectives>mpidl: engine>collectives safety>collectives
+mpidl.collectives.engine>mpidl.collectives: device execute node_memory>shared plans>group reduction
+mpidl.collectives.engine>mpidl.collectives: route>device select>dispatch shared simulate
+mpidl.collectives: point_to_point>api window>api
+mpidl.collectives.safety>mpidl.collectives: checks
+mpidl.collectives.safety>mpidl.comm: watchdog
+mpidl.comm: channels>protected clocks>context thread>transport
+mpidl.comm.device>mpidl.comm: queued>activity streams>transport transport
+mpidl.comm>mpidl: monitoring>comm startup>comm
+mpidl.comm.monitoring>mpidl.comm: activity journal losses phases spans>journal
+mpidl.comm>mpidl.collectives: progress>shared
+mpidl.comm.startup>mpidl.comm: arrival>context binding launcher mpi_init>mpi own_environment>context
+mpidl.comm.startup>mpidl.comm: patience>mpi vendor
+mpidl.compression>mpidl: choice>compression compressor>compression
+mpidl.compression: former>error_feedback half>quantization int8>quantization quantized>quantization
+mpidl.compression: sign>quantization
+mpidl.config: beside>inputs
+mpidl.config.suggest: forecast>collect
+mpidl.config.suggest>mpidl.config: toml>suggest
+mpidl.data: conventions>schema order>loading reading>schema series>sources
+mpidl.data.conventions>mpidl.data.sources: axes axis_names>axes cf_time>variables
+mpidl.data.conventions>mpidl.data.schema: marks>missing packing
+mpidl.data.formats: csv>tabular hdf5_table>tabular idx>numpy_arrays parquet>tabular
+mpidl.data.order>mpidl.data.loading: dealing>drawing drawing former_order>legacy_sampler loader
+mpidl.data.order>mpidl.data.loading: members>training poisson sampler strata>drawing training
+mpidl.data.prepare: apart>isolation likeness>matching look>inspection views>inspection
+mpidl.data.prepare>mpidl.data.sources.layout: index_views>hdf5_unpacking
+mpidl.data.prepare>mpidl.data.loading: validate
+mpidl.data.reading>mpidl.data.schema: plan plan_file>plan_options words>plan_options
+mpidl.data.schema: meaning>field stored_windows>manifest
+mpidl.data.series>mpidl.data.sources: clock>series_order cut>series_windows order>series_order
+mpidl.data.series>mpidl.data.sources: windows>series_windows
+mpidl.data.sources: attributes>hdf5_attributes examine>hdf5_discovery held_arrays>array_files
+mpidl.data.sources: image_files>image_decoding masks>image_decoding parts>array_files
+mpidl.data.sources>mpidl.data.formats: text_tokens>text
+mpidl.data.staging>mpidl.data.storage: garbage>gc_control section>locations sources>locations
+mpidl.data.staging: holding>receiver original>store queue>broadcast spread>broadcast
+mpidl.data.storage: direct>row_readers node_copy>staged_copy partial>staged_copy pieces>staged_copy
+mpidl.data.storage: sealed_rows>row_readers
+mpidl.data.tables.columns: day_or_month>dates encode>encoding fields>encoding numbers>profile
+mpidl.data.tables: frame>stored united>union
+mpidl.data.tables.text: scan>table workbook>content
+mpidl.distributed: handles>groups
+mpidl.doctor: compute>examine extras>examine libraries>examine
+mpidl.fault: assignment>pool grammar>injection monitor>survive presence>survive stacks>flight
+mpidl.fault>mpidl: section>fault
+mpidl.fleet: described>saving former>ranks passes>optimizer
+mpidl.former>mpidl.compat: calls>names modules names rows tables warning>names
+mpidl.former.tables>mpidl.compat: backend>tables checkpoint>tables collectives>tables comm>tables
+mpidl.former.tables>mpidl.compat: compression>tables data>tables distributed>tables fleet>tables
+mpidl.former.tables>mpidl.compat: models>tables nn>tables optim>tables sync>tables task>tables
+mpidl.former.tables>mpidl.compat: testing>tables
+mpidl.generation: blocks>engine
+mpidl.inference.export: experts>composite joined>composite sequence>composite spectral>composite
+mpidl.inference.inputs: grid>samples raw>samples
+mpidl.inference.jobs: shares>sharded
+mpidl.inference.quantization: int8>fold
+mpidl.migrations>mpidl: data_set_3>migrations
+mpidl.migrations: releases>opening
+mpidl.models: added>defaults cnn>architectures experts>architectures fno>architectures
+mpidl.models: mlp>architectures own>custom recurrent>architectures resnet>architectures
+mpidl.models: transformer>architectures unet>architectures
+mpidl.models>mpidl: base>models
+mpidl.models.weights: gpt2>pretrained torchvision>pretrained
+mpidl.nn: activations>layer described>model init>specs slab>specs storage>parameters tied>parameters
+mpidl.nn>mpidl.nn.layers: fuse>containers
+mpidl.nn.layers: along>reshape batch_norm>norm composite>containers coordinates>constant joins>graph
+mpidl.nn.layers: per_field>containers pool>conv recompute>containers
+mpidl.nn.losses: bce>builtin cross_entropy>builtin h1>builtin huber>builtin mae>builtin mse>builtin
+mpidl.nn.losses: own>custom relative_l2>builtin
+mpidl.nn.torch: arguments>tensors norm>batch_norm
+mpidl.nn.torch.convert: einsum>rewrites joined>joins layout>context made>context major>rewrites
+mpidl.nn.torch.convert: operations>conversion own>factory parts>axes plain>unary replay>trace
+mpidl.nn.torch>mpidl.nn.torch.binding: gradients
+mpidl.observe: confusion>plot
+mpidl.optim: adam>algorithms clipping>gradients lamb>algorithms lars>algorithms lbfgs>algorithms
+mpidl.optim: one_cycle>schedules plateau>schedules scaling>gradients sgd>algorithms state>optimizer
+mpidl.optim: tensors>algorithms
+mpidl.own>mpidl.usercode: allowed code registry signature source
+mpidl.parallel: exchange>samples losses>loss
+mpidl.parallel.layers: heads>sharded linear>sharded vocabulary>sharded wrapper>sharded
+mpidl.parallel.losses>mpidl.parallel: cross_entropy>loss relative_l2>loss
+mpidl.parallel.pipeline: wire>neighbors
+mpidl.performance: links>split spread>step traffic>stages
+mpidl.privacy: accounting>section noise>steps norms>passes
+mpidl.report.advice>mpidl.report: cost>advice leaks>advice learning>advice overlap>advice
+mpidl.report.advice>mpidl.report: rule>advice samples>advice
+mpidl.report: curves>charts defaults>page runs>facts screen>status speed>facts timing>page
+mpidl.security.audit>mpidl.storage: journal
+mpidl.security.audit: lines>log record>chain
+mpidl.security.authority: browser_root>authority succession>authority
+mpidl.security.channel: credentials>encrypted_ranks
+mpidl.security.channel>mpidl.storage: section>settings
+mpidl.security.identity: der>certificates former>identity key_pair>keystore
+mpidl.security.policy: objects>policy signed_policy>access
+mpidl.security>mpidl.storage: section>settings
+mpidl.serving.access: limits>rules login>tls server_tls>secured
+mpidl.serving.endpoints: http_answer>http_access intake>grpc text_body>generate write>generate
+mpidl.serving>mpidl.serving.workers: garbage>worker
+mpidl.serving.models: versions>repository
+mpidl.serving.scheduling: latency>stats queue>batcher
+mpidl.serving.workers: model>worker texts>worker
+mpidl.sync.asynchronous.parameter_server: clocks>protocol messages>protocol server>protocol
+mpidl.sync.asynchronous.parameter_server: worker>protocol
+mpidl.sync.asynchronous.parameter_server>mpidl.sync.asynchronous: one_sided>parameter_server
+mpidl.sync.asynchronous.parameter_server>mpidl.sync.asynchronous: roles>parameter_server
+mpidl.sync.asynchronous.parameter_server>mpidl.sync.asynchronous: strategy>parameter_server
+mpidl.sync.synchronous.robust>mpidl.sync.synchronous: screening>robust strategy>robust
+mpidl.sync.synchronous.zero: layout>storage
+mpidl.task: multilabel>classification segmentation>classification
+mpidl.torch>mpidl.torch.gradients: exchange
+mpidl.torch: grouped>collectives operations>collectives
+mpidl.train.observers: flight>defaults report>defaults stopping>defaults
+mpidl.train>mpidl.cli: provenance
+mpidl.train.state: folder>saver
+mpidl.train.step>mpidl.train.optimization: rates>build
+""",
+    "0.5.0": """
+mpidl.backend.cuda.checks: ways>fast_paths
+mpidl.distributed>mpidl.comm: values>codec
+mpidl.fault>mpidl.files: lock
+mpidl.generation: pretrained>transformers_engine
+mpidl>mpidl.pretrained: hub
+mpidl.inference.custom>mpidl.inference.jobs: job
+mpidl.inference.export: adapter>folder
+mpidl.nn.torch: cuda>device
+mpidl.nn.torch.snapshot>mpidl.usercode: generators
+mpidl>mpidl.files: paths sharedfs
+mpidl.sharedfs>mpidl.files.sharedfs: kinds lookup pages
+mpidl>mpidl.options: synonyms
+mpidl.torch.backend>mpidl.patches: untraced
+""",
+    "0.9.0": """
+mpidl.collectives>mpidl.comm: watchdog
+""",
+}

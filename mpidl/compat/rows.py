@@ -11,7 +11,6 @@ SECOND = "0.2.0"  # the release in which most names changed
 THIRD = "0.3.0"
 FOURTH = "0.4.0"
 FIFTH = "0.5.0"
-NINTH = "0.9.0"
 
 
 @dataclass(frozen=True)

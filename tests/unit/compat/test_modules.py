@@ -10,15 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from mpidl.compat.modules import every_module
+from mpidl.compat.modules import list_moved_modules
 from mpidl.compat.rows import find
 from tests.paths import ROOT
 
 
 def test_each_has_a_present_module() -> None:
-    missing = [old for old, new in every_module() if find_spec(new) is None]
+    moved = list_moved_modules()
+    missing = [new for module in moved.values() for new in module.parts if find_spec(new) is None]
     assert missing == []
-    here = [old for old, _ in every_module() if old in sys.modules and find_spec(old) is None]
+    here = [old for old in moved if old in sys.modules and find_spec(old) is None]
     assert here == []
 
 
