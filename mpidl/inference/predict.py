@@ -50,7 +50,7 @@ MAX_TEXTS = 256  # of a forward pass
 CPU_TOKENS, GPU_TOKENS = 1024, 8192
 PASS_COST = 1 / 24  # of starting a forward pass, relative to computing that many tokens
 PACKED_PADDING = 32  # tokens of padding that cost as much as one token, after packing
-_LOADED = "_Predictor__loaded"
+_LOADED = "_predictor_source"
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ class Predictor:
     own_inputs = _Loaded[Inputs]()
     through = _Loaded[Forward]()
     make_decoder: MakeDecoder | None = None
-    __lock: AbstractContextManager[None] = nullcontext()  # a subclass may skip `__init__`
+    _predictor_lock: AbstractContextManager[None] = nullcontext()  # a subclass may skip `__init__`
 
     def __init__(
         self,
@@ -155,26 +155,25 @@ class Predictor:
             path = open_loaded_model(
                 path, context or init(), backend, options, Replicated(), ema=ema
             )
-        # A subclass may use any name that is not public, so methods rely only on mangled names.
-        self.__loaded = path
-        self.__lock = path.lock
-        self.__replace_class_defaults()
+        self._predictor_source = path
+        self._predictor_lock = path.lock
+        self._replace_class_defaults()
 
-    def __replace_class_defaults(self) -> None:
+    def _replace_class_defaults(self) -> None:
         """Set the attributes for which a subclass has a default, such as `model = None`."""
         for name, member in vars(Predictor).items():
             is_hidden = isinstance(member, _Loaded) and getattr(type(self), name) is not member
-            if is_hidden and hasattr(self.__loaded, name):
-                vars(self)[name] = getattr(self.__loaded, name)
+            if is_hidden and hasattr(self._predictor_source, name):
+                vars(self)[name] = getattr(self._predictor_source, name)
 
     @cached_property
     def loaded(self) -> LoadedModel:
         """The loaded model, for mpidl's commands."""
-        return self.__loaded
+        return self._predictor_source
 
     def build_loss(self, ops: Ops) -> Loss:
         """Return the loss of the run, with the state that it had in the checkpoint."""
-        return build_loss(self.config.loss, self.task, ops, self.__loaded.loss_state)
+        return build_loss(self.config.loss, self.task, ops, self._predictor_source.loss_state)
 
     @property
     def is_custom(self) -> bool:
@@ -201,19 +200,19 @@ class Predictor:
         Raises:
             ShapeError: The model's parameters depend on the sample size.
         """
-        with self.__lock:
-            self.__loaded.follow(shapes)
-            self.__replace_class_defaults()
+        with self._predictor_lock:
+            self._predictor_source.follow(shapes)
+            self._replace_class_defaults()
 
     @cached_property
     def digest(self) -> str:
         """Return a fingerprint of the parameters, the layer state and the quantization settings."""
-        return self.__loaded.compute_digest()
+        return self._predictor_source.compute_digest()
 
     @property
     def trained_by_0_2(self) -> bool:
         """Whether mpidl 0.2.0 started the run, even if a later release resumed or quantized it."""
-        return self.__loaded.first_version == "0.1.0"  # as 0.2.0 reported itself
+        return self._predictor_source.first_version == "0.1.0"  # as 0.2.0 reported itself
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -230,7 +229,7 @@ class Predictor:
             out: Array to write the result to (default: a new array).
         """
         self.reject_custom("pass arrays to")
-        with self.__lock:
+        with self._predictor_lock:
             x = self.inputs.features(arrays)
             # A module may fail on an empty batch.
             if not len(x) and not self.model.parameters.gathers_in_passes:
@@ -248,7 +247,7 @@ class Predictor:
             arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
             layer: Name of the layer.
         """
-        with self.__lock:
+        with self._predictor_lock:
             x = network_inputs(self.task.with_skip(self.model), self.inputs.features(arrays))
             outputs = self.model.forward(x, until=layer)[0]
             return np.array(self.ops.to_host(outputs), self.task.dtype)
@@ -259,19 +258,19 @@ class Predictor:
         Args:
             arrays: Unnormalized input arrays by field name, each of shape (n, *field shape).
         """
-        with self.__lock:
+        with self._predictor_lock:
             return self.task.predictions(self.outputs(arrays))
 
     # --- PyTorch modules ---
     @property
     def title(self) -> str:
         """The name of the model in messages."""
-        return self.__loaded.title
+        return self._predictor_source.title
 
     @cached_property
     def processor(self) -> Processor | None:
         """The processor of a Hugging Face model, also after fine-tuning; None for other models."""
-        return self.__loaded.processor
+        return self._predictor_source.processor
 
     def step_model(self) -> Model:
         """Return the model for `validation_step`. Without a run, it is built on each call.
@@ -279,18 +278,18 @@ class Predictor:
         Raises:
             ConfigError: The module has neither `validation_step` nor `training_step`.
         """
-        return self.__loaded.step_model()
+        return self._predictor_source.step_model()
 
     @property
     def position(self) -> StepContext:
         """The result of `step.current()`, as in the validation at the checkpoint's step."""
-        return self.__loaded.position
+        return self._predictor_source.position
 
     # --- records ---
     @cached_property
     def about(self) -> dict[str, str]:
         """The model, the code that runs, and the options that affect the outputs."""
-        about = self.__loaded.describe()
+        about = self._predictor_source.describe()
         for key in ("weights", "model_arg", "tokenizer", "modality", "dtype", "truncate", "tile"):
             about |= {key: str(value)} if (value := getattr(self.options, key)) else {}
         return about
@@ -298,47 +297,52 @@ class Predictor:
     @property
     def fields(self) -> Mapping[str, str]:
         """For a fine-tuned model, the training data's name of each input, such as "text"."""
-        return getattr(self.__loaded.pretrained, "fields", {})
+        return getattr(self._predictor_source.pretrained, "fields", {})
 
     @cached_property
     def template(self) -> Sequence[str]:
         """For a fine-tuned model, the --template with which its training data were read."""
-        return getattr(self.__loaded.pretrained, "template", ())
+        return getattr(self._predictor_source.pretrained, "template", ())
 
     @property
     def image_options(self) -> ImageOptions:
         """The size and colors to which the images of a fine-tuned model's data were converted."""
-        return getattr(self.__loaded.pretrained, "image_options", ImageOptions(colors="rgb"))
+        return getattr(
+            self._predictor_source.pretrained, "image_options", ImageOptions(colors="rgb")
+        )
 
     @cached_property
     def sole_argument(self) -> str:
         """For a module without a run or a `predict_step`, the only input of `forward`, or ""."""
-        return self.__loaded.sole_argument
+        return self._predictor_source.sole_argument
 
     @property
     def class_names(self) -> Sequence[str]:
         """The names of the classes; empty if the model has none."""
-        if self.__loaded.pretrained is not None:
-            return self.__loaded.pretrained.class_names
+        if self._predictor_source.pretrained is not None:
+            return self._predictor_source.pretrained.class_names
         return self.spec.target.class_names or ()
 
     @cached_property
     def batch_size(self) -> int:
         """The maximum number of records in a forward pass."""
-        if self.__loaded.pretrained is not None and not self.__loaded.pretrained.supports_padding:
+        if (
+            self._predictor_source.pretrained is not None
+            and not self._predictor_source.pretrained.supports_padding
+        ):
             return 1
         if self.options.batch_size:
             return self.options.batch_size
         if self.processor is not None and self.processor.takes == "text":
             return MAX_TEXTS
-        return self.__loaded.batch_size
+        return self._predictor_source.batch_size
 
     @cached_property
     def batch_tokens(self) -> int:
         """The maximum number of tokens in a forward pass of several texts, with padding."""
-        return self.__limit_tokens()
+        return self._choose_token_budget()
 
-    def __limit_tokens(self) -> int:
+    def _choose_token_budget(self) -> int:
         has_logits = self.processor is not None and self.processor.kind == "causal"
         return CPU_TOKENS // (2 if has_logits else 1) if self.ops.xp is np else GPU_TOKENS
 
@@ -356,7 +360,9 @@ class Predictor:
             fields = {role: name for role, name in self.fields.items() if role != "label"}
             if all(name in record for name in fields.values()):
                 record = {**record, **{role: record[name] for role, name in fields.items()}}
-            if self.__loaded.decodes_images and isinstance(image := record.get("image"), bytes):
+            if self._predictor_source.decodes_images and isinstance(
+                image := record.get("image"), bytes
+            ):
                 record = {**record, "image": ImageReader(self.image_options).decode(image)}
             inputs = self.processor.encode_record(record)
             return PreparedRecord(inputs, len(inputs.get("input_ids", ())))
@@ -375,8 +381,8 @@ class Predictor:
         lengths = [records[index].length for index in order]
         bounds = [*range(0, len(order), self.batch_size), len(order)]
         if all(lengths) and not self.options.batch_size:
-            is_packed = getattr(self.__loaded.pretrained, "packs_texts", False)
-            bounds = _cut_batches(lengths, self.batch_size, self.__limit_tokens(), is_packed)
+            is_packed = getattr(self._predictor_source.pretrained, "packs_texts", False)
+            bounds = _cut_batches(lengths, self.batch_size, self._choose_token_budget(), is_packed)
         return [order[start:stop] for start, stop in pairwise(bounds)]
 
     def collate(self, records: Sequence[PreparedRecord], samples: Sequence[int] = ()) -> Any:
@@ -412,19 +418,19 @@ class Predictor:
             return dict(self.task.predictions(np.empty((0, *self.shape), self.task.dtype)))
         if not self.is_custom:
             parts = {name: [item.inputs[name] for item in records] for name in records[0].inputs}
-            with self.__lock, preserving_key(self.model.runtime):
+            with self._predictor_lock, preserving_key(self.model.runtime):
                 if samples is not None:
                     self.model.runtime.key = 0, EVALUATION, samples[0]
                 return dict(self.predict({name: np.concatenate(parts[name]) for name in parts}))
         samples = range(len(records)) if samples is None else samples
         batch, position = self.collate(records, samples), self._position_of(samples)
-        with self.__lock:
-            if self.__loaded.pretrained is not None:
-                return self.__loaded.runner.run(
-                    self.__loaded.pretrained.predict_inputs, batch, position
+        with self._predictor_lock:
+            if self._predictor_source.pretrained is not None:
+                return self._predictor_source.runner.run(
+                    self._predictor_source.pretrained.predict_inputs, batch, position
                 )
-            return self.__loaded.runner.split_rows(
-                self.__loaded.runner.predict(batch, position), len(records)
+            return self._predictor_source.runner.split_rows(
+                self._predictor_source.runner.predict(batch, position), len(records)
             )
 
     def predict_batch(self, batch: Any, samples: Sequence[int]) -> dict[str, OutputColumn]:
@@ -432,8 +438,8 @@ class Predictor:
         if not len(samples):
             return {}
         if self.processor is None:
-            with self.__lock:
-                return self.__loaded.runner.predict(batch, self._position_of(samples))
+            with self._predictor_lock:
+                return self._predictor_source.runner.predict(batch, self._position_of(samples))
         from mpidl.inference.runner import split_fields
 
         return self.predict_records(list(map(self.prepare, split_fields(batch))), samples)
@@ -456,7 +462,7 @@ class Predictor:
             ConfigError: The model is not a language model, or its tokenizer is missing.
         """
         tokenizer = self.options.tokenizer
-        holder = self.__loaded.network
+        holder = self._predictor_source.network
         if (language_model := find_language_model(holder)) is not None:
             from mpidl.generation.paged_engine import choose_engine
             from mpidl.generation.paged_model import PagedModel
@@ -465,17 +471,18 @@ class Predictor:
             if cache != "float":
                 what = "a transformers model does not support an int8 KV cache"
                 raise ConfigError(what, option="--cache", remedy="omit the option")
-            with using_stored(self.__loaded.stored_models):
+            with using_stored(self._predictor_source.stored_models):
                 processor = find_processor(holder, language_model, self.processor, tokenizer)
             engine = choose_engine(
-                self.__loaded.split or PagedModel(language_model.eval(), self.__loaded.device),
+                self._predictor_source.split
+                or PagedModel(language_model.eval(), self._predictor_source.device),
                 processor.max_length,
                 self.options.batch_size,
                 blocks,
                 name=self.options.engine,
-                announce=self.__loaded.position.rank == 0,
+                announce=self._predictor_source.position.rank == 0,
             )
-            return TextGenerator(processor, engine, is_chat=self.__loaded.is_chat())
+            return TextGenerator(processor, engine, is_chat=self._predictor_source.is_chat())
         if not self.task.gives_tokens:
             what = "this model" if self.is_custom else f"the task {self.spec.task!r}"
             remedy = "name a language model, or use 'mpidl predict'"

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from mpidl.inference.predict import Predictor
 
 Derivatives = np.ndarray | dict[str, np.ndarray]
-_MANGLED = "_TrainedModel__"  # the prefix of names that cannot collide with those of a subclass
-_RUN = _MANGLED + "run"
+_RUN = "_TrainedModel__run"  # the key of the `RunCopy` in a pickle
 # The attributes that a copy creates again
-_BOUND = {"_predictor", "model", "_through", "_units", "normalization", _RUN, _MANGLED + "lock"}
+_BOUND = {"_predictor", "model", "_through", "_units", "normalization"}
+_BOUND |= {"_loaded_run", "_loaded_run_lock"}
 _COPY_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 
 
@@ -52,10 +52,10 @@ class TrainedModel:
             raise custom_step_error("pass arrays to", predictor.path)
         self._predictor = predictor
         if isinstance(predictor, LoadedRun):
-            self.__run = predictor
+            self._loaded_run = predictor
         else:
-            self.__run = cast(LoadedRun, predictor.loaded)
-        self.__lock = self.__run.lock
+            self._loaded_run = cast(LoadedRun, predictor.loaded)
+        self._loaded_run_lock = self._loaded_run.lock
         self._bind()
 
     def __init_subclass__(cls, **options: object) -> None:
@@ -65,13 +65,15 @@ class TrainedModel:
             type.__setattr__(cls, "__copy__", None)  # `copy.copy` then uses the subclass's hooks
 
     def __getstate__(self) -> dict[str, object]:
-        with self.__lock:
+        with self._loaded_run_lock:
             added = {name: value for name, value in vars(self).items() if name not in _BOUND}
-            return added | {_RUN: RunCopy.of(self.__run)}
+            return added | {_RUN: RunCopy.of(self._loaded_run)}
 
     def __setstate__(self, state: dict[str, object]) -> None:
         vars(self).update(state)
-        if isinstance(run := state.get(_RUN), RunCopy):  # a subclass may have its own state
+        if isinstance(
+            run := vars(self).pop(_RUN, None), RunCopy
+        ):  # a subclass may have its own state
             TrainedModel.__init__(self, run.restore())
 
     def __copy__(self) -> Self:
@@ -87,10 +89,10 @@ class TrainedModel:
         self.model: Model = self._predictor.model
         self.model.parameters.untouched = False
         self._through = self._predictor.through
-        self._units = UnitConverter(self._predictor.task, self.model, self.__lock)
+        self._units = UnitConverter(self._predictor.task, self.model, self._loaded_run_lock)
         self.normalization = Normalization._of(self._units)
-        self.__output_shape: tuple[int, ...] | None = None
-        self.__block = choose_block(self._units)
+        self._raw_output_shape: tuple[int, ...] | None = None
+        self._derivative_block_rows = choose_block(self._units)
         if not is_in_pytorch(self.model.parameters.slots):
             self.model.input_gradient = True
             for layer in self.model.walk():
@@ -114,12 +116,12 @@ class TrainedModel:
 
         Several targets are joined along the last axis.
         """
-        with self.__lock:
-            return self.__compute_outputs(x)
+        with self._loaded_run_lock:
+            return self._compute_raw_outputs(x)
 
     __call__ = predict
 
-    def __compute_outputs(self, x: RawBatch) -> np.ndarray:
+    def _compute_raw_outputs(self, x: RawBatch) -> np.ndarray:
         units = self._units
         # A solver may make this call for every cell, so the common case skips the general checks.
         if self._through is self.model and (inputs := units.scale_directly(x)) is not None:
@@ -156,7 +158,7 @@ class TrainedModel:
         Raises:
             ConfigError: The inputs are tokens, or the model is a PyTorch module.
         """
-        with self.__lock:
+        with self._loaded_run_lock:
             arrays = self._read(x)
             shape = self._find_output_shape(arrays)
             weights = host_array(dy)
@@ -165,9 +167,11 @@ class TrainedModel:
             except ValueError:
                 what = f"dy must have the shape of the outputs, {shape}, but has {weights.shape}"
                 raise ShapeError(what, option="dy", remedy="reshape it") from None
-            self.__require_derivatives()
-            gradients = self.__allocate(arrays, ())
-            for rows, block in self.__split(arrays, None if accumulate else self.__block):
+            self._require_input_derivatives()
+            gradients = self._allocate_derivatives(arrays, ())
+            for rows, block in self._iterate_row_blocks(
+                arrays, None if accumulate else self._derivative_block_rows
+            ):
                 part = weights[rows].astype(np.float64, order="C")
                 point = Linearization(self._units, self._through, block, accumulate=accumulate)
                 for name, gradient in point.pull(part).items():
@@ -185,20 +189,22 @@ class TrainedModel:
 
         It costs at most one call of `gradient` for each output of a sample.
         """
-        with self.__lock:
+        with self._loaded_run_lock:
             arrays = self._read(x)
             shape = self._find_output_shape(arrays)
-            self.__require_derivatives()
-            jacobians = self.__allocate(arrays, (math.prod(shape[1:]),))
-            for rows, block in self.__split(arrays, self.__block):
+            self._require_input_derivatives()
+            jacobians = self._allocate_derivatives(arrays, (math.prod(shape[1:]),))
+            for rows, block in self._iterate_row_blocks(arrays, self._derivative_block_rows):
                 parts = {name: jacobian[rows] for name, jacobian in jacobians.items()}
-                self.__fill_jacobians(block, parts, shape[1:])
+                self._fill_block_jacobians(block, parts, shape[1:])
             return self._in_form_of(x, arrays, jacobians, shape[1:])
 
-    def __fill_jacobians(self, arrays: Arrays, jacobians: Arrays, shape: tuple[int, ...]) -> None:
+    def _fill_block_jacobians(
+        self, arrays: Arrays, jacobians: Arrays, shape: tuple[int, ...]
+    ) -> None:
         """Fill arrays (n, outputs, ...). Few samples are repeated, for several outputs at once."""
         count, outputs = next(iter(jacobians.values())).shape[:2]
-        group = choose_repeats(self._through, self.__block, count, outputs)
+        group = choose_repeats(self._through, self._derivative_block_rows, count, outputs)
         if group > 1:
             arrays = {name: array.repeat(group, 0) for name, array in arrays.items()}
         point = Linearization(self._units, self._through, arrays, is_reused=group < outputs)
@@ -209,13 +215,15 @@ class TrainedModel:
                 part = jacobians[name][:, first : first + group]
                 part[...] = gradient.reshape(count, group, *part.shape[2:])[:, : outputs - first]
 
-    def __allocate(self, arrays: Arrays, outputs: tuple[int, ...]) -> Arrays:
+    def _allocate_derivatives(self, arrays: Arrays, outputs: tuple[int, ...]) -> Arrays:
         return {
             name: np.empty((len(array), *outputs, *array.shape[1:]), self._units.task.dtype)
             for name, array in arrays.items()
         }
 
-    def __split(self, arrays: Arrays, size: int | None) -> Iterator[tuple[slice, Arrays]]:
+    def _iterate_row_blocks(
+        self, arrays: Arrays, size: int | None
+    ) -> Iterator[tuple[slice, Arrays]]:
         """Yield the rows and the arrays of each block of `size` samples, or of all samples."""
         if not any(map(len, arrays.values())):
             return
@@ -228,13 +236,13 @@ class TrainedModel:
             yield rows, {name: array[rows] for name, array in arrays.items()}
 
     def _find_output_shape(self, arrays: Arrays) -> tuple[int, ...]:
-        if self.__output_shape is None:
+        if self._raw_output_shape is None:
             units = self._units
             empty = units.ops.xp.empty((0, *self._through.output_shape), units.task.dtype)
-            self.__output_shape = units.from_outputs(empty).shape[1:]
-        return len(next(iter(arrays.values()))), *self.__output_shape
+            self._raw_output_shape = units.from_outputs(empty).shape[1:]
+        return len(next(iter(arrays.values()))), *self._raw_output_shape
 
-    def __require_derivatives(self) -> None:
+    def _require_input_derivatives(self) -> None:
         if not self.model.input_gradient:
             what = "the model is a PyTorch module, which autograd differentiates"
             raise ConfigError(what, remedy="use mpidl.load(RUN).to_torch()")

@@ -173,7 +173,7 @@ class Task(ABC):
         """Raise `DataError` if the labels of a dataset differ from the training labels."""
 
     @property
-    def __label_columns(self) -> Sequence[str]:
+    def _planned_label_columns(self) -> Sequence[str]:
         return self.spec.plan.label_columns if self.spec.plan else ()
 
     def note_absent_classes(self, labels: Mapping[str, Field], note: Callable[[str], None]) -> None:
@@ -192,7 +192,7 @@ class Task(ABC):
             ]
             if absent:
                 shown = ", ".join(absent[:10]) + (", ..." if len(absent) > 10 else "")
-                label = name_in_source(name, self.__label_columns)
+                label = name_in_source(name, self._planned_label_columns)
                 note(
                     f"{len(absent)} class(es) of {label!r} have no sample in the training data, "
                     f"and will not be learned: {shown}"
@@ -243,8 +243,8 @@ class Task(ABC):
         target = self.spec.target
         are_numbered = target.classes and target.fields and not target.class_names
         if are_numbered and output_shape and 1 < output_shape[-1] < (target.classes or 0):
-            label = name_in_source(target.fields[0].name, self.__label_columns)
-            advice = advise_on_empty_classes(label, is_column=bool(self.__label_columns))
+            label = name_in_source(target.fields[0].name, self._planned_label_columns)
+            advice = advise_on_empty_classes(label, is_column=bool(self._planned_label_columns))
             remedy += f"; if the labels start at 1 or skip numbers, {advice}"
         return ConfigError(what, setting="model", remedy=remedy)
 

@@ -110,12 +110,12 @@ class ShardWriter:
         self._declared = FieldDeclaration(names, bool(missing))
         self._options = WriteOptions(1, shared, compression, overwrite)
         self._appends = append
-        self.__direct = bool(direct)
-        self.__phase = WriterPhase.CLOSED
+        self._writes_directly = bool(direct)
+        self._writer_phase = WriterPhase.CLOSED
 
     def __enter__(self) -> Self:
         """Check the options, and create or open the dataset. Collective."""
-        if self.__phase is not WriterPhase.CLOSED:
+        if self._writer_phase is not WriterPhase.CLOSED:
             raise DataError("the writer is already open", file=self._folder, remedy="end its block")
         with using_ranks(self._comm) as context:
             self._check_options(context)
@@ -129,20 +129,20 @@ class ShardWriter:
             self._ranks,
             self._options,
             appends=self._appends,
-            direct=self.__direct,
+            direct=self._writes_directly,
         )
         self._recipients = WriterRecipients(dataset, context, is_shared=self._options.shared)
         self._schema: SampleSchema | None = None  # once this rank has seen a sample
         self._failure: Exception | None = None  # after which samples are lost, even if it is caught
         self._samples = 0  # that this rank has appended, or has had a part of
         self._unpublished = 0  # samples of `append`
-        self.__routes: KnownRoutes = {}  # of the last decomposed sample
-        self.__decomposed = 0  # samples of `append_parts`
+        self._part_routes: KnownRoutes = {}  # of the last decomposed sample
+        self._decomposed_samples = 0  # samples of `append_parts`
         self._resources = ExitStack()
         self._resources.enter_context(running_job(lambda: False))
         self._resources.callback(dataset.ledger.unlock)
         self._resources.callback(self._ranks.stalls.close)
-        self.__advance(WriterPhase.OPENING)
+        self._enter_writer_phase(WriterPhase.OPENING)
         with self._closing_on_error():
             if self._appends:
                 self._recipients.begin(dataset.open())
@@ -152,20 +152,22 @@ class ShardWriter:
             else:
                 self._recipients.begin(None)
                 dataset.create()
-            self.__advise()
-        self.__advance(WriterPhase.READY)
+            self._log_writer_advice()
+        self._enter_writer_phase(WriterPhase.READY)
         return self
 
-    def __advance(self, phase: WriterPhase) -> None:
-        assert phase in NEXT_PHASES[self.__phase], f"{phase} cannot follow {self.__phase}"
-        self.__phase = phase
+    def _enter_writer_phase(self, phase: WriterPhase) -> None:
+        assert phase in NEXT_PHASES[self._writer_phase], (
+            f"{phase} cannot follow {self._writer_phase}"
+        )
+        self._writer_phase = phase
 
     def _check_options(self, context: Context) -> None:
         options = self._options
         local = (
             f"{self._folder.resolve()}, labels={self._declared.labels}, shared={options.shared}, "
             f"compression={options.compression}, missing={self._declared.missing}, "
-            f"append={self._appends}, direct={self.__direct}"
+            f"append={self._appends}, direct={self._writes_directly}"
         )
         first = context.bcast_object(local, str)
         with context.fail_together("opening a ShardWriter"):
@@ -308,8 +310,8 @@ class ShardWriter:
         fields = _merge(sample, fields)
         self._begin("append_parts")
         context = self._context
-        parts = DecomposedSample(fields, context, self.__routes)
-        self.__routes = parts.routes
+        parts = DecomposedSample(fields, context, self._part_routes)
+        self._part_routes = parts.routes
         with context.fail_together("checking a sample"):
             schema = self._check_fields(parts.empty)
             parts.check_values(schema, self._samples)
@@ -318,7 +320,7 @@ class ShardWriter:
             self._recipients.follow_together()
             self._dataset.add_parts(parts, schema)
         self._samples += 1
-        self.__decomposed += 1
+        self._decomposed_samples += 1
 
     def commit(self, values: Mapping[str, object] | None = None, /, **named: object) -> None:
         """Make all samples so far durable, together with the program's own values. Collective.
@@ -339,11 +341,11 @@ class ShardWriter:
         with self._closing_on_error(), self._ranks.watch_call("commit"):
             self._agree_on_fields()
             self._recipients.follow_together()
-            self.__advise()
-            self.__advance(WriterPhase.COMMITTING)
+            self._log_writer_advice()
+            self._enter_writer_phase(WriterPhase.COMMITTING)
             if self._dataset.commit(stored, self._unpublished):
                 self._unpublished = 0
-        self.__advance(WriterPhase.READY)
+        self._enter_writer_phase(WriterPhase.READY)
 
     def _check_fields(self, arrays: Arrays) -> SampleSchema:
         """Return the schema, after checking that a batch has its fields."""
@@ -364,9 +366,9 @@ class ShardWriter:
         if self._schema is not schema:
             self._schema = schema
             with self._own_operation():
-                self.__advise()
+                self._log_writer_advice()
 
-    def __advise(self) -> None:
+    def _log_writer_advice(self) -> None:
         if self._context.is_root:
             size = self._schema.sample_bytes if self._schema else 0
             self._dataset.spool.choice.advise(self._folder, size)
@@ -390,7 +392,7 @@ class ShardWriter:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Publish the samples; if any rank has failed, only the committed ones. Collective."""
-        if self.__phase is WriterPhase.CLOSED:  # an error in a collective call has closed it
+        if self._writer_phase is WriterPhase.CLOSED:  # an error in a collective call has closed it
             if error is None and self._failure is not None:
                 raise self._failure
             return
@@ -414,15 +416,15 @@ class ShardWriter:
             raise DataError("there are no samples", file=self._folder, remedy=remedy, agreed=True)
         if largest(self._context.comm, dataset.uncommitted):
             self._recipients.follow_together()
-        self.__advise()
-        self.__advance(WriterPhase.FINISHING)
-        manifest = dataset.finish(has_parts=self.__decomposed > 0)
+        self._log_writer_advice()
+        self._enter_writer_phase(WriterPhase.FINISHING)
+        manifest = dataset.finish(has_parts=self._decomposed_samples > 0)
         sharedfs.refresh(self._folder / NAME)
         if manifest is not None:
             self.manifest = manifest
 
     def _require_open(self) -> None:
-        if self.__phase is WriterPhase.CLOSED:
+        if self._writer_phase is WriterPhase.CLOSED:
             remedy = "call its methods within `with ShardWriter(folder) as writer:`"
             raise DataError("the writer is not open", file=self._folder, remedy=remedy)
 
@@ -459,8 +461,8 @@ class ShardWriter:
         lost = dataset.uncommitted
         if is_together:
             lost = sum(context.allgather_object(lost, int))
-        kept = dataset.abandon(self.__phase, is_together=is_together)
-        if self.__phase is WriterPhase.OPENING and not outage_code(error):
+        kept = dataset.abandon(self._writer_phase, is_together=is_together)
+        if self._writer_phase is WriterPhase.OPENING and not outage_code(error):
             kept = ""  # the next writer would fail in the same way
         if is_together:
             kept = context.bcast_object(kept, str)
@@ -480,8 +482,8 @@ class ShardWriter:
             )
 
     def _close(self, *, is_together: bool) -> None:
-        self.__advance(WriterPhase.CLOSED)
-        self.__routes = {}
+        self._enter_writer_phase(WriterPhase.CLOSED)
+        self._part_routes = {}
         self._resources.close()
         if is_together:
             self._context.barrier()  # the lock is free, and the files are as they will stay

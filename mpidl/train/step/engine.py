@@ -79,7 +79,7 @@ class TrainingStep:
     stateful: Mapping[str, Stateful] = MappingProxyType({})
     probe: Callable[[Context], None] | None = None
     division: Division | None = None
-    __owner: TrainingStep | None = None
+    _owner_of_parts: TrainingStep | None = None
 
     def __init__(
         self,
@@ -112,27 +112,26 @@ class TrainingStep:
             self.is_queued = True
             # With dynamic loss scaling, the next step needs the new scale.
             self.lag = int(options.ahead and not self.scaler.dynamic)
-        self.__options = options
-        self.__has_default_parts = parts == StepParts()
-        self.__build_parts(parts)
+        self._options_of_parts = options
+        self._has_default_parts = parts == StepParts()
+        self._build_step_parts(parts)
 
-    def __build_parts(self, parts: StepParts) -> None:
-        options = self.__options
+    def _build_step_parts(self, parts: StepParts) -> None:
+        options = self._options_of_parts
         # A reference cycle would keep the model's memory until the next garbage collection.
         self._passes = parts.passes(weakref.proxy(self), options)
-        # These names are mangled, so that they cannot collide with those of a user's subclass.
-        self.__results = parts.results(self._passes, options)
-        self.__update = parts.update(self.__results)
+        self._results_part = parts.results(self._passes, options)
+        self._update_part = parts.update(self._results_part)
 
     def __copy__(self) -> Self:
         """Return a step with the same components, which may outlive this one."""
         copied = object.__new__(type(self))
         vars(copied).update(vars(self))
-        if self.__has_default_parts:
-            copied.__build_parts(StepParts())
+        if self._has_default_parts:
+            copied._build_step_parts(StepParts())
         else:
             # Other parts hold hooks and queued steps, so they are shared, and need their owner.
-            copied.__owner = self
+            copied._owner_of_parts = self
         return copied
 
     def run(
@@ -159,7 +158,7 @@ class TrainingStep:
                 asynchronous or the other ranks are blocked in a pass (`waits_in_passes`).
             NumericsError: The loss is not finite.
         """
-        return self.__update.take(batches, lr, step, flags)()
+        return self._update_part.take(batches, lr, step, flags)()
 
     def take(
         self,
@@ -175,21 +174,21 @@ class TrainingStep:
         the optimizer. It raises the step's error, if any.
         """
         if self.is_queued:
-            return self.__update.take(batches, lr, step, flags)
+            return self._update_part.take(batches, lr, step, flags)
         sums = self.run(batches, lr, step=step, flags=flags)  # a subclass may override `run`
         return lambda: sums
 
     def defer_error(self, error: Exception | None, activity: str) -> None:
         """Raise an error on all ranks, at the latest when the step's result is read. Collective."""
-        self.__results.defer_error(error, activity)
+        self._results_part.defer_error(error, activity)
 
     def used_rate(self, lr: float) -> float:
         """Return the learning rate that the last step really used; `lr` is the scheduled rate."""
-        return self.__update.used_rate(lr)
+        return self._update_part.used_rate(lr)
 
     def read_gradient_factor(self) -> float:
         """Return the factor that the last update applied to gradients, but not to their buffer."""
-        return self.__results.read_gradient_factor()
+        return self._results_part.read_gradient_factor()
 
     @property
     def waits_in_passes(self) -> bool:

@@ -1,6 +1,7 @@
 """Subclasses that were written for 0.10.0 keep their own attributes and their way of copying."""
 
 import copy
+import re
 import threading
 from dataclasses import dataclass
 
@@ -14,6 +15,7 @@ from mpidl.distributed import ProcessGroup
 from mpidl.inference.trained_model import TrainedModel
 from mpidl.sync import Strategy
 from mpidl.task import Task
+from tests.paths import ROOT
 
 pytestmark = pytest.mark.ci
 X = np.eye(3, dtype=np.float32)
@@ -106,3 +108,10 @@ def test_a_port_from_paddle_may_set_nranks():
 @pytest.mark.parametrize(("kind", "name"), [(Strategy, "_assignments"), (Task, "_label_columns")])
 def test_no_property_blocks_the_attribute_of_a_subclass(kind, name):
     assert not hasattr(kind, name)
+
+
+@pytest.mark.static
+def test_no_member_has_a_mangled_name():
+    mangled = re.compile(r"(?:\.|def )__[a-z]\w*[a-z0-9]\b")
+    sources = ROOT.glob("mpidl/**/*.py")
+    assert not [(path, name) for path in sources for name in mangled.findall(path.read_text())]
