@@ -67,17 +67,12 @@ def expand(interface: Interface, name: str) -> Facts:
     return facts | {"members": expand(interface, facts["like"])["members"] | facts["members"]}
 
 
-def write(interface: Mapping[str, Facts], path: Path) -> None:
-    """One line a name."""
-    lines = (
-        f"{name}\t{json.dumps(facts, separators=(',', ':'))}\n"
-        for name, facts in shorten(dict(interface))
-    )
-    path.write_text("".join(lines))
+def encode(interface: Interface) -> dict[str, str]:
+    """Return the shortened facts of each name as JSON."""
+    return {name: json.dumps(facts, separators=(",", ":")) for name, facts in shorten(interface)}
 
 
-def read(path: Path) -> Interface:
-    """What `write` has written."""
-    rows = (line.partition("\t") for line in path.read_text().splitlines())
-    short = {name: json.loads(facts) for name, _, facts in rows}
+def decode(entries: Mapping[str, str]) -> Interface:
+    """Invert `encode`."""
+    short = {name: json.loads(facts) for name, facts in entries.items()}
     return {name: expand(short, name) for name in short}

@@ -5,16 +5,13 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
-from packaging.version import Version
-
 from tests.interface import commands, declared, facts, others, python, settings
 from tests.interface.compare import compare
+from tests.interface.history import PRESENT, read_lists, write_lists
 
 FOLDER = Path(__file__).parent / "lists"
-PRESENT = FOLDER / "present.txt"
 LEFT_OUT = FOLDER / "left_out.txt"
-RELEASES = tuple(sorted((path.stem for path in FOLDER.glob("*.*.*.txt")), key=Version))
-NAMES = (*RELEASES, "present")
+NAMES = tuple(read_lists())
 
 
 @cache
@@ -32,11 +29,22 @@ def collect() -> facts.Interface:
     }
 
 
-def write_present() -> int:
-    """Store it; returns the number of its names."""
+def read(name: str) -> facts.Interface:
+    """Return the stored interface of a release, or the one named "present"."""
+    return facts.decode(read_lists()[name])
+
+
+def write_present(release: str = "") -> int:
+    """Store the working tree's interface, also as that of `release`; return its length."""
     assert declared.HAS_TORCH, "the list includes mpidl.torch: run make setup-torch"
-    facts.write(collect(), PRESENT)
-    return len(collect())
+    assert release not in NAMES, f"the list of {release} must not change"
+    entries = facts.encode(collect())
+    lists = read_lists()
+    del lists[PRESENT]  # it stays the last one
+    if release:
+        lists[release] = entries
+    write_lists(lists | {PRESENT: entries})
+    return len(entries)
 
 
 def left_out() -> dict[str, str]:
@@ -53,7 +61,7 @@ def left_out() -> dict[str, str]:
 @cache
 def all_losses(name: str) -> tuple[str, ...]:
     """Everything that differs from a stored list."""
-    return tuple(compare(facts.read(FOLDER / f"{name}.txt"), collect()))
+    return tuple(compare(read(name), collect()))
 
 
 def losses(name: str) -> list[str]:

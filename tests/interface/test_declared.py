@@ -24,7 +24,7 @@ def has_member(cls, name):
 @pytest.mark.parametrize("release", lists.NAMES)
 def test_everything_that_was_offered_is_declared(release):
     missing = []
-    for name, offered in facts.read(lists.FOLDER / f"{release}.txt").items():
+    for name, offered in lists.read(release).items():
         kind, _, place = name.partition(" ")
         if kind == "python" and place not in NAMES:
             missing.append(place)
@@ -58,7 +58,7 @@ def test_each_flag_and_variable_is_either_public_or_internal():
 
 
 def test_the_present_list_has_every_public_name():
-    unrecorded = lists.collect().keys() - facts.read(lists.PRESENT).keys()
+    unrecorded = lists.collect().keys() - lists.read(lists.PRESENT).keys()
     assert unrecorded == set(), "run python -m tests.interface --write"
 
 
@@ -94,7 +94,7 @@ def test_kept_names_are_not_deprecated():
 
 def test_a_star_import_binds_no_new_name():
     """It could replace a name that a program has imported from another library."""
-    released = facts.read(lists.FOLDER / "0.10.0.txt")
+    released = lists.read("0.10.0")
     for place in filter(declared.is_importable, declared.places("names")):
         module, name = place.split(":")
         # `save_model` finds the built-in layers in this list.

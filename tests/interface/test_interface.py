@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interface import lists
+from tests.interface import history, lists
 from tests.paths import ROOT
 
 HINT = (
@@ -44,6 +44,14 @@ def test_lists_hold_nothing_of_this_machine() -> None:
         text = path.read_text()
         assert not re.search(r"PosixPath\('/|/home/|/root/|/tmp/|0x[0-9a-f]{6}", text), path.name
         assert str(ROOT) not in text
+
+
+def test_a_line_is_stored_once_with_its_releases(tmp_path: Path) -> None:
+    path = tmp_path / "interface.txt"
+    stored = {"1": {"a": "0"}, "2": {"a": "1", "b": "2"}, "3": {"a": "0"}, "4": {"a": "0"}}
+    history.write_lists(stored, path)
+    assert path.read_text() == "1 2 3 4\na\t1 3-4\t0\na\t2\t1\nb\t2\t2\n"
+    assert history.read_lists(path) == stored
 
 
 CHANGES = {  # what is edited in a copy -> the loss that must be noticed

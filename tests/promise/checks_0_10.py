@@ -21,10 +21,10 @@ def resume_marked(run, name, settings="", ranks=1, option="--resume"):
     return result | {"has continued": has_continued}
 
 
-def resume_without_defaults(run):
-    path = Path("configs/stations.toml")
-    path.write_text(path.read_text().replace('defaults = "0.10"', ""))
-    return resume_marked(run, "stations")
+def resume_without_defaults(run, name):
+    path = Path(f"configs/{name}.toml")
+    path.write_text(re.sub(r'defaults = "[\d.]+"', "", path.read_text()))
+    return resume_marked(run, name)
 
 
 def resume_asynchronous(run, name, ranks):
@@ -149,7 +149,7 @@ CHECKS_OF_0_10 = [
     (r"predict: months .*", predict_times, "months", "raw/months.nc"),
     (r"resume: (\w+)", resume_marked, r"\1"),
     (r"resume: float64 .*", resume_marked, "double", "", 2),
-    (r"resume: stations .*", resume_without_defaults),
+    (r"resume: stations .*", resume_without_defaults, "stations"),
     (r"resume: automatically .*", resume_marked, "fragile", "", 1, "--auto-resume"),
     (r"job: requeued run .*", finish_job, "train", "JOB_CLUSTER=west"),
     (r"job: requeued simulation", finish_job, "program"),

@@ -9,6 +9,7 @@ To record a release, run this file in an empty directory, with its source tree a
 import json
 import lzma
 import re
+import runpy
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -42,8 +43,9 @@ def list_values(facts):
 
 def list_cases(release):
     """Yield lines with the name of a file and its settings, separated by tabs."""
-    lines = (HERE.parent / f"interface/lists/{release}.txt").read_text().splitlines()
-    rows = (line.split("\t") for line in lines if line.startswith("toml "))
+    # An import would find the package `tests` of the release's source tree.
+    entries = runpy.run_path(str(HERE.parent / "interface/history.py"))["read_lists"]()[release]
+    rows = (entry for entry in entries.items() if entry[0].startswith("toml "))
     known = {name.removeprefix("toml "): json.loads(facts) for name, facts in rows}
     words = {name.split()[1]: facts.get("words", ()) for name, facts in known.items()}
     for name, facts in known.items():

@@ -42,7 +42,7 @@ def _relocate(folder: Path) -> None:
     for manifest in folder.glob("place/**/manifest.json"):
         tree = json.loads(manifest.read_text().replace(STORED_IN, str(folder)))
         for shard in tree["shards"]:
-            if not Path(shard["file"]).is_relative_to(folder / "written"):
+            if {folder / "written", folder / "sweep"}.isdisjoint(Path(shard["file"]).parents):
                 shard["file"] = str(folder / "place" / Path(shard["file"]).name)
             os.utime(shard["file"], ns=(shard["mtime_ns"],) * 2)
         manifest.write_text(json.dumps(tree))

@@ -26,6 +26,7 @@ COMMITS = {
     "0.8.0": "67113670",
     "0.9.0": "b47ed7de",
     "0.10.0": "ca45d587",
+    "0.11.0": "9dec4bfe",
 }
 LAST_RELEASE = [*COMMITS][-1]
 CORRECTIONS = Path(__file__).with_name("corrections.toml")
