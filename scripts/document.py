@@ -52,7 +52,7 @@ from mpidl.compat.differences import DIFFERENCES
 from mpidl.compat.rows import Call
 from mpidl.compat.tables import CALLS, NAMES, names_of
 from mpidl.config import Config
-from mpidl.config.defaults import DEFAULTS
+from mpidl.config.defaults import DEFAULTS, Default
 from mpidl.data.formats import IMPORTERS
 from mpidl.environment import VARIABLES
 from mpidl.errors import LOST, STOPPED
@@ -327,10 +327,12 @@ def settings() -> str:
 
 
 def defaults() -> str:
-    """Return one row for each setting that a value of `defaults` sets."""
-    lines = ["| since | setting | applies to runs | the value |", "| --- " * 4 + "|"]
+    """Return one row for each setting or behavior that a value of `defaults` changes."""
+    lines = ["| since | setting | applies to runs | effect |", "| --- " * 4 + "|"]
     for release, entries in DEFAULTS.items():
-        lines += [f"| {release} | `{e.describe()}` | {e.runs} | {e.benefit} |" for e in entries]
+        for entry in entries:
+            setting = f"`{entry.describe()}`" if isinstance(entry, Default) else "none"
+            lines.append(f"| {release} | {setting} | {entry.runs} | {entry.benefit} |")
     return "\n".join(lines) + "\n"
 
 

@@ -1,13 +1,15 @@
 """The recommended defaults of each release, which `defaults = "RELEASE"` selects.
 
-A release's defaults are values of ordinary settings, so no other code depends on the release. The
-list in docs/reference/settings.md is generated from `DEFAULTS`.
+`DEFAULTS` lists everything that the line changes: values of settings, and behaviors that have no
+setting. Other code calls `has_default`, and never compares releases. The list in
+docs/reference/settings.md is generated from the table.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -30,6 +32,7 @@ class Default:
     """The recommended value of a setting that has a special value until the user sets it.
 
     Attributes:
+        name: The setting, as "section.key".
         runs: Completes "applies to runs ...".
         benefit: Completes "the value ...".
         is_relevant: Tests the condition in `runs`. It must not depend on the ranks or the device,
@@ -41,7 +44,7 @@ class Default:
         has_note: Whether a run without these defaults is told of the value.
     """
 
-    setting: str
+    name: str
     value: Any
     runs: str
     benefit: str
@@ -53,16 +56,16 @@ class Default:
 
     @property
     def _is_strategy_option(self) -> bool:
-        return self.unset is not None and self.setting.startswith("sync.")
+        return self.unset is not None and self.name.startswith("sync.")
 
     def is_set(self, config: Config) -> bool:
-        section, _, key = self.setting.partition(".")
+        section, _, key = self.name.partition(".")
         if self._is_strategy_option:
             return getattr(config.sync.options, key, self.unset) is not self.unset
         return getattr(getattr(config, section), key) is not self.unset
 
     def assign(self, config: Config, value: Any) -> Config:
-        section, _, key = self.setting.partition(".")
+        section, _, key = self.name.partition(".")
         if not self._is_strategy_option:
             return replace(config, **{section: replace(getattr(config, section), **{key: value})})
         if not hasattr(config.sync.options, key):
@@ -71,7 +74,16 @@ class Default:
         return replace(config, sync=replace(config.sync, options=options))
 
     def describe(self) -> str:
-        return f"{self.setting} = {write_value(self.value)}"
+        return f"{self.name} = {write_value(self.value)}"
+
+
+@dataclass(frozen=True)
+class Behavior:
+    """A change that only `defaults` selects. `runs` and `benefit` are as in `Default`."""
+
+    name: str
+    runs: str
+    benefit: str
 
 
 def _has_recipe(config: Config) -> bool:
@@ -93,7 +105,7 @@ def _can_save_at_any_step(config: Config) -> bool:
 
 
 # Each release includes the entries of the earlier ones. Never change the entries of a release.
-DEFAULTS: dict[str, tuple[Default, ...]] = {
+DEFAULTS: dict[str, tuple[Default | Behavior, ...]] = {
     "0.8": (
         Default(
             "sync.recipe",
@@ -136,6 +148,11 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             _has_stored_data,
             depends_on_data=True,
         ),
+        Behavior(
+            "no_upgrade_warnings",
+            "of any kind",
+            "omits the warnings of training about differences from releases up to 0.6.0",
+        ),
     ),
     "0.9": (
         Default(
@@ -155,6 +172,11 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             lambda config: _has_stored_data(config) and config.data.named_axes is not False,
             depends_on_data=True,
         ),
+        Behavior(
+            "named_output_axes",
+            "that predict fields with named axes",
+            "names each dimension of a prediction, such as `level` instead of `value_axis_0`",
+        ),
     ),
     "0.10": (
         Default(
@@ -172,6 +194,16 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             "applies a custom metric to the baselines only if it declares `scores_baselines`",
             lambda config: config.train.baselines,
             has_note=False,
+        ),
+        Behavior(
+            "raw_targets",
+            "with `task.normalize = false` and without `task.name`",
+            "leaves the targets unnormalized, instead of ignoring that setting",
+        ),
+        Behavior(
+            "columns_by_name",
+            "with a custom step",
+            "never takes a table's columns by position in inference if none has a trained name",
         ),
     ),
     "0.11": (
@@ -199,11 +231,33 @@ DEFAULTS: dict[str, tuple[Default, ...]] = {
             _has_stored_data,
             depends_on_data=True,
         ),
+        Behavior(
+            "rounding_ties",
+            "with baselines, except in float64",
+            "makes the verdict a tie if both errors are as small as float32's rounding",
+        ),
+        Behavior(
+            "copies_by_label",
+            "with a validation set or a test set",
+            "reports a sample as a copy of a training sample only if numeric labels are equal too",
+        ),
     ),
+    "0.12": (),
 }
 NEWEST = [*DEFAULTS][-1]
-BEFORE_0_10 = (None, "0.8", "0.9")
-BEFORE_0_11 = (*BEFORE_0_10, "0.10")
+
+
+def has_default(release: str | None, name: str) -> bool:
+    """Return whether `defaults = release` includes the entry `name` of `DEFAULTS`.
+
+    An unknown release, as in the report of a newer run, includes all entries.
+    """
+    earlier: list[str | None] = [None]
+    for since, entries in DEFAULTS.items():
+        if any(entry.name == name for entry in entries):
+            return release not in earlier
+        earlier.append(since)
+    raise KeyError(name)
 
 
 def read_release(value: object, where: str) -> str:
@@ -222,9 +276,9 @@ def read_release(value: object, where: str) -> str:
 
 
 def asks_for_raw_targets(tree: Mapping[str, Any]) -> bool:
-    """Return whether `task.normalize = false` applies to an unnamed task, as it does since 0.10."""
+    """Return whether `task.normalize = false` applies to an unnamed task."""
     task = tree.get("task")
-    if tree.get("defaults") in BEFORE_0_10 or not isinstance(task, Mapping):
+    if not has_default(tree.get("defaults"), "raw_targets") or not isinstance(task, Mapping):
         return False
     return task.get("name", AUTO) == AUTO and task.get("normalize") is False
 
@@ -232,8 +286,8 @@ def asks_for_raw_targets(tree: Mapping[str, Any]) -> bool:
 def asks_for_all_space(tree: Mapping[str, Any]) -> bool:
     """Return whether incomplete settings will have `data.spatial_axes = "all"` in effect."""
     data = {
-        entry.setting.removeprefix("data."): entry.value
-        for entry in _list_entries(tree.get("defaults"))
+        entry.name.removeprefix("data."): entry.value
+        for entry in _list_settings(tree.get("defaults"))
     }
     data |= tree.get("data", {})
     return bool(data.get("named_axes")) and data.get("spatial_axes") == "all"
@@ -241,13 +295,12 @@ def asks_for_all_space(tree: Mapping[str, Any]) -> bool:
 
 def ties_within_rounding(defaults: str | None, precision: str) -> bool:
     """Return whether the verdict is a tie if two errors are as small as float32's rounding."""
-    return defaults not in BEFORE_0_11 and precision != "float64"
+    return has_default(defaults, "rounding_ties") and precision != "float64"
 
 
-def _list_entries(release: str | None) -> list[Default]:
-    releases = [*DEFAULTS]
-    included = releases[: releases.index(release) + 1] if release else []
-    return [entry for name in included for entry in DEFAULTS[name]]
+def _list_settings(release: str | None) -> list[Default]:
+    settings = (entry for entry in chain(*DEFAULTS.values()) if isinstance(entry, Default))
+    return [entry for entry in settings if has_default(release, entry.name)]
 
 
 def apply_defaults(config: Config, written: Config | None = None) -> Config:
@@ -256,9 +309,9 @@ def apply_defaults(config: Config, written: Config | None = None) -> Config:
     Args:
         written: The user's configuration, if `config` may hold the values of another `defaults`.
     """
-    selected = _list_entries(config.defaults)
+    selected = _list_settings(config.defaults)
     written = written or config
-    for entry in _list_entries(NEWEST):
+    for entry in _list_settings(NEWEST):
         if not entry.is_set(written):
             applies = entry in selected and entry.is_relevant(config)
             config = entry.assign(config, entry.value if applies else entry.unset)
@@ -268,8 +321,8 @@ def apply_defaults(config: Config, written: Config | None = None) -> Config:
 def apply_axis_defaults(config: Config) -> Config:
     """Apply only the defaults behind `data.spatial_axes`, for the checks that precede a run."""
     applied = config
-    for entry in _list_entries(config.defaults):
-        is_wanted = entry.setting in ("data.named_axes", "data.spatial_axes")
+    for entry in _list_settings(config.defaults):
+        is_wanted = entry.name in ("data.named_axes", "data.spatial_axes")
         if is_wanted and not entry.is_set(config) and entry.is_relevant(config):
             applied = entry.assign(applied, entry.value)
     return applied if applied.data.spatial_axes == "all" else config
@@ -277,10 +330,10 @@ def apply_axis_defaults(config: Config) -> Config:
 
 def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
     """Yield one note if the newest defaults would change a run."""
-    selected = _list_entries(config.defaults)
+    selected = _list_settings(config.defaults)
     changes = [
         f"{entry.describe()}, which {entry.benefit}"
-        for entry in _list_entries(NEWEST)
+        for entry in _list_settings(NEWEST)
         if entry not in selected and ranks >= entry.min_ranks and not entry.depends_on_data
         if entry.has_note and not entry.is_set(config) and entry.is_relevant(config)
     ]
@@ -293,5 +346,5 @@ def recommend_defaults(config: Config, ranks: int) -> Iterator[str]:
 
 def warn_of_difference(config: Config, difference: Difference, where: str) -> None:
     """Log a `Difference`, unless `defaults` shows that the program is newer than all of them."""
-    if config.defaults is None:
+    if not has_default(config.defaults, "no_upgrade_warnings"):
         difference.warn(where)

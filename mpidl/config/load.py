@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from mpidl.augment import AugmentConfig
 from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs
-from mpidl.config.defaults import asks_for_raw_targets, read_release
+from mpidl.config.defaults import asks_for_raw_targets, has_default, read_release
 from mpidl.config.features import RunFeatures
 from mpidl.config.inputs import EXPANDED, check_input_paths, find_beside, follow_run_settings
 from mpidl.config.inputs import WRITER as WRITER
@@ -85,7 +85,7 @@ class Config(Section, frozen=True):
         privacy: Differential privacy.
         security: Encryption, signatures and auditing.
         fault: Fault tolerance.
-        defaults: The release whose recommended defaults apply, such as "0.11". A resumed run keeps
+        defaults: The release whose recommended defaults apply, such as "0.12". A resumed run keeps
             the value of its checkpoint.
     """
 
@@ -123,7 +123,7 @@ class Config(Section, frozen=True):
         """Return the settings as a nested dictionary of plain values; the inverse of `read`."""
         tree = super().to_tree()
         is_unset = self.checkpoint.every_minutes is UNSET_MINUTES
-        if is_unset and self.defaults not in (None, "0.8"):
+        if is_unset and has_default(self.defaults, "checkpoint.every_minutes"):
             del tree["checkpoint"]["every_minutes"]  # when read again, 0 would override `defaults`
         return tree
 

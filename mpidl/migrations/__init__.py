@@ -29,6 +29,7 @@ STEPS: dict[tuple[str, int], str | int] = {
     ("checkpoint", 8): 9,
     ("checkpoint", 9): 10,
     ("checkpoint", 10): 11,
+    ("checkpoint", 11): 12,
 }
 
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from mpidl.comm.context import Context
 from mpidl.compat.differences import PLATEAU_EVALUATIONS, ROUNDED_MICRO_BATCHES
 from mpidl.config import Config
-from mpidl.config.defaults import apply_defaults, warn_of_difference
+from mpidl.config.defaults import apply_defaults, has_default, warn_of_difference
 from mpidl.config.plan import rounds_micro_batches
 from mpidl.config.transforms import settle_transforms
 from mpidl.data.schema.grid import StoredGrids
@@ -105,7 +105,8 @@ class Assembler:
         )
         with constructing(**self._construction) if self._construction else nullcontext():
             parts = assemble(config, self._context, observers, saved)
-        if self._original.defaults and isinstance(parts.strategy, AsynchronousStrategy):
+        is_quiet = has_default(self._original.defaults, "no_upgrade_warnings")
+        if is_quiet and isinstance(parts.strategy, AsynchronousStrategy):
             parts.strategy._corrections.warns = False  # 0.5.0 cannot have run these settings
         if not self._has_built:
             note_synchronized_batch_norm(config.model, parts.model, parts.strategy)
@@ -131,7 +132,7 @@ class Assembler:
         self._rounds = rounds_micro_batches(saved.train)
         is_corrected = parts.task.spec.has_permutations and self._original.data.named_axes is None
         if is_corrected and has_former_axes(self._original, self._context, file):
-            self._has_former_axes = saved.defaults is None
+            self._has_former_axes = not has_default(saved.defaults, "data.named_axes")
         spec = parts.task.spec
         fields = parts.data.train.manifest.fields
         rounded = read_other_rounding(self._original, spec, fields, self._context, file)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
@@ -33,15 +33,11 @@ from mpidl.usercode.code import is_code
 from mpidl.usercode.module_call import ModuleCall
 from mpidl.usercode.stored_models import StoredModel
 
-VERSION = 11  # earlier ones: see mpidl.migrations
-HAND_BUILT_VERSION = 10
-GRIDS_VERSION = 9
-DEFAULTS_VERSION = 8
-NAMED_AXES_VERSION = 7
-SHARED_FILES_VERSION = 6  # also written for sample orders and custom loops
-CUSTOM_CODE_VERSION = 5
-BUILT_IN_VERSION = 4  # written for models and losses without custom code
-SPATIAL_VERSION = 11  # for the settings of `defaults = "0.11"`, and constant channels
+VERSION = 12  # `FEATURES` lists what each version adds
+SPATIAL_VERSION = 11
+HAND_BUILT_VERSION = 10  # also written for hand-built models
+SHARED_FILES_VERSION = 6  # also written for files of frozen weights, and for custom loops
+BUILT_IN_VERSION = 4  # earlier ones: see mpidl.migrations
 COMPATIBLE_VERSIONS = range(BUILT_IN_VERSION, VERSION + 1)  # read without a migration
 SUFFIX = ".h5"
 BEST = f"best{SUFFIX}"
@@ -54,6 +50,7 @@ AVERAGE = f"optimizer.{EMA}"  # the moving average of "parameters"
 # Run state: "rate.eval.BUFFER:START" is a parameter after a schedule-free optimizer's `eval`.
 EVALUATION_WEIGHTS = "eval"
 Buffers = dict[str, NDArray[Any]]
+Settings = Mapping[str, Any]  # as `Config.to_tree` returns them
 
 
 class PartChecksum(msgspec.Struct, frozen=True):
@@ -249,92 +246,105 @@ class UntrustedCheckpoint(SecurityError):
     """A checkpoint has no valid signature of a trusted signer."""
 
 
-_DATA_KEYS_OF_8 = ("named_axes", "share_scales", "spatial_weights", "tile", "tile_margin")
-_KEYS_OF_9 = (("data", "exact_levels"), ("data", "by_position"), ("train", "skip_nonfinite"))
-_KEYS_OF_10 = (("data", "aligned_axes"), ("train", "inspect_metrics"))
-_KEYS_OF_11 = (("data", "ignore_rare_gaps"), ("data", "spatial_axes"), ("data", "use_groups"))
+@dataclass(frozen=True)
+class VersionFeatures:
+    """The features that need a version of the format. A run needs it if it has any of them.
 
-
-def _needs_version_11(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
-    if spec is not None and spec.has_constants:
-        return True
-    model = shorten(config.get("model", {}))
-    if model.get("name") == "fno" and (
-        model.get("modes") == 0 or {"stencil", "pad_mode"} & {*model}
-    ):
-        return True
-    if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_11):
-        return True
-    return config.get("defaults") not in (None, "0.8", "0.9", "0.10")
-
-
-def _needs_version_10(config: Mapping[str, Any]) -> bool:
-    if "series_channels_first" in config.get("model", {}):
-        return True
-    if config.get("train", {}).get("precision") == "float64":
-        return True
-    if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_10):
-        return True
-    return config.get("defaults") == "0.10"
-
-
-def _needs_version_9(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
-    if config.get("defaults") == "0.9":
-        return True
-    if any(config.get(section, {}).get(key) is not None for section, key in _KEYS_OF_9):
-        return True
-    return spec is not None and (bool(spec.grids) or has_grid_selection(spec.plan))
-
-
-def _needs_version_8(config: Mapping[str, Any], spec: InputSpec | None) -> bool:
-    data = config.get("data", {})
-    if config.get("defaults") or any(data.get(key) is not None for key in _DATA_KEYS_OF_8):
-        return True
-    if any(key in config.get(section, {}) for section, key in TRANSFORM_KEYS):
-        return True
-    if any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std")):
-        return True
-    return spec is not None and (spec.has_permutations or has_selection(spec.plan))
-
-
-def version_for(config: Mapping[str, Any], spec: InputSpec | None = None) -> int:
-    """Return the oldest checkpoint format version that can store a run with these settings.
-
-    Version 5 adds the state of custom code, parameter groups, averaged weights and
-    `ReadingPlan.lines`. Version 6 adds the sample orders of `data.order`, and `data.drop_last`.
-    Version 7 adds lengths in steps, `train.round_micro_batches`, named axes and `FilePlan`.
-    Version 8 adds `defaults`, permuted axes, selections and the settings in `_DATA_KEYS_OF_8`.
-    Version 9 adds grids, the defaults of 0.9, and the settings in `_KEYS_OF_9`.
-    Version 10 adds float64 runs, hand-built models, kept columns, series with their channels
-    first, the defaults of 0.10, and `_KEYS_OF_10`.
-    Version 11 adds constant channels, the stencils of `fno`, the defaults of 0.11, and
-    `_KEYS_OF_11`.
-    Earlier releases can still read the checkpoints of other runs.
+    Attributes:
+        defaults: A value of the setting `defaults`.
+        keys: Settings as "section.key", whatever their values.
+        in_settings: Finds features that depend on the values of settings.
+        in_inputs: Finds features of the model's inputs and of their reading plan.
     """
-    plan = spec.plan if spec else None
-    if _needs_version_11(config, spec):
-        return SPATIAL_VERSION
-    if _needs_version_10(config) or has_parts_of_0_10(plan):
-        return HAND_BUILT_VERSION
-    if _needs_version_9(config, spec):
-        return GRIDS_VERSION
-    if _needs_version_8(config, spec):
-        return DEFAULTS_VERSION
-    has_axes = spec and any(field.axes for field in (*spec.features, *spec.target.fields))
-    has_options = plan and (plan.files or (plan.series and plan.series.within is not None))
-    if has_axes or has_options or config.get("data", {}).get("layout") == "axes":
-        return NAMED_AXES_VERSION
-    in_steps = "steps" in config.get("train", {}) or "warmup_steps" in config.get("optim", {})
-    if in_steps or "round_micro_batches" in config.get("train", {}):
-        return NAMED_AXES_VERSION
-    names = (config.get(section, {}).get("name") for section in ("model", "loss"))
-    is_new = any(map(is_code, names)) or {"groups", "ema"} & config.get("optim", {}).keys()
+
+    defaults: str = ""
+    keys: tuple[str, ...] = ()
+    in_settings: Callable[[Settings], bool] = lambda config: False
+    in_inputs: Callable[[InputSpec], bool] = lambda spec: False
+
+
+def _has_stencils(config: Settings) -> bool:
+    model = shorten(config.get("model", {}))
+    has_options = model.get("modes") == 0 or "stencil" in model or "pad_mode" in model
+    return model.get("name") == "fno" and has_options
+
+
+def _has_named_statistics(config: Settings) -> bool:
     data = config.get("data", {})
-    if {"order", "drop_last"} & data.keys():
-        return SHARED_FILES_VERSION
-    is_new = is_new or {"code", "source", "workers", "read_bytes"} & data.keys()
-    is_new = is_new or str(data.get("train")).startswith("<")  # a dataset object
-    return CUSTOM_CODE_VERSION if is_new or (plan and plan.lines) else BUILT_IN_VERSION
+    return any(isinstance(data.get(key), str | Mapping) for key in ("mean", "std"))
+
+
+def _has_axes_or_file_options(spec: InputSpec) -> bool:
+    plan = spec.plan
+    if plan and (plan.files or (plan.series and plan.series.within is not None)):
+        return True
+    return any(field.axes for field in (*spec.features, *spec.target.fields))
+
+
+def _has_custom_code(config: Settings) -> bool:
+    names = (config.get(section, {}).get("name") for section in ("model", "loss"))
+    has_dataset_object = str(config.get("data", {}).get("train")).startswith("<")
+    return has_dataset_object or any(map(is_code, names))
+
+
+# Never change the entry of a release.
+FEATURES = {
+    12: VersionFeatures("0.12"),
+    SPATIAL_VERSION: VersionFeatures(
+        "0.11",
+        ("data.ignore_rare_gaps", "data.spatial_axes", "data.use_groups"),
+        in_settings=_has_stencils,
+        in_inputs=lambda spec: spec.has_constants,
+    ),
+    HAND_BUILT_VERSION: VersionFeatures(
+        "0.10",
+        ("data.aligned_axes", "train.inspect_metrics", "model.series_channels_first"),
+        in_settings=lambda config: config.get("train", {}).get("precision") == "float64",
+        in_inputs=lambda spec: has_parts_of_0_10(spec.plan),
+    ),
+    9: VersionFeatures(
+        "0.9",
+        ("data.exact_levels", "data.by_position", "train.skip_nonfinite"),
+        in_inputs=lambda spec: bool(spec.grids) or has_grid_selection(spec.plan),
+    ),
+    8: VersionFeatures(
+        "0.8",
+        (
+            *("data.named_axes", "data.share_scales", "data.spatial_weights"),
+            *("data.tile", "data.tile_margin", *map(".".join, TRANSFORM_KEYS)),
+        ),
+        in_settings=_has_named_statistics,
+        in_inputs=lambda spec: spec.has_permutations or has_selection(spec.plan),
+    ),
+    7: VersionFeatures(
+        keys=("train.steps", "optim.warmup_steps", "train.round_micro_batches"),
+        in_settings=lambda config: config.get("data", {}).get("layout") == "axes",
+        in_inputs=_has_axes_or_file_options,
+    ),
+    SHARED_FILES_VERSION: VersionFeatures(keys=("data.order", "data.drop_last")),
+    5: VersionFeatures(
+        keys=(
+            *("data.code", "data.source", "data.workers", "data.read_bytes"),
+            *("optim.groups", "optim.ema"),
+        ),
+        in_settings=_has_custom_code,
+        in_inputs=lambda spec: bool(spec.plan and spec.plan.lines),
+    ),
+}
+
+
+def version_for(config: Settings, spec: InputSpec | None = None) -> int:
+    """Return the oldest version that can store a run, so that earlier releases may read it."""
+    for version, features in sorted(FEATURES.items(), reverse=True):
+        keys = (key.split(".") for key in features.keys)
+        if (
+            config.get("defaults") == features.defaults
+            or any(key in config.get(section, {}) for section, key in keys)
+            or features.in_settings(config)
+            or (spec is not None and features.in_inputs(spec))
+        ):
+            return version
+    return BUILT_IN_VERSION
 
 
 def compute_digest(array: NDArray[Any]) -> str:

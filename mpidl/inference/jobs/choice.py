@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from mpidl.comm.context import Context
-from mpidl.config.defaults import BEFORE_0_10
+from mpidl.config.defaults import has_default
 from mpidl.data.admission import readers_of
 from mpidl.data.formats.hdf5_samples import SUFFIXES
 from mpidl.data.formats.stored import describe_stored
@@ -296,7 +296,7 @@ class WorkChooser:
         with self._context.fail_together("choosing the data"):
             names = {name for name, field in source.fields.items() if not field.columns}
             features = trained.select("feature")
-            if self._predictor.config.defaults in BEFORE_0_10:
+            if not has_default(self._predictor.config.defaults, "columns_by_name"):
                 columns = {column for field in source.fields.values() for column in field.columns}
                 for name in features.keys() & source.fields.keys():
                     has_count = source.fields[name].shape == features[name].shape

@@ -16,6 +16,7 @@ from mpidl.comm.context import Context
 from mpidl.comm.nodes.handshake import confirm_inputs, confirm_shared
 from mpidl.comm.objects import largest
 from mpidl.comm.signals import StopRequest
+from mpidl.config.defaults import has_default
 from mpidl.data.formats import choose_importers, open_tables
 from mpidl.errors import ConfigError, DataError, MpidlError, outage_code
 from mpidl.files import check_folder, partial_path, refuse_existing, writing
@@ -300,7 +301,8 @@ class PredictionJob:
             is_netcdf=out.suffix == NETCDF,
             references=work.references,
         )
-        return replace(sources, keeps_axis_names=self.predictor.config.defaults in (None, "0.8"))
+        names_axes = has_default(self.predictor.config.defaults, "named_output_axes")
+        return replace(sources, keeps_axis_names=not names_axes)
 
     def _conclude(
         self,

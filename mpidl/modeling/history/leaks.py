@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mpidl.config.defaults import BEFORE_0_11
+from mpidl.config.defaults import has_default
 from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import Manifest, load_manifest
 from mpidl.data.schema.plan import OPEN, ReadingPlan
@@ -50,11 +50,12 @@ def list_leaks(
         used: The fields that the model gets, if not all.
         defaults: The run's `defaults`. From "0.11" on, copies must have equal numeric labels.
     """
+    by_label = has_default(defaults, "copies_by_label")
     leaks = []
     for split, folder in held_out.items():
         if not Path(folder).is_dir():
             continue
-        if share := estimate_copies(training, Path(folder), by_label=defaults not in BEFORE_0_11):
+        if share := estimate_copies(training, Path(folder), by_label=by_label):
             what = (
                 f"about {100 * share:.0f} % of the {split} data are also in the training data: the "
                 f"{split} results are too optimistic"

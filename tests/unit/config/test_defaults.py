@@ -1,17 +1,21 @@
 """`defaults` sets ordinary settings where they are relevant, and a resumed run keeps its value."""
 
+import re
 import tomllib
 from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 import pytest
+from packaging.version import Version
 
 import mpidl
+from mpidl.checkpoint.file.format import version_for
 from mpidl.config import build_config
-from mpidl.config.defaults import DEFAULTS, NEWEST, apply_defaults
+from mpidl.config.defaults import DEFAULTS, NEWEST, Default, apply_defaults, has_default
 from mpidl.config.plan import RunPlan
 from mpidl.errors import ConfigError
+from mpidl.migrations.opening import FORMATS
 from mpidl.train.trainer import Trainer
 from tests.paths import ROOT
 from tests.support.commands import vectors
@@ -26,21 +30,66 @@ def configure(note=lambda text: None, **settings):
     return build_config({"data": {"train": "data"}} | settings, "test", note=note)
 
 
+def describe(entry):
+    return entry.describe() if isinstance(entry, Default) else entry.name
+
+
 def test_the_entries_of_a_release_never_change():
     released = DEFAULTS.keys() - {NEWEST}
-    assert {name: [each.describe() for each in DEFAULTS[name]] for name in released} == {
+    assert {name: list(map(describe, DEFAULTS[name])) for name in released} == {
         "0.8": [
             "sync.recipe = true",
             "sync.by_node = true",
             "sync.average_every = 1",
             "data.named_axes = true",
             "data.share_scales = true",
+            "no_upgrade_warnings",
         ],
-        "0.9": ["checkpoint.every_minutes = 10.0", "data.exact_levels = true"],
-        "0.10": ["data.aligned_axes = []", "train.inspect_metrics = false"],
+        "0.9": ["checkpoint.every_minutes = 10.0", "data.exact_levels = true", "named_output_axes"],
+        "0.10": [
+            "data.aligned_axes = []",
+            "train.inspect_metrics = false",
+            "raw_targets",
+            "columns_by_name",
+        ],
+        "0.11": [
+            'data.spatial_axes = "all"',
+            "data.ignore_rare_gaps = true",
+            "data.use_groups = true",
+            "rounding_ties",
+            "copies_by_label",
+        ],
     }
     assert mpidl.__version__.startswith(f"{NEWEST}.")
-    assert not any(each.is_set(configure()) for name in DEFAULTS for each in DEFAULTS[name])
+    settings = [each for name in DEFAULTS for each in DEFAULTS[name] if isinstance(each, Default)]
+    assert not any(each.is_set(configure()) for each in settings)
+
+
+def test_a_release_includes_its_own_entries_and_the_earlier_ones():
+    for since, entries in DEFAULTS.items():
+        for entry in entries:
+            assert not has_default(None, entry.name)
+            for release in (*DEFAULTS, "9.0"):
+                assert has_default(release, entry.name) == (Version(release) >= Version(since))
+    with pytest.raises(KeyError):
+        has_default(None, "misspelled")
+
+
+def test_each_release_needs_the_checkpoint_version_that_it_introduced():
+    for release in DEFAULTS:
+        version = version_for(configure(defaults=release).to_tree())
+        assert FORMATS["checkpoint"].versions[version] == f"{release}.0"
+
+
+@pytest.mark.ci
+@pytest.mark.static
+def test_the_source_queries_each_behavior_and_compares_no_release():
+    source = "\n".join(path.read_text() for path in ROOT.glob("mpidl/**/*.py"))
+    queried = set(re.findall(r'has_default\(\s*.+?, "([\w.]+)"\s*\)', source))
+    entries = {each.name: each for name in DEFAULTS for each in DEFAULTS[name]}
+    assert queried <= entries.keys()
+    assert all(isinstance(entries[name], Default) for name in entries.keys() - queried)
+    assert not re.findall(r'defaults\W* (?:[=!<>]=|[<>]|in|not in) \(?(?:None, )?"\d.*', source)
 
 
 @pytest.mark.parametrize(
