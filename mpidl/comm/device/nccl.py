@@ -290,7 +290,7 @@ def shared_communicator(
 
 
 def _inherit_communicator(
-    comm: MPITypes.Comm, key: CommunicatorKey, gpu: object
+    comm: MPITypes.Intracomm, key: CommunicatorKey, gpu: object
 ) -> SharedCommunicator | None:
     """Give `key` a communicator whose run all ranks have dropped, if there is one. Collective.
 
