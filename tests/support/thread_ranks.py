@@ -2,13 +2,12 @@
 
 One rank runs at a time, in a seeded order, so a deadlock fails at once. As MPI may do, the
 communicator buffers no message, and copies one at any time between its match and its wait.
+`thread_nodes.py` adds what strategies need.
 """
 
-import random
-import threading
 from collections import defaultdict
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 
 import numpy as np
 
@@ -16,35 +15,24 @@ import mpidl
 from mpidl.collectives import Group
 from mpidl.comm import mpi
 from mpidl.comm.context import using_ranks
+from tests.support.turns import Deadlock, Scheduler
 
 
-class Deadlock(BaseException):
-    """All ranks that have not ended are waiting."""
+class ThreadJob(Scheduler):
+    """The ranks of one job, and their pending calls.
 
+    Args:
+        nodes: The node of each rank.
+        latency: The longest simulated time until `Test` sees a message. With None, `Test` waits.
+    """
 
-class _Job:
-    def __init__(self, size, seed):
-        self.size = size
-        self.rng = random.Random(seed)
-        self.turns = [threading.Semaphore(0) for _ in range(size)]
-        self.waiting = dict.fromkeys(range(size), lambda: True)
+    def __init__(self, nodes, seed, latency=None):
+        super().__init__(seed)
+        self.nodes = nodes
+        self.latency = latency
         self.rounds = defaultdict(dict)
         self.unmatched = defaultdict(list)
-
-    def pass_turn(self):
-        ready = [rank for rank, is_ready in self.waiting.items() if is_ready()]
-        if self.waiting:
-            rank = self.rng.choice(ready or list(self.waiting))
-            del self.waiting[rank]
-            self.turns[rank].release()
-
-    def wait(self, rank, is_ready):
-        if not is_ready():
-            self.waiting[rank] = is_ready
-            self.pass_turn()
-            self.turns[rank].acquire()
-        if not is_ready():
-            raise Deadlock
+        self.communicators = set()  # that were created and not freed, on any rank
 
 
 def _as_bytes(buffer):
@@ -60,12 +48,14 @@ class _Message(dict):
 
 
 class ThreadRequest:
-    def __init__(self, complete=lambda: None):
+    def __init__(self, complete=lambda: None, poll=lambda: True):
         self.Wait = complete
+        self._poll = poll
 
     def Test(self):
-        self.Wait()
-        return True
+        if is_complete := self._poll():
+            self.Wait()
+        return is_complete
 
     @staticmethod
     def Waitall(requests):
@@ -78,34 +68,47 @@ class ThreadComm:
 
     activity = None
 
-    def __init__(self, job, rank):
+    def __init__(self, job, rank, world, name=()):
         self.sent = []
-        self._job = job
+        self.job = job
+        self.world = world  # its members, as ranks of the job
         self._rank = rank
+        self._name = name
         self._count = 0
 
     def Get_rank(self):
         return self._rank
 
     def Get_size(self):
-        return self._job.size
+        return len(self.world)
 
     def _exchange(self, call, value=None):
         self._count += 1
-        values = self._job.rounds[self._count, call]
+        values = self.job.rounds[self._name, self._count, call]
         values[self._rank] = value
-        self._job.wait(self._rank, lambda: len(values) == self._job.size)
+        self.job.wait(lambda: len(values) == len(self.world))
         return [values[rank] for rank in sorted(values)]
 
     def allgather(self, value):
         return self._exchange("allgather", value)
 
     def Split(self, color, key):
-        assert len(set(self._exchange("Split", color))) == 1
-        return self
+        own = self.world[self._rank]
+        choices = sorted(self._exchange("Split", (key, self._rank, own, color)))
+        world = [rank for *_, rank, other in choices if other == color]
+        part = ThreadComm(self.job, world.index(own), world, (*self._name, self._count, color))
+        part.sent = self.sent
+        self.job.communicators.add(part)
+        return part
+
+    def Split_type(self, kind, key):
+        return self.Split(self.job.nodes[self.world[self._rank]], key)
+
+    def Clone(self):
+        return self.Split(0, self._rank)
 
     def Free(self):
-        pass
+        self.job.communicators.discard(self)
 
     def Barrier(self):
         self._exchange("Barrier")
@@ -136,20 +139,25 @@ class ThreadComm:
         if mpi.load().PROC_NULL in (source, dest):
             return ThreadRequest()
         assert 0 <= tag < 2**15  # the range that every MPI library supports
-        queue = self._job.unmatched[source, dest, tag]
+        queue = self.job.unmatched[self._name, source, dest, tag]
         if queue and side not in queue[0]:
             message = queue.pop(0)
         else:
             queue.append(message := _Message())
         message[side] = _as_bytes(buffer)
-        if len(message) > 1 and self._job.rng.random() < 0.5:
+        if len(message) > 1 and self.job.rng.random() < 0.5:
             message.deliver()
 
         def complete():
-            self._job.wait(self._rank, lambda: len(message) > 1)
+            self.job.wait(lambda: len(message) > 1)
             message.deliver()
 
-        return ThreadRequest(complete)
+        if self.job.latency is None:
+            return ThreadRequest(complete)
+        arrival = self.job.now + self.job.rng.choice([0, 0, self.job.latency])
+        return ThreadRequest(
+            complete, lambda: self.job.poll(len(message) > 1 and self.job.now >= arrival)
+        )
 
     def Isend(self, buffer, dest, tag=0, *, method="Isend"):
         self.sent.append((method, len(buffer)))
@@ -161,7 +169,10 @@ class ThreadComm:
     def Send(self, buffer, dest, tag=0):
         self.Isend(buffer, dest, tag, method="Send").Wait()
 
-    def Recv(self, buffer, source, tag=0):
+    def Recv(self, buffer, source, tag=0, status=None):
+        if status is not None:  # only then may the source be unknown, or the message shorter
+            self.Probe(source, tag, status)
+            source, buffer = status.Get_source(), _as_bytes(buffer)[: status.Get_count()]
         self.Irecv(buffer, source, tag).Wait()
 
     def Sendrecv(self, outgoing, dest, send_tag, incoming, source, receive_tag):
@@ -169,17 +180,28 @@ class ThreadComm:
         self.Recv(incoming, source, receive_tag)
         sending.Wait()
 
+    def _list_arrived(self, source, tag):
+        sources = range(len(self.world)) if source == mpi.load().ANY_SOURCE else [source]
+        queues = {rank: self.job.unmatched[self._name, rank, self._rank, tag] for rank in sources}
+        return [(rank, q[0]["send"]) for rank, q in queues.items() if q and "send" in q[0]]
+
     def Probe(self, source, tag, status):
-        queue = self._job.unmatched[source, self._rank, tag]
-        self._job.wait(self._rank, lambda: queue)
-        status.Set_elements(mpi.load().BYTE, queue[0]["send"].size)
+        self.job.wait(lambda: self._list_arrived(source, tag))
+        source, message = self.job.rng.choice(self._list_arrived(source, tag))
+        status.Set_source(source)
+        status.Set_elements(mpi.load().BYTE, message.size)
+
+    def Iprobe(self, source, tag, status):
+        if has_arrived := self.job.poll(bool(self._list_arrived(source, tag))):
+            self.Probe(source, tag, status)
+        return has_arrived
 
 
 class ThreadGroup(Group):
     """A group without shared memory. With `piece`, each rank is a node of a TCP network."""
 
     protected = shares = _may_become_mixed = False
-    shared = fast = _unequal = None
+    shared = fast = _unequal = _backends = None
     mixed = True  # device arrays go through the host
     requests = ThreadRequest
 
@@ -197,26 +219,23 @@ class ThreadGroup(Group):
 
 def on_ranks(size, function, seed=0):
     """Return `function(context)` of each rank, or raise the error that all ranks raise."""
-    job = _Job(size, seed)
+    return run_job(ThreadJob([0] * size, seed), function)
+
+
+def run_job(job, function):
+    """Do as `on_ranks` for a `ThreadJob`."""
+    size = len(job.nodes)
     results = [None] * size
-    errors = []
+    errors = job.errors
 
     def run(rank):
-        job.turns[rank].acquire()
-        try:
-            comm = ThreadComm(job, rank)
-            results[rank] = function(replace(process, comm=comm, rank=rank, size=size))
-        except BaseException as error:
-            errors.append(error)
-        job.pass_turn()
+        comm = ThreadComm(job, rank, list(range(size)))
+        results[rank] = function(replace(process, comm=comm, rank=rank, size=size))
 
-    threads = [threading.Thread(target=run, args=[rank], daemon=True) for rank in range(size)]
     with using_ranks(mpidl.init()) as process:  # restores the default, which the ranks share
-        for thread in threads:
-            thread.start()
-        job.pass_turn()
-        for thread in threads:
-            thread.join()
+        for rank in range(size):
+            job.spawn(rank, partial(run, rank))
+        job.run()
     if errors and isinstance(errors[-1], Deadlock):
         raise AssertionError("ranks were left waiting") from errors[0]
     if errors:

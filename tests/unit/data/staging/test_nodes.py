@@ -1,0 +1,197 @@
+"""Staging on several simulated nodes: each gets every byte, and the source is read only once."""
+
+import shutil
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from mpidl.data.staging import broadcast, receiver
+from mpidl.data.staging.stage import distribute
+from mpidl.data.staging.store import Original, Store
+from mpidl.data.storage import staged_copy
+from mpidl.data.storage.locations import StageConfig
+from mpidl.data.storage.staged_copy import CopiedFile, NodeCopy
+from mpidl.errors import DataError
+from tests.support.raising import raises
+from tests.support.thread_nodes import on_nodes
+
+PIECE = 1024
+NODES = (0, 1, 0, 2)
+
+
+@pytest.fixture(autouse=True)
+def _small_pieces(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(broadcast, "ROUNDS", 8)
+    for module in (broadcast, receiver, staged_copy):
+        monkeypatch.setattr(module, "PIECE", PIECE)
+
+
+def write_original(name, sizes):
+    folder = Path(name).absolute()
+    folder.mkdir()
+    files = tuple(CopiedFile(f"file-{n}", int(size), 10**18 + n) for n, size in enumerate(sizes))
+    for file in files:
+        (folder / file.name).write_bytes(np.random.default_rng(file.size).bytes(file.size))
+    return Original(str(folder), tuple(file.name for file in files), files, {"name": name.encode()})
+
+
+def configure(node, quota_gib=0):
+    return StageConfig(folder=str(Path(f"node-{node}").absolute()), quota_gib=quota_gib)
+
+
+def run_job(originals, seed=0, on_start=None, small_node=None):
+    """Return each rank's closed `Staging`, and the verified files. `on_start` needs threads."""
+
+    def stage(context):
+        config = configure(context.node, 3e-6 * (context.node == small_node))
+        staging = distribute(originals, config, context, lambda folder: verify, optional=True)
+        with closing(staging):
+            if on_start is not None:
+                on_start(staging, context)
+        return staging
+
+    def verify(index, path):
+        source = Path((path.parent / "name").read_text(), f"file-{index}")
+        assert path.read_bytes() == source.read_bytes()
+        verified.append(path)
+
+    verified = []
+    return on_nodes(NODES, stage, seed, threads=on_start is not None), verified
+
+
+def check_copies(stagings, originals):
+    for node, staging in zip(NODES, stagings, strict=True):
+        for folder, original in zip(staging.folders, originals, strict=True):
+            assert folder.is_relative_to(configure(node).folder) and NodeCopy(folder).is_complete
+            for file in original.files:
+                copy = folder / file.name
+                assert copy.read_bytes() == Path(original.place, file.name).read_bytes()
+                assert copy.stat().st_mtime_ns == file.mtime_ns
+
+
+def keep_pieces(folder, original, kept):
+    """Turn a complete copy into that of an interrupted job."""
+    copy = NodeCopy(folder)
+    copy.done[:], copy.present[:] = 0, kept
+    is_kept = np.repeat(kept, PIECE)
+    for name, (start, stop) in zip(original.names, pairwise(copy.stream.starts), strict=True):
+        (np.fromfile(folder / name, np.uint8) * is_kept[start:stop]).tofile(folder / name)
+
+
+@pytest.mark.core("0", "1")
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
+def test_only_the_pieces_that_no_node_has_are_read_from_the_source(seed):
+    rng = np.random.default_rng(seed)
+    sizes = [*rng.integers(9000, 30_000, 3), 0, 5], [2 * PIECE, rng.integers(9000, 30_000)]
+    originals = [write_original(name, each) for name, each in zip("ab", sizes, strict=True)]
+    stagings, verified = run_job(originals, seed)
+    check_copies(stagings, originals)
+    assert len(verified) == len(set(verified)) == 3 * 7
+    leaders = [stagings[rank] for rank in (0, 1, 3)]
+    read = [staging.bytes_read for staging in leaders]
+    assert sum(read) == sum(map(sum, sizes)) and np.ptp(read) < 4 * PIECE
+
+    first = originals[0]
+    kept = rng.random((3, -(-first.size // PIECE))) < 0.4
+    for staging, pieces in zip(leaders, kept, strict=True):
+        keep_pieces(staging.folders[0], first, pieces)
+    shutil.rmtree(leaders[seed % 3].folders[1])
+    stagings, verified = run_job(originals, seed)
+    check_copies(stagings, originals)
+    lacking = np.repeat(~kept.any(axis=0), PIECE)[: first.size].sum()
+    assert sum(staging.bytes_read for staging in stagings) == lacking
+    assert len(verified) == 3 * 5 + 2
+
+
+@pytest.fixture
+def rounds(monkeypatch):
+    """Make each round take a simulated millisecond; return the pieces that each has sent."""
+
+    def exchange(self, *arguments, original=broadcast.PieceExchange._exchange):
+        if self.group is not None:
+            self.group.comm.job.sleep(0.001)
+        return original(self, *arguments)
+
+    def write(self, given, gathered, original=broadcast.PieceExchange._write):
+        if self.node == 0:
+            sent.append(np.concatenate(given).tolist())
+        original(self, given, gathered)
+
+    sent = []
+    monkeypatch.setattr(broadcast.PieceExchange, "_exchange", exchange)
+    monkeypatch.setattr(broadcast.PieceExchange, "_write", write)
+    return sent
+
+
+def test_headers_and_requested_pieces_come_first_and_no_piece_is_sent_twice(rounds):
+    def request(staging, context):
+        if context.rank == 2:
+            NodeCopy(staging.folders[1]).wishes[:2] = 1 + np.array([59, 39])
+        context.comm.job.sleep(context.rank == 3)  # the other nodes continue for this one
+
+    originals = [write_original("a", [3 * PIECE]), write_original("b", [17 * PIECE, 43 * PIECE])]
+    check_copies(run_job(originals, on_start=request)[0], originals)
+    assert sorted(np.concatenate(rounds)) == list(range(63)) and max(map(len, rounds)) == 6
+    assert {0, 3, 3 + 17, 3 + 39, 3 + 59} <= set(np.concatenate(rounds[:3]))
+    rounds.clear()
+    stagings, verified = run_job(originals)
+    assert not (rounds or verified or any(staging.bytes_read for staging in stagings))
+
+
+def test_a_job_that_ends_stops_copying_and_the_next_one_continues(rounds):
+    originals = [write_original("a", [90 * PIECE])]
+    first, _ = run_job(originals, on_start=lambda _, context: context.comm.job.sleep(0.0015))
+    assert not any(NodeCopy(staging.folders[0]).is_complete for staging in first)
+    second, _ = run_job(originals)
+    check_copies(second, originals)
+    assert sum(staging.bytes_read for staging in first + second) == originals[0].size
+
+
+@pytest.mark.parametrize("method", ["read", "write"])
+def test_the_failure_of_one_node_is_raised_on_all_and_a_retry_succeeds(monkeypatch, method):
+    def fail(task, first, last, data):
+        if "node-1" in str(task.copy.folder) and first > 3:
+            raise OSError(5, "the disk is broken")
+        working(task, first, last, data)
+
+    working = getattr(receiver.CopyTask, method)
+    originals = [write_original("a", [60 * PIECE])]
+    with monkeypatch.context() as patch:
+        patch.setattr(receiver.CopyTask, method, fail)
+        for staging in run_job(originals)[0]:
+            with raises(DataError, match="the disk is broken") as caught:
+                NodeCopy(staging.folders[0]).raise_failure()
+            assert "node " in caught.value.where and originals[0].place in str(caught.value)
+    check_copies(run_job(originals)[0], originals)
+
+
+def test_all_nodes_read_in_place_what_does_not_fit_on_one(capfd):
+    large, small = write_original("a", [9000]), write_original("b", [2000])
+    for staging in run_job([large, small], small_node=1)[0]:
+        assert staging.folders[0] == Path(large.place) and NodeCopy(staging.folders[1]).is_complete
+    assert len(list(Path().rglob("file-0"))) == 2 + 3
+    assert capfd.readouterr().err.count("read in place") == 1
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_node_takes_over_the_copy_of_a_job_that_has_ended_or_stalls(monkeypatch, has_ended):
+    def watch(staging, context):
+        context.comm.job.sleep(1)
+        if context.node == 1:
+            assert not other.copy.count_arrived()
+            if has_ended:
+                other.release()
+        context.comm.job.sleep(0.5 if has_ended else 2)
+
+    monkeypatch.setattr("mpidl.data.staging.stage._PATIENCE", 2)
+    originals = [write_original("a", [9000, 0, 700])]
+    other = Store(configure(1).folder).hold(originals[0])
+    stagings, _ = run_job(originals, on_start=watch)
+    other.release()
+    check_copies(stagings, originals)
+    assert sum(staging.bytes_read for staging in stagings) == 2 * originals[0].size
