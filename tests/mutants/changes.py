@@ -93,6 +93,10 @@ def _find_mutants(node, first_line=0, *, is_in_function=False):
             yield from _find_mutants(child, first_line, is_in_function=is_in_function)
 
 
+def count_mutants(path):
+    return len(list(_find_mutants(ast.parse(Path(path).read_text()))))
+
+
 class _Replacement(ast.NodeTransformer):
     def __init__(self, mutant):
         self._mutant = mutant

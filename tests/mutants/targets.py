@@ -1,9 +1,17 @@
 """The files on which the README's guarantees rest, in groups with the paths of their tests."""
 
+from tests.paths import ROOT
+
+
+def _list_sources(name):
+    """Return the file of a module, or all files of a package."""
+    files = sorted((ROOT / "mpidl" / name).rglob("*.py"))
+    return [str(file.relative_to(ROOT)) for file in files] or [f"mpidl/{name}.py"]
+
 
 def _group(modules, tests):
     return (
-        [f"mpidl/{name}.py" for name in modules.split()],
+        [path for name in modules.split() for path in _list_sources(name)],
         [f"tests/unit/{name}" for name in tests.split()],
     )
 
@@ -14,7 +22,10 @@ TARGETS = [
         "launch/test_rule.py launch/test_outages.py cluster/test_allocation.py "
         "cluster/test_attempts.py",
     ),
-    _group("collectives/api collectives/execute", "collectives/test_operations.py"),
+    _group(
+        "collectives/api collectives/execute collectives/plans",
+        "collectives/test_operations.py collectives/test_algorithms.py",
+    ),
     _group(
         "data/loading/sampler data/loading/loader",
         "data/loading data/test_first_window.py data/test_mixing.py",
@@ -40,11 +51,41 @@ TARGETS = [
         "torch/test_positions.py",
     ),
     _group(
-        "data/prepare/appending data/prepare/growing/store data/prepare/growing/ledger "
-        "data/prepare/growing/spool data/prepare/growing/journal data/prepare/growing/parts "
-        "data/prepare/growing/placing data/prepare/growing/stripes",
+        "data/prepare/appending data/prepare/growing data/schema/unpublished "
+        "data/schema/writer_record files/interpreter",
         "data/prepare/test_growing.py data/prepare/test_writer_histories.py "
         "data/prepare/test_journal.py data/prepare/test_parts.py data/prepare/test_writer_files.py "
         "data/prepare/test_writer_direct.py data/prepare/test_writer_recovery.py",
     ),
+    _group(
+        "sync/asynchronous sync/synchronous/averaging sync/synchronous/gossip "
+        "sync/synchronous/local_sgd inference/jobs/counter",
+        "sync inference/jobs/test_counter.py inference/jobs/test_shares.py",
+    ),
+    _group("data/staging", "data/staging"),
+    _group(
+        "distributed/paddle/calls distributed/paddle/spelling distributed/paddle/tasks",
+        "collectives/test_paddle_calls.py",
+    ),
+    _group(
+        "comm/polling comm/thread_level files/heartbeat files/memory",
+        "comm/test_polling.py comm/test_thread_level.py checkpoint/test_lock.py "
+        "files/test_memory_file.py",
+    ),
+    _group(
+        "data/formats/joined data/storage/arrays/blank_rows data/sources/grids/space "
+        "config/suggest/fields modeling/fields/former_axes modeling/baselines/groups "
+        "task/constants task/rounding report/causes",
+        "data/prepare/test_joining.py data/sources/test_bad_chunks.py report/test_curves.py "
+        "modeling/fields/test_sweeps.py modeling/test_groups.py train/state/test_rewritten_data.py",
+    ),
+    _group(
+        "inference/any_model inference/copies inference/trained_spec inference/export/grid "
+        "modeling/lock modeling/handbuilt/disclosure nn/dtypes nn/printing api/rendering "
+        "models/weights/state_dicts files/weight_index backend/subnormals",
+        "inference/test_copies.py inference/test_export_grid.py inference/test_untrained.py "
+        "modeling/test_disclosure.py nn/test_printing.py api/test_rendering.py "
+        "models/weights optim/test_subnormals.py",
+    ),
+    _group("launch/copies launch/paddle launch/remedies", "launch/test_copies.py"),
 ]

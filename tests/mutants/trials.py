@@ -69,10 +69,9 @@ class RecordedTest:
 class MutationPlugin:
     """Replaces pytest's loop over the tests, and counts the `verdicts` of each module."""
 
-    def __init__(self, modules, sample, seed, seconds):
+    def __init__(self, samples, seed, seconds):
         self.verdicts = {}
-        self._modules = modules
-        self._sample = sample
+        self._samples = samples  # the number of mutants to draw from each file
         self._seed = seed
         self._seconds = seconds
         self._items = []
@@ -101,13 +100,13 @@ class MutationPlugin:
             if name.startswith(("mpidl.", "torch", "sklearn", "tensorboard", "hypothesis")):
                 with suppress(Exception):
                     import_module(name)
-        for path in self._modules:
+        for path in self._samples:
             self.verdicts[path] = self._try_module(path)
         return True
 
     def _record(self):
         """Run all tests without a mutant. Return their records, and the imported modules."""
-        paths = {str(Path(path).resolve()) for path in self._modules}
+        paths = {str(Path(path).resolve()) for path in self._samples}
 
         def trace(frame, event, argument):
             if frame.f_code.co_filename not in paths:
@@ -126,9 +125,11 @@ class MutationPlugin:
         return tests, list(sys.modules)
 
     def _try_module(self, path):
-        import_module(".".join(Path(os.path.relpath(path)).with_suffix("").parts))
+        import_module(
+            ".".join(Path(os.path.relpath(path)).with_suffix("").parts).removesuffix(".__init__")
+        )
         module = LoadedModule(path)
-        size = min(self._sample, len(module.mutants))
+        size = min(self._samples[path], len(module.mutants))
         drawn = random.Random(self._seed).sample(module.mutants, size)
         print(f"\n{path}: {size} of {len(module.mutants)} mutants")
         verdicts = Counter()

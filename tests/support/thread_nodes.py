@@ -5,6 +5,7 @@ the order of all events, and a rank can be slow without costing time.
 """
 
 import math
+from copy import copy
 from dataclasses import replace
 from importlib import import_module
 from types import SimpleNamespace
@@ -40,7 +41,10 @@ class _Window:
         elements = self._reach(rank, offset, values.size)
         elements += values
 
-    def fetch_and_add(self, rank, offset, increment):
+    def reset(self, rank):
+        self._reach(rank, 0, 1)[:] = 0
+
+    def fetch_and_add(self, rank, offset=0, increment=1):
         counter = self._reach(rank, offset, 1)
         counter += increment
         return int(counter[0]) - increment
@@ -126,19 +130,34 @@ def _simulate_machines(patch, job):
         (f"{ASYNCHRONOUS}.memory", "clone", ThreadComm.Clone),
         (f"{ASYNCHRONOUS}.hogwild", "map_one_array", _share_array),
         (f"{ASYNCHRONOUS}.node_rows", "map_one_array", _share_array),
+        ("mpidl.inference.jobs.counter", "Window", _Window),
         ("mpidl.data.staging.stage", "threading", threads),
         ("mpidl.data.staging.stage", "time", clock),
     ]:
         patch.setattr(import_module(module), name, value)
 
 
-def on_nodes(nodes, function, seed=0, *, threads=True, piece=0, latency=0.002):
+def _separate_state(job, local):
+    """Give each rank its own values of some attributes, as a process would have."""
+
+    def switch(old, new):
+        if old != new:
+            saved[old] = [getattr(owner, name) for owner, name, _ in local]
+            for (owner, name, _), value in zip(local, saved[new], strict=True):
+                setattr(owner, name, value)
+
+    saved = {rank: [copy(value) for *_, value in local] for rank in range(len(job.nodes))}
+    job.on_switch = switch
+
+
+def on_nodes(nodes, function, seed=0, *, threads=True, piece=0, latency=0.002, local=()):
     """Do as `on_ranks`. A rank takes simulated time with `context.comm.job.sleep(seconds)`.
 
     Args:
         nodes: The node of each rank, such as (0, 0, 1).
         threads: Whether MPI provides MPI_THREAD_MULTIPLE.
         piece: Bytes per piece of a message between nodes, as over TCP.
+        local: (owner, name, initial value) of each attribute that belongs to one process.
     """
 
     def run(context):
@@ -154,6 +173,7 @@ def on_nodes(nodes, function, seed=0, *, threads=True, piece=0, latency=0.002):
         return function(placed)
 
     job = ThreadJob(nodes, seed, latency)
+    _separate_state(job, local)
     with pytest.MonkeyPatch.context() as patch:
         _simulate_groups(patch, piece)
         _simulate_machines(patch, job)

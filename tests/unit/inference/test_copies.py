@@ -61,7 +61,7 @@ def check_copies(model, inputs, methods=("predict", "gradient")):
         twin.model.parameters.values[...] = 0
 
 
-@pytest.mark.ci("c-*")
+@pytest.mark.core("c-*")
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_two_grids_without_the_file(ops, dtype, rng):
@@ -71,6 +71,7 @@ def test_two_grids_without_the_file(ops, dtype, rng):
     check_copies(model, [rng.normal(size=(3, points, 1)) for points in (4, 6)])
 
 
+@pytest.mark.core
 def test_changed_layers(rng):
     model = mpidl.load_model(save([nn.Dense(2), Gain(), nn.Affine(2.0)], (3,)), layers=[Gain])
     for layer in model.model.layers[1:]:

@@ -40,7 +40,7 @@ def build(layers, shape):
     return model
 
 
-@pytest.mark.ci("0", "1", "2")
+@pytest.mark.core("0", "1", "2")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(24))
 def test_subdomains_of_a_periodic_grid(seed):
@@ -114,6 +114,7 @@ def test_a_module_in_pytorch_and_onnx(kind, rng):
         run.to_torch(grid=5)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("shape", "arguments", "message"),
     [

@@ -9,7 +9,6 @@ from mpidl.cluster.program import _calls_spawn
 from mpidl.launch import copies, remedies
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.ci
 
 
 @pytest.fixture

@@ -11,8 +11,6 @@ from mpidl import nn
 from mpidl.errors import ConfigError
 from tests.support.raising import raises
 
-pytestmark = pytest.mark.ci
-
 
 class Custom(nn.Identity):
     def __init__(self, data=None):

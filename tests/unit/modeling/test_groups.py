@@ -84,6 +84,7 @@ def test_a_dataset_records_the_group_of_each_sample(options):
         assert_same_partition(read_sample_groups(both), labels)
 
 
+@pytest.mark.core
 def test_an_id_is_not_taken_for_the_group():
     write_table(20)
     command(SHARD.replace("--group site_id", ""))
@@ -124,6 +125,7 @@ def test_the_interval_is_a_jackknife_over_groups_only_with_the_new_defaults(caps
     assert "data.use_groups" in lines
 
 
+@pytest.mark.core
 def test_few_groups_leave_the_verdict_open():
     write_table(12)
     command(SHARD)

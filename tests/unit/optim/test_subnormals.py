@@ -8,7 +8,7 @@ from mpidl.backend.numpy_ops import NumpyOps
 from mpidl.nn.rows import SparseTables, TableRows
 from mpidl.sync.synchronous.local_sgd import SlowMomentum
 
-pytestmark = [pytest.mark.ci, pytest.mark.parametrize("use_c", [True, False])]
+pytestmark = [pytest.mark.parametrize("use_c", [True, False])]
 
 
 def create(kind, use_c, dtype, weight, **options):

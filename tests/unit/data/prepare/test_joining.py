@@ -61,6 +61,7 @@ def test_no_window_spans_two_folders(command, column):
     np.testing.assert_array_equal(windows["u"][..., 0], windows["v"][:, None] - [2, 1])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("change", "text"),
     [
@@ -83,6 +84,7 @@ def test_a_difference_names_both_folders(change, text, capsys):
     assert not Path("all").exists()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("folders", "text"),
     [("task0 empty", "is no dataset"), ("empty task0", "empty"), ("task0 ./task0", "the same")],

@@ -198,7 +198,6 @@ def test_a_note_names_what_needs_the_journal(term, keys, capfd):
     assert capfd.readouterr().err.count(f"no effect with {term}") == 1
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("calls", ["pdpa", "padap", "pd", "ad"])
 def test_open_shards_are_encrypted_after_a_late_input(calls, keys):
     samples = iter(U)
@@ -280,7 +279,6 @@ def test_a_failed_sync_is_repeated_but_commits_no_lost_page(loses_pages, context
     compare({"u": U[: 2 - loses_pages]})
 
 
-@pytest.mark.ci
 def test_hosts_read_their_pages_back(monkeypatch):
     def sync(descriptor):
         if is_shard(descriptor):
@@ -292,7 +290,6 @@ def test_hosts_read_their_pages_back(monkeypatch):
         on_ranks(2, lambda context: simulate(replace(context, nodes=2)))
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("quota", [50_000, 75_000, 81_000])
 def test_a_full_quota_keeps_the_commits_and_frees_the_open_shard(quota, monkeypatch):
     def write(descriptor, data, offset, original=os.pwrite):

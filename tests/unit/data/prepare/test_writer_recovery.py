@@ -59,7 +59,7 @@ def read_steps():
     return read_dataset(SET)[0]["x"].tolist()
 
 
-@pytest.mark.ci("look", "index", "shard")
+@pytest.mark.core("look", "index", "shard")
 @pytest.mark.parametrize("route", [Reader, load_manifest, "look", "index", "shard"])
 def test_readers_report_unpublished_commits_once(route, capfd):
     leave_killed_job()
@@ -122,7 +122,6 @@ def test_unfinished_datasets_do_not_stop_the_others(keys, capfd, line, has_commi
     assert not has_commits or messages.count("was skipped") == 2
 
 
-@pytest.mark.ci
 def test_a_removed_recipient_keeps_no_journal(keys):
     with Operation(seal_for=["alice", "bob"]):
         leave_killed_job()
@@ -144,7 +143,6 @@ def test_rewrap_accepts_an_unfinished_dataset_that_it_does_not_affect(keys, read
     assert main(["rewrap", "set", "notes", "--remove=alice"]) == 0
 
 
-@pytest.mark.ci
 def test_a_writer_does_not_start_the_solver_that_embeds_python(monkeypatch, capfd):
     solver = Path("solver").absolute()
     solver.write_text("#!/bin/sh\ntouch started\n")

@@ -93,7 +93,6 @@ def test_preallocated_samples_are_reported(run, command):
             assert rows != 11 or "(11:16)" in output
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("seed", range(6))
 def test_the_blocks_of_several_ranks_are_found_exactly(seed, tmp_path):
     rng = np.random.default_rng(seed)
@@ -108,7 +107,47 @@ def test_the_blocks_of_several_ranks_are_found_exactly(seed, tmp_path):
         assert find_unwritten(dataset, file.filename, axis).ranges == ranges
 
 
-@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("shape", "blank", "options", "is_reported"),
+    [
+        ((40, 4), (38, 40), {}, True),
+        ((40, 7), (39, 40), {}, False),  # too few values
+        ((40, 8), (39, 40), {"filled": 0.5}, False),  # sparse data
+        ((40, 8), (20, 40), {"filled": 0.5}, False),
+        ((40, 8), (10, 30), {}, False),  # a serial program writes in order
+        ((40, 8), (0, 40), {}, False),
+        ((40, 8), (20, 40), {"chunks": (4, 8)}, False),
+        ((40, 8), (10, 18), {"early": True, "filled": 0.5}, True),
+        ((40, 8), (10, 17), {"early": True, "filled": 0.5}, False),
+        ((40, 8), (10, 11), {"early": True}, True),
+        ((40, 8), (0, 2), {"early": True}, True),
+        ((40, 8), (0, 1), {"early": True}, False),  # an initial condition
+        ((40,), (0, 9), {"early": True}, True),
+        ((1, 8), (0, 1), {"early": True}, True),
+        ((1, 8), (0, 1), {}, False),
+        ((5, 8), (0, 5), {"early": True}, True),
+        ((40, 8), (31, 40), {"early": True, "compression": "gzip"}, True),
+        ((40, 8), (10, 30), {"early": True, "compression": "gzip"}, False),
+        ((4, 3, 5000), (3, 4), {}, True),
+        ((4, 3, 5000), (3, 4), {"filled": 0.5}, False),
+    ],
+)
+def test_blank_rows_are_reported_only_if_they_stand_out(
+    shape, blank, options, is_reported, tmp_path
+):
+    options = dict(options)
+    values = np.random.default_rng(0).uniform(1, 2, shape)
+    values *= np.arange(shape[-1]) >= shape[-1] * (1 - options.pop("filled", 1))
+    values[slice(*blank)] = 0
+    properties = preallocated() if options.pop("early", False) else None
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        file.create_dataset("x", data=values, dcpl=properties, **options)
+    with h5py.File(tmp_path / "a.h5") as file:
+        assert find_unwritten(file["x"], file.filename).ranges == [blank] * is_reported
+        as_one_sample = find_unwritten(file["x"], file.filename, None).describe()
+        assert bool(as_one_sample) == (properties is not None and not values.any())
+
+
 @pytest.mark.parametrize("is_early", [False, True])
 def test_ordinary_zeros_are_not_reported(is_early, tmp_path):
     rng = np.random.default_rng(0)

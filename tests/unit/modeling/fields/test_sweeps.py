@@ -10,10 +10,13 @@ import pytest
 import mpidl
 from mpidl import nn, optim
 from mpidl.cli.main import main
+from mpidl.config.suggest.fields import view_fields
 from mpidl.data import ShardWriter
+from mpidl.data.schema.field import Field
 from mpidl.data.schema.manifest import load_manifest
 from mpidl.data.sources.grids.space import name_space
 from mpidl.errors import ConfigError, DataError, ShapeError
+from mpidl.task.constants import find_common_space, find_constants
 from tests.support.raising import raises
 
 pytestmark = pytest.mark.ci
@@ -73,13 +76,88 @@ def assert_derivative(model, inputs, name):
         ("uvw x y", "channel x y"),
         ("gene", ""),
         ("time station", ""),
+        ("depth r", "channel x"),
+        ("depth x", "y x"),
+        ("station_id level", "x channel"),
+        ("station r", "y x"),
+        ("dim_0 r", "y x"),
+        ("SPAN r", "y x"),
+        ("variable span", "channel x"),
+        ("variable span, span r", "channel x, y x"),
+        ("variable span, span", "channel x, x"),
+        ("variable r z, z r", "channel y x, x y"),
+        ("x y z, z lat lon", "other y x, x y other"),
+        ("r z, r theta phi", "y x, other y x"),
+        ("gene, r z, time wind, a b", "channel, y x, time channel, "),
+        ("A B, A B", "y x, y x"),
+        ("A B, A C", ", "),
+        ("A b, A b", ", "),
+        ("A, A", ", "),
+        ("STATION B, STATION B", ", "),
     ],
 )
 def test_the_meanings_of_names(names, expected):
-    axes = names.split()
-    manifest = load_manifest(write("data", {"u": axes}, (), u=draw(*[3] * len(axes))))
+    """Commas separate fields. An axis has 8 points if its name is in capitals, and otherwise 3."""
+    axes = {f"u{index}": field.split() for index, field in enumerate(names.split(", "))}
+    arrays = {key: draw(*(8 if name.isupper() else 3 for name in axes[key])) for key in axes}
+    manifest = load_manifest(write("data", axes, (), **arrays))
     named = name_space(manifest, manifest.fields)
-    assert " ".join(named["u"].axis_names if named else ()) == expected
+    meanings = (" ".join(named[key].axis_names if key in named else ()) for key in axes)
+    assert ", ".join(meanings) == expected
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(
+    ("names", "label", "shape", "space", "layout", "follows_names"),
+    [
+        ("variable r z", "field", (3, 4, 2), "grid", None, True),
+        ("variable r z", "mask", (3, 4, 2), "grid", None, True),
+        ("r z variable", "field", (2, 3, 4), "grid", None, True),
+        ("y x", "field", (2, 3), "grid", None, False),
+        ("x y z", "field", (2, 3, 4, 1), "grid", None, True),
+        ("variable node", "field", (3, 2), "points", "series", True),
+        ("variable time", "field", (3, 2), None, "series", True),
+        ("variable r z", "rollout", (2, 3, 4), "grid", None, False),
+    ],
+)
+def test_init_sees_the_shapes_that_the_model_gets(
+    names, label, shape, space, layout, follows_names
+):
+    axes = names.split()
+    u = draw(*range(2, 2 + len(axes)))
+    v, label_axes = (1 * (u[:, 0] > 0), axes[1:]) if label == "mask" else (u, axes)
+    manifest = load_manifest(write("data", {"u": axes, "v": label_axes}, u=u, nu=draw(5), v=v))
+    features = {name: manifest.fields[name] for name in ("u", "nu")}
+    labels = {} if label == "rollout" else {"v": manifest.fields["v"]}
+    named = name_space(manifest, features | labels)
+    for joins in (False, True):
+        view = view_fields(manifest, features, labels, named, joins=joins, task=label)
+        assert view.features["u"].shape == shape and view[3:] == (space, layout, follows_names)
+        assert not labels or view.labels["v"].shape == shape[: -1 if label == "mask" else None]
+        assert view.constants == ("nu",) * bool(joins or space)
+        assert sorted([*view.features, *view.constants]) == ["nu", "u"]
+
+
+@pytest.mark.core
+def test_only_numbers_and_short_vectors_become_constant_channels():
+    def field(*shape, **facts):
+        return Field("float32", shape, "feature", **facts)
+
+    constants = {"number": field(), "vector": field(256)}
+    steps = {"steps": field(4, 3, axis_names=("time", "other"))}
+    others = {"long": field(257), "line": field(9, axis_names=("x",)), "ids": field(3, classes=4)}
+    assert find_constants(constants | steps | others | {"map": field(4, 3)}) == [*constants, *steps]
+    assert find_constants(constants | steps) == [*constants]
+    line = {"u": field(9, 2)}
+    for gridded, constant, expected in [
+        (line, field(3), (9,)),
+        (line, field(9), ()),  # it may be a field too
+        (line, field(9, axis_names=("channel",)), (9,)),
+        (line, field(9, 1), ()),
+        (line | {"w": field(8, 2)}, field(3), ()),
+    ]:
+        assert find_common_space(gridded, {"p": constant}, "series") == expected
+    assert find_common_space(line, {}, "series") == ()
 
 
 @pytest.mark.ci("1")
@@ -144,7 +222,7 @@ def test_init_chooses_convolutions_only_on_grids(names, label, model):
     assert tomllib.loads(Path("run.toml").read_text())["model"]["name"] == model
 
 
-@pytest.mark.ci("None-variable y x-1e-06-share the scale")
+@pytest.mark.core("None-variable y x-1e-06-share the scale")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("defaults", "names", "size", "text"),

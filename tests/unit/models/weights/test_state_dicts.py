@@ -45,6 +45,7 @@ def save_checkpoint(**options):
     return net.eval()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("is_zip", [True, False])
 def test_the_state_dict_is_found_within_a_checkpoint(is_zip):
     state = {"w": torch.ones(2)}
@@ -62,6 +63,7 @@ def test_the_state_dict_is_found_within_a_checkpoint(is_zip):
         assert read_state_dict(Path("weights"))["w"].tolist() == [1, 1]
 
 
+@pytest.mark.core
 def test_ambiguous_files_and_objects_are_rejected():
     state = {"w": torch.ones(2)}
     for content, cause in (
@@ -75,6 +77,7 @@ def test_ambiguous_files_and_objects_are_rejected():
             read_state_dict(Path("old.pth"))
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("name", "wanted"),
     [
@@ -89,6 +92,7 @@ def test_no_more_prefixes_are_stripped_than_necessary(name, wanted):
     assert match_state_names([name], wanted) == {name: wanted[0]}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("kernels", ["pytorch", pytest.param("mpidl", marks=pytest.mark.slow)])
 def test_a_run_gets_a_new_head_and_outlives_the_file(kernels, capsys):
     old = save_checkpoint(outputs=5)
@@ -106,6 +110,7 @@ def test_a_run_gets_a_new_head_and_outlives_the_file(kernels, capsys):
     assert new.head.weight.shape == (2, 8) and new.head.weight.std() > 0.05
 
 
+@pytest.mark.core
 def test_nothing_is_unpickled_without_consent(monkeypatch):
     save_checkpoint()
     monkeypatch.delattr(torch, "load")

@@ -54,7 +54,7 @@ def train(*settings):
     return main(["train", "run.toml", "--auto-resume", *(f"--set={each}" for each in settings)])
 
 
-@pytest.mark.ci("data.normalize=channel")
+@pytest.mark.core("data.normalize=channel")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "setting", ["data.normalize=channel", "data.normalize=field", "task.linear_path=true"]

@@ -1,0 +1,99 @@
+"""Paddle's arguments on thread ranks, and the rule that distinguishes them from mpidl's."""
+
+import sys
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import mpidl.distributed as dist
+from mpidl.distributed import groups
+from mpidl.distributed.paddle import calls, spelling, tasks
+from mpidl.errors import CollectiveError
+from tests.support.collectives.paddle_calls import check_paddle_calls
+from tests.support.raising import raises
+from tests.support.thread_nodes import on_nodes
+
+ARRAY = np.zeros(2)
+TENSOR = type("Tensor", (), {"__module__": "paddle", "shape": (2,)})()
+
+
+def run_world(function):
+    def run(context):
+        groups.init_world(context)
+        function()
+
+    local = [(groups, "_world", None), (groups, "_context", None), (tasks, "_pending", [])]
+    on_nodes((0, 0, 1), run, local=local)
+
+
+@pytest.mark.parametrize("members", [[0, 1, 2], [1, 2]], ids=str)
+def test_calls_equal_numpy(members):
+    run_world(lambda: check_paddle_calls(np.array, members))
+
+
+def test_tasks_and_mistakes():
+    def run():
+        x, rank = np.full(2, dist.rank() * 1.0), dist.rank()
+        sending = dist.send(x, dst=(rank + 1) % 3, sync_op=False)
+        x[:] = -1
+        assert not sending.is_completed()
+        dist.barrier()
+        dist.recv(x, src=(rank - 1) % 3, sync_op=False).synchronize()
+        task = dist.all_reduce(total := x.copy(), 1, sync_op=False)
+        assert task.wait() and task.is_completed() and (total[0], x[0]) == (2, (rank - 1) % 3)
+        assert dist.new_group(ranks=None).ranks == (0, 1, 2) and dist.barrier(None) is None
+        for match, call in {
+            "each of 3": lambda: dist.scatter(x, [x, x] if rank == 1 else None, src=1),
+            "float32": lambda: dist.all_gather([x.astype("float32")] * 3, x),
+            "placeholders": lambda: dist.all_gather_object([None] * 3, 1),
+            "backend": lambda: dist.new_group(backend="nccl"),
+            "empty": lambda: dist.alltoall(out_tensor_list=[], in_tensor_list=[]),
+        }.items():
+            with raises(CollectiveError, match=match):
+                call()
+        for objects in ([], [None, 5]):
+            dist.all_gather_object(objects, rank)
+            assert objects[-3:] == [0, 1, 2]
+
+    run_world(run)
+
+
+@pytest.mark.parametrize(
+    ("name", "args", "options", "meaning"),
+    [
+        ("reduce", (ARRAY,), {}, "mpidl"),
+        ("reduce", (ARRAY, 1, "max"), {}, "mpidl"),
+        ("reduce", (ARRAY, 1, "max", None), {}, "paddle"),
+        ("reduce", (ARRAY,), {"dst": 1}, "paddle"),
+        ("reduce", (ARRAY, 1, dist.ReduceOp.MAX), {}, "paddle"),
+        ("reduce", (ARRAY, 1), {"op": dist.ReduceOp.MAX}, "paddle"),
+        ("reduce", (ARRAY,), {"op": dist.ReduceOp.MAX, "root": 1}, "mpidl"),
+        ("reduce", (), {"op": dist.ReduceOp.MAX}, "mpidl"),
+        ("reduce", (ARRAY, 0, 1), {}, "mpidl"),
+        ("reduce", (TENSOR, 0, 1), {}, "paddle"),
+        ("reduce", (TENSOR, None), {}, "mpidl"),
+        ("reduce", (ARRAY, [0]), {}, "mpidl"),
+        ("gather", (ARRAY, []), {}, "paddle"),
+        ("gather", (ARRAY, ARRAY), {}, "paddle"),
+        ("gather", (ARRAY, np.int64(1)), {}, "mpidl"),
+        ("gather", (TENSOR, None), {}, "paddle"),
+        ("gather", (TENSOR,), {"group": SimpleNamespace(rank=-1, ranks=(1,))}, "paddle"),
+        ("gather", (TENSOR,), {"group": SimpleNamespace(rank=0, ranks=(1,))}, "mpidl"),
+        ("gather", (TENSOR, 1), {"group": SimpleNamespace(rank=0, ranks=(0, 1))}, "mpidl"),
+        ("gather", (TENSOR, 0), {"group": SimpleNamespace(rank=0, ranks=(1, 2))}, "mpidl"),
+        ("gather", (TENSOR, 1), {"group": SimpleNamespace(rank=0, ranks=(1, 2))}, "ambiguous"),
+    ],
+)
+def test_a_call_that_is_valid_for_mpidl_keeps_its_meaning(
+    name, args, options, meaning, monkeypatch
+):
+    def function(array=None, root=0, op="sum", *, group=None):
+        return "ambiguous" if warnings else "mpidl"
+
+    warnings = []
+    function.__name__ = name
+    monkeypatch.setitem(sys.modules, "paddle", SimpleNamespace())
+    monkeypatch.setattr(calls, "call_as_paddle", lambda *arguments: "paddle")
+    monkeypatch.setattr(spelling, "_warn_of_group_rank", warnings.append)
+    assert spelling.with_paddle_arguments(function)(*args, **options) == meaning
