@@ -28,6 +28,7 @@ class Stops:
 
     Attributes:
         agreed: Whether all ranks have learned of a stop request.
+        is_announced: Whether the program on this rank has asked for that request, and got it.
         apart: Whether the ranks train asynchronously, in which case each rank stops on its own
             signal.
         carried: Whether stop requests are being all-reduced together with the gradients.
@@ -39,6 +40,7 @@ class Stops:
 
     def __init__(self) -> None:
         self.agreed = False
+        self.is_announced = False
         self.apart = False
         self.carried = False
         self.is_postponed = False
@@ -142,11 +144,14 @@ def should_stop(*, after: float | None = None, comm: MPITypes.Comm | Context | N
     """
     stops.listen(after)
     if comm is not None:
-        return _stop_together(comm)
+        stops.is_announced = _stop_together(comm)
+        return stops.is_announced
     if stops.poll is not None and not (stops.carried or stops.apart):
         stops.agreed |= stops.poll(stops.requested)
     stops.warn_if_unanswered()
-    return (stops.agreed and not stops.is_postponed) or (stops.apart and stops.requested)
+    must_stop = (stops.agreed and not stops.is_postponed) or (stops.apart and stops.requested)
+    stops.is_announced |= must_stop
+    return must_stop
 
 
 def _stop_together(ranks: MPITypes.Comm | Context) -> bool:

@@ -95,6 +95,10 @@ class Gossip(ParameterAveraging):
             return "the nodes have different numbers of ranks"
         return ""
 
+    def _set_warmup_steps(self, steps: int) -> None:
+        super()._set_warmup_steps(steps)
+        self._start_step = steps
+
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         self.count += 1
         if self.count <= self._start_step:

@@ -74,6 +74,10 @@ class LocalSGD(ParameterAveraging):
         if self._slow is not None:
             self._slow.restart()
 
+    def _set_warmup_steps(self, steps: int) -> None:
+        super()._set_warmup_steps(steps)
+        self.start_step = steps
+
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         self.count += 1
         if self.count <= self.start_step:

@@ -279,6 +279,11 @@ class AllReduce(SynchronousStrategy):
         else:
             self.exchange.begin(bucket)
 
+    def _set_warmup_steps(self, steps: int) -> None:
+        super()._set_warmup_steps(steps)
+        if not self.options.masked:
+            self.exchange.warmup_steps = steps
+
     def step(self, scalars: StepScalars, update: Update) -> StepScalars:
         scalars.write(self.parameters)
         self.queue_exchange()
