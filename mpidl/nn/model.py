@@ -33,6 +33,7 @@ from mpidl.nn.layer import (
 )
 from mpidl.nn.layers.activation import Dropout
 from mpidl.nn.layers.containers import FieldBatch, fuse, infer_layers
+from mpidl.nn.layers.dense import is_linear_model
 from mpidl.nn.parameters import FlatParameters
 from mpidl.nn.printing import format_block
 from mpidl.nn.runtime import ActivationPool, Pass, Runtime
@@ -144,7 +145,8 @@ class Model:
     """A sequence of layers and their parameters.
 
     Parameters are zero until `parameters.initialize(seed)` is called or values are assigned. If
-    they are still zero at the first training pass, they are initialized with seed 0.
+    the model has several trainable matrices, and all trainable values are still zero at the first
+    training pass, that pass calls `parameters.initialize_remaining(0)`.
 
     Args:
         layers: The layers, which are named by kind and number (conv2d1, dense1, dense2, ...).
@@ -286,6 +288,9 @@ class Model:
         self.needs_collective = any(layer.needs_collective for layer in layers)
         self.always_collective = any(layer.always_collective for layer in layers)
         self.autocasts = any(inner.autocasts for layer in layers for inner in layer.walk())
+        binds = any(not type(layer).bind.__module__.startswith("mpidl.") for layer in layers)
+        is_linear = is_linear_model(all_layers)
+        self.parameters._record_construction(is_linear=is_linear, has_custom_bind=binds)
 
     def add_input_shape(self, layers: Sequence[Layer], input_shape: Shape) -> Shape:
         """Allow a second input shape, such as patches of a sample, with the same parameters.

@@ -343,6 +343,10 @@ class Strategy(ABC):
         self.parameters.initialize_if_untouched(self.run.seed)
         broadcast(self.parameters.values, comm=self.group, name="parameters")
 
+    def _set_warmup_steps(self, steps: int) -> None:
+        """Replace `run.warmup_steps`, in a loop whose length was unknown at first."""
+        self.run = replace(self.run, warmup_steps=steps)
+
     def on_gradients_ready(self, start: int, stop: int) -> None:
         """Handle gradients [start, stop) becoming final during the backward pass."""
 
@@ -395,6 +399,7 @@ class Strategy(ABC):
     def initialize(self, seed: int) -> None:
         """Initialize the parameters, independently of the number of ranks. Collective."""
         initialize_together(self.parameters, self.group, self.context, seed)
+        self.parameters._record_filling()
 
     def values(self) -> Array:
         """Return the full flat parameter buffer. Collective."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from mpidl.backend import Array, Ops
@@ -243,3 +244,11 @@ class Dense(Layer):
         self.ops.matmul(aligned_dy.T, rows, table, accumulate=True)
         if dbias is not None:
             self.ops.column_sums(self.ops.xp.ascontiguousarray(dy), dbias)
+
+
+def is_linear_model(layers: Sequence[Layer]) -> bool:
+    """Return whether the layers are one `Dense` without an activation, apart from `Flatten`."""
+    computing = [layer for layer in layers if layer.kind != "flatten"]
+    if len(computing) != 1 or not isinstance(dense := computing[0], Dense):
+        return False
+    return not (dense.has_relu or dense.activation)
