@@ -2,11 +2,15 @@
 
 The training loop calls `enter` a few times per step. The flight recorder and fault injection
 register listeners. Without listeners, a call takes about 0.1 microseconds.
+
+A program's own loop has no phases. It reports its steps and checkpoints to `loop_listeners`.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection
+from pathlib import Path
 
 from mpidl.files.outages import count_waits
 
@@ -26,6 +30,46 @@ _progress = 0
 # Called on one rank of a `ShardWriter` that appends: with "" when it resumes, and after each
 # commit with a text that identifies the commit
 commit_listeners: list[Callable[[str], None]] = []
+
+
+class LoopListener:
+    """Receives the events of custom loops with mpidl's optimizers."""
+
+    def on_step(self, optimizer: object, lr: object, number: int | None) -> None:
+        """Handle a finished step.
+
+        Args:
+            optimizer: None if this rank has served or skipped the step.
+            number: The finished steps of the whole loop, if mpidl counts them.
+        """
+
+    def on_resume(self, step: int) -> None:
+        """Handle a restored checkpoint."""
+
+    def on_save(self, path: Path) -> None:
+        """Handle a complete checkpoint or model file, on the first rank that has written it."""
+
+
+class InnerUpdates(threading.local):
+    """A context in which updates are parts of a larger step, which is reported instead."""
+
+    depth = 0
+
+    def __enter__(self) -> None:
+        self.depth += 1
+
+    def __exit__(self, *error: object) -> None:
+        self.depth -= 1
+
+
+loop_listeners: list[LoopListener] = []
+inner_updates = InnerUpdates()
+
+
+def note_step(optimizer: object, lr: object, number: int | None = None) -> None:
+    """Call `on_step` of the `loop_listeners`."""
+    for listener in loop_listeners:
+        listener.on_step(optimizer, lr, number)
 
 
 def enter(phase: str, step: int | None = None) -> None:

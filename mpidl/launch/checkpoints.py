@@ -73,6 +73,7 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
         step: Number of optimizer steps when the checkpoint was found.
         count: Number of checkpoints so far.
         has_steps: Whether the run has taken a step of a PyTorch optimizer.
+        has_loop_steps: Whether it has taken a step with one of mpidl's optimizers.
         command: The command of the latest job.
         record: The path of the run's record, which a later run of the script finds.
         history: The latest checkpoints, oldest first.
@@ -96,6 +97,7 @@ class LatestCheckpoint(msgspec.Struct, frozen=True):
     lock: str = ""
     folders: tuple[str, ...] = ()
     borrowed_from: RunCommand | None = None
+    has_loop_steps: bool = False
 
     @property
     def progress(self) -> str:
@@ -246,6 +248,8 @@ class CheckpointTracker:
     def poll(self, step: int) -> bool:
         """Look for a new checkpoint after `step` optimizer steps; return whether there is one."""
         with self._lock:
+            if self.latest.has_loop_steps and not self.latest.has_steps:
+                step = 0  # each save counts, since such a loop may not restore its step count
             files = find_files(self.latest.patterns or map(glob.escape, self.list_resumed()))
             changed = [name for name in files if files[name] != self.latest.files.get(name)]
             if not changed:
@@ -280,6 +284,11 @@ class CheckpointTracker:
             if self.latest.path in self._files.rewrites and not self.latest.has_steps:
                 self._store(path="", history=(), furthest=SavedFile(""))  # a file of the start-up
             self._store(has_steps=True, borrowed_from=None)
+
+    def begin_loop_steps(self) -> None:
+        """Note a job's first step with one of mpidl's optimizers."""
+        with self._lock:
+            self._store(has_loop_steps=True)
 
     def catch_up(self) -> None:
         """Find a checkpoint that the latest job wrote just before it died."""

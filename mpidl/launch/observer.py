@@ -43,7 +43,7 @@ from mpidl.launch.copies import EqualCopiesWatch
 from mpidl.launch.ending import JobEnding
 from mpidl.launch.files.saving import MARKERS, wait_for_saves
 from mpidl.launch.stalls import StallClock, describe_stall
-from mpidl.launch.steps import StepCounter, host_learning_rate, phase_of
+from mpidl.launch.steps import LoopSteps, StepCounter, host_learning_rate, phase_of
 from mpidl.log import logger
 from mpidl.migrations.stamps import add_version, read_versioned
 from mpidl.observe.metrics import MetricsLog
@@ -100,12 +100,15 @@ def count_jobs(run: Path) -> int:
     return 0
 
 
-class ScriptObserver:
+class ScriptObserver(phases.LoopListener):
     """Observes this rank until `close`. It must be created in the training thread.
 
     Until the first optimizer step, `_phase` is "setup", and only saves count as progress. From then
     on the monitor thread samples the phase. After `close`, and in a forked process, `_over` is set
     and the hooks do nothing. Only rank 0 has `checkpoints` and `_log`.
+
+    The steps of mpidl's optimizers are shown, and count as progress. They change neither `step`
+    nor `has_stepped`, by which the script's own files are judged.
 
     Args:
         job: The folder from `begin_job`.
@@ -163,6 +166,10 @@ class ScriptObserver:
         self._hooked: WeakSet[Any] = WeakSet()
         self._over = threading.Event()
         self.copies: EqualCopiesWatch | None = None
+        self._loop_steps = LoopSteps()
+        self._has_torch_steps = False
+        self._last_save = ""  # the line that the monitor thread has yet to store
+        phases.loop_listeners.append(self)
         self._counter = StepCounter(self._stepped, self._before_call, self._after_call)
         self._monitor = threading.Thread(target=self._watch, name="mpidl-observer", daemon=True)
         self._monitor.start()
@@ -173,6 +180,16 @@ class ScriptObserver:
     def has_stepped(self) -> bool:
         """Whether this job has taken a step, with a PyTorch optimizer or in mpidl's trainer."""
         return bool(self._counter.calls or phases.current()[1])
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this job has taken a step of any kind."""
+        return self.has_stepped or bool(self._loop_steps.calls)
+
+    @property
+    def shown_step(self) -> int:
+        """The number of completed steps of any kind."""
+        return self.step if self._loop_steps.number is None else self._loop_steps.number
 
     def _leave(self) -> None:
         """Stop observing in a forked process, such as a DataLoader worker."""
@@ -192,30 +209,96 @@ class ScriptObserver:
     def _stepped(self, optimizer: Any) -> None:
         if self._over.is_set():
             return
-        if is_first := self._phase == "setup":
+        if is_first := not self._has_torch_steps:
+            self._has_torch_steps = True
             self._begin_training()
         self.step += 1
-        self.recorder.note(self._phase, self.step + 1)
+        self._loop_steps.add(self._counter)
+        if self.shown_step < self.step:  # a restart has restored only PyTorch's count
+            self._loop_steps.number = self.step
         if self._log is not None:
             if optimizer not in self._hooked:
                 self._hooked.add(optimizer)
                 optimizer.register_state_dict_pre_hook(self._note_saving)
+            self._rate = host_learning_rate(optimizer)
+        self._record_step(is_first=is_first)
+
+    def _record_step(self, *, is_first: bool) -> None:
+        step = self.shown_step
+        self.recorder.note(self._phase, step + 1)
+        if self._log is not None and (is_first or step != self._latest[0]):
             now = time.monotonic()
-            self._latest, self._rate = (self.step, now), host_learning_rate(optimizer)
+            self._latest = step, now
             if is_first or now - self._recorded[1] >= min(RECORD, (now - self._begun) / 100):
                 self._write_step(is_timed=not is_first)
+
+    def on_step(self, optimizer: object, lr: object, number: int | None) -> None:
+        steps = self._loop_steps
+        if self._over.is_set():
+            return
+        if phases.current()[1] and not steps.calls and phases.current()[0] != "finish":
+            phases.note_progress()  # the trainer records its own steps
+            return
+        if is_first := not steps.calls:
+            self._begin_loop_steps(optimizer)
+        steps.calls += 1
+        steps.add(optimizer, number)
+        if isinstance(lr, int | float):
+            self._rate = lr
+        self._record_step(is_first=is_first)
+
+    def _begin_loop_steps(self, optimizer: object) -> None:
+        steps = self._loop_steps
+        phases.forget(self.recorder.note)
+        phases.listen(self._note_phase)
+        if self._has_torch_steps:
+            steps.number = self.step
+            return
+        if steps.number is None:  # a loop that resumes by itself restores this count
+            steps.number = max(getattr(optimizer, "count", 0) - 1, 0)
+        elif not self.rank:
+            add_repeated_steps(self.run, max(self._reached - steps.number, 0))
+        with suppress(OSError):
+            self._loop_marker(self.rank).touch()
+        if self.checkpoints is not None:
+            self.checkpoints.begin_loop_steps()
+        self._write_restart()
+        self._phase, self._begun = "script", time.monotonic()
+
+    def _loop_marker(self, rank: int) -> Path:
+        """Return the file that exists while all steps of a rank are those of mpidl's optimizers."""
+        return self.job / f"loop-{rank}"
+
+    def _note_phase(self, phase: str, step: int) -> None:
+        self.recorder.note(phase, step or self.shown_step + 1)  # a fleet step sets no number
+
+    def on_resume(self, step: int) -> None:
+        if not self.has_trained:
+            self._loop_steps.number = step
+
+    def on_save(self, path: Path) -> None:
+        if self._loop_steps.calls and not self._over.is_set():
+            self._last_save = f"last saved: {path}, at step {self.shown_step}"
+            self.note_activity()
 
     def _note_saving(self, optimizer: Any) -> None:
         """Mark the step of a checkpoint, whose file is found only later."""
         if not self._over.is_set():
             self._saved_at = self.step
-            self.recorder.note("checkpoint", self.step + 1)
-            self.recorder.note(self._phase, self.step + 1)
+            self.recorder.note("checkpoint", self.shown_step + 1)
+            self.recorder.note(self._phase, self.shown_step + 1)
 
     def find_checkpoint(self) -> bool:
         """Look for a new checkpoint file on rank 0; return whether there is one."""
         with ignoring_outages():
+            line, self._last_save = self._last_save, ""
+            if line and not self.rank:
+                update_verification(self.run, saved=line)
             if self.checkpoints is not None and self.checkpoints.poll(self._saved_at or self.step):
+                if self._loop_steps.calls:
+                    update_verification(
+                        self.run, saved=f"last saved: {self.checkpoints.latest.path}"
+                    )
                 self.note_activity()
                 return True
         return False
@@ -232,7 +315,7 @@ class ScriptObserver:
         """Count a save as progress, if the script has no PyTorch optimizer that would show any."""
         if self.has_stepped:
             return
-        if not (self.has_saved or self._over.is_set()):
+        if not (self.has_saved or self.has_trained or self._over.is_set()):
             self.recorder.note("script", 0)
         self.has_saved = True
         if time.monotonic() > self._activity_noted + POLL / 2:
@@ -247,6 +330,9 @@ class ScriptObserver:
         return self._activity != before
 
     def _begin_training(self) -> None:
+        if self._loop_steps.calls:
+            with suppress(OSError):
+                self._loop_marker(self.rank).unlink()
         if self.checkpoints is not None:
             with ignoring_outages():
                 try_twice(partial(self.checkpoints.begin_steps, self.step))
@@ -257,14 +343,14 @@ class ScriptObserver:
     def _write_restart(self) -> None:
         if self._is_restart and self._log is not None:
             self._is_restart = False
-            self._log.add("resume", self.step, {"ranks": self.ranks})
+            self._log.add("resume", self.shown_step, {"ranks": self.ranks})
 
     def _write_step(self, *, is_timed: bool = True) -> None:
         """Write the latest step's record, with the mean step time since the previous record."""
         (before, then), (step, now) = self._recorded, self._latest
         self._recorded = self._latest
         values = {"seconds": now - self._begun, **_memory()}
-        if is_timed:
+        if is_timed and step > before:  # a further loop counts from 0
             values["step_ms"] = 1e3 * (now - then) / (step - before)
         if self._rate is not None:
             values["lr"] = self._rate
@@ -274,7 +360,7 @@ class ScriptObserver:
         """Add a record of the current step to metrics.jsonl, if this is rank 0."""
         self._write_restart()
         if self._log is not None:
-            self._log.add(kind, self.step, values)
+            self._log.add(kind, self.shown_step, values)
 
     def restart_at(self, step: int) -> None:
         """Continue counting from the step that the script has restored."""
@@ -325,12 +411,12 @@ class ScriptObserver:
             update_verification(self.run, stall="")
 
     def _progress(self) -> object:
-        return self._counter.calls, phases.current(), phases.progress()
+        return self._counter.calls, self._loop_steps.calls, phases.current(), phases.progress()
 
     def _enter(self, phase: str) -> None:
         if phase != self._phase:
             self._phase = phase
-            self.recorder.note(phase, self.step + 1)
+            self.recorder.note(phase, self.shown_step + 1)
 
     def _check_stall(self, clock: StallClock) -> None:
         """Follow a rank that has ended the job; else report a long pause, or end the job."""
@@ -347,16 +433,16 @@ class ScriptObserver:
         self.recorder.dump_stacks()
         # One rank reads all records, after the other ranks have dumped their stacks too.
         mark = JobEnding(0, self.rank)
-        reads = ending.claim(self.job / f"stall-{self.step}-{is_fatal:d}", mark)
+        reads = ending.claim(self.job / f"stall-{self.shown_step}-{is_fatal:d}", mark)
         if not reads or self._over.wait(2 * POLL + 2 * self._delay):
             return
         flights = flight.read_all(self.job)
         lowest = min((record.last.step for record in flights if not record.end), default=0)
-        if not self.has_stepped and any(record.last.step for record in flights):
-            return  # this rank has another task than training
+        if self._has_another_task(flights):
+            return
         if self._progress() != progress:
             with suppress(OSError):
-                (self.job / f"stall-{self.step}-{is_fatal:d}").unlink()
+                (self.job / f"stall-{self.shown_step}-{is_fatal:d}").unlink()
             return
         text, behind = describe_stall(flights, clock.idle)
         if is_fatal:
@@ -369,6 +455,13 @@ class ScriptObserver:
             update_verification(
                 self.run, stall=f"at {time.strftime('%F %R')}, {text.splitlines()[0]}"
             )
+
+    def _has_another_task(self, flights: list[flight.Flight]) -> bool:
+        """Return whether other ranks do the training, so that this one's pause means nothing."""
+        stepping = (record.rank for record in flights if record.last.step)
+        return not self.has_stepped and any(
+            not (self.has_trained and sharedfs.exists(self._loop_marker(rank))) for rank in stepping
+        )
 
     def end_job(self, reason: JobEnding) -> NoReturn:
         """End this process at once, and with it the job. Any thread may call this method."""
@@ -429,6 +522,8 @@ class ScriptObserver:
         if self._over.is_set():
             return
         self._over.set()
+        phases.loop_listeners.remove(self)
+        phases.forget(self._note_phase)
         self._monitor.join()  # first, or the monitor could overwrite the final phase
         if how == "error":
             if self._phase != "setup":
@@ -436,7 +531,8 @@ class ScriptObserver:
             self.recorder.end(how, reason, [self.rank])
         else:
             self._end_stall()
-            self.recorder.note("finish", phases.current()[1] or self.step * self.has_stepped)
+            step = self._loop_steps.number or self.step * self.has_stepped
+            self.recorder.note("finish", phases.current()[1] or step)
             self.recorder.end(how, reason, ())
         self.find_checkpoint()
         if self._log is not None:
@@ -525,7 +621,7 @@ def log_metrics(*, split: str = "train", **metrics: Any) -> None:
     _current.write(kind, values)
     if split == "train" and math.isnan(values.get("loss", 0)) and not _current.has_nan_loss:
         _current.has_nan_loss = True
-        report_finding(f"the loss is NaN at step {_current.step}", is_warning=True)
+        report_finding(f"the loss is NaN at step {_current.shown_step}", is_warning=True)
 
 
 def report_finding(text: str, *, is_warning: bool = False, field: str = "latest") -> None:

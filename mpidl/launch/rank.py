@@ -118,12 +118,12 @@ def run_rank(word: str) -> None:
         _fail(observer, failure, hook, settings.hang_timeout or EXITING * bool(settings.notes))
     if observer.copies is not None:
         observer.copies.compare()
-    if not (observer.rank or observer.has_stepped):
+    if not (observer.rank or observer.has_trained):
         observer.find_checkpoint()
         _reject_borrowed_result(observer)
         warn_if_unconnected(observer.ranks)
-        if not (settings.is_plain_job or (observer.has_saved and not observer.step)):
-            idle = _describe_idle_end(settings.script, observer.step, failure)
+        if not (settings.is_plain_job or (observer.has_saved and not observer.shown_step)):
+            idle = _describe_idle_end(settings.script, observer.shown_step, failure)
             logger.notice(SPAWNED if spawns.has_spawned else idle)
     observer.close("finished")
     if not observer.rank:
@@ -223,7 +223,7 @@ def _start(settings: ScriptLaunch, spawns: SpawnWatch) -> tuple[ScriptObserver, 
         spawns.install(plan.slot(rank).total)
     if observer.checkpoints is not None and plan.restarts:
         latest = observer.checkpoints.latest
-        if not (latest.has_steps or plan.step):
+        if not (latest.has_steps or latest.has_loop_steps or plan.step):
             report_finding("restarted: not verified (no PyTorch optimizer has taken a step)")
     files.install()
     _watch_connections(settings, observer)

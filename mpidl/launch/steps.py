@@ -71,6 +71,32 @@ class StepCounter:
         self._done.add(key)
 
 
+class LoopSteps:
+    """Numbers the steps of a script that uses mpidl's optimizers, by the rule of `StepCounter`.
+
+    Attributes:
+        number: The finished steps, including those of PyTorch's optimizers; None if no step or
+            checkpoint of mpidl has been seen.
+        calls: Number of reported steps of mpidl's optimizers and loops.
+    """
+
+    def __init__(self) -> None:
+        self.number: int | None = None
+        self.calls = 0
+        self._done: set[int] = set()
+
+    def add(self, optimizer: object, number: int | None = None) -> None:
+        """Count a call, or take `number` from a loop that counts its own steps."""
+        begins_step = id(optimizer) in self._done or not self._done
+        if begins_step:
+            self._done.clear()
+        self._done.add(id(optimizer))
+        if number is not None:
+            self.number = number
+        elif self.number is not None:
+            self.number += begins_step
+
+
 def parameter_groups(optimizer: object) -> list[dict[str, Any]]:
     """Return the groups of an optimizer; none if a property provides them, as in a wrapper."""
     groups: list[dict[str, Any]] = attributes_of(optimizer).get("param_groups", [])
@@ -104,11 +130,14 @@ def count_callers(package: str, function: str = "") -> int:
 
 # Parts of file paths, and the phase that a call from such a file indicates; earlier rows win
 _PHASE_FILES = (
-    ("read", ("/torch/utils/data/",)),
+    ("read", ("/torch/utils/data/", "/mpidl/data/loading/")),
     ("checkpoint", ("/torch/serialization.py", "/torch/distributed/checkpoint/", "/safetensors/")),
+    ("checkpoint", ("/mpidl/checkpoint/",)),
+    ("backward", ("/mpidl/nn/gradient_modes.py",)),
     ("backward", ("/torch/autograd/graph.py", "/torch/autograd/__init__.py")),
-    ("forward", ("/torch/nn/modules/module.py",)),
-    ("update", ("/torch/optim/",)),
+    ("forward", ("/torch/nn/modules/module.py", "/mpidl/nn/model.py")),
+    ("update", ("/torch/optim/", "/mpidl/optim/")),
+    ("reduce", ("/mpidl/sync/asynchronous/",)),
     ("script", ("",)),
 )
 _COMMUNICATION = (

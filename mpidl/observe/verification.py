@@ -25,6 +25,7 @@ class RunVerification(msgspec.Struct, frozen=True):
         samples: The line on the sample order of the latest restart.
         repeated_steps: Number of steps that restarts have taken again.
         stall: Describes a pause of the latest job that has not ended.
+        saved: The line on the latest file of a loop with one of mpidl's optimizers.
     """
 
     latest: str = ""
@@ -32,6 +33,7 @@ class RunVerification(msgspec.Struct, frozen=True):
     samples: str = ""
     repeated_steps: int = 0
     stall: str = ""
+    saved: str = ""
 
     @property
     def lines(self) -> list[str]:
@@ -40,6 +42,8 @@ class RunVerification(msgspec.Struct, frozen=True):
         if self.stall:
             lines.append(f"warning: the job hangs, unless it has other work: {self.stall}")
         lines += [line for line in (self.latest, self.samples) if line not in ("", *self.warnings)]
+        if self.saved:
+            lines.append(self.saved)
         if self.repeated_steps:
             lines.append(f"restarts have repeated {self.repeated_steps:,} step(s)")
         return lines

@@ -16,6 +16,7 @@ from mpidl.backend import Array, Ops, StepRate
 from mpidl.backend.array import as_number
 from mpidl.backend.contract.optim import FusedGroup, scale_rate
 from mpidl.backend.kernels import codes
+from mpidl.comm.phases import inner_updates, loop_listeners, note_step
 from mpidl.compat import with_former_names
 from mpidl.errors import ConfigError
 from mpidl.nn import FlatParameters, ParameterShard
@@ -270,9 +271,10 @@ class Optimizer(ABC):
     @count.setter
     def count(self, count: int) -> None:
         # A subclass may set it before `bind`, or bind an object of its own.
-        if updates := getattr(vars(self).get("parameters"), "_updates", None):
-            updates.add(int(count) - int(vars(self).get("count", 0)))
-        self.__dict__["count"] = count
+        attributes = self.__dict__
+        if updates := getattr(attributes.get("parameters"), "_updates", None):
+            updates.add(int(count) - int(attributes.get("count", 0)))
+        attributes["count"] = count
 
     @property
     def decay_rates(self) -> tuple[float, float]:
@@ -305,6 +307,8 @@ class Optimizer(ABC):
             self._update_groups(lr)
         else:
             self._update(lr)
+        if loop_listeners and not inner_updates.depth:
+            note_step(self, lr)
 
     def _use_device(self) -> None:
         ops = getattr(self, "ops", None)  # a custom rule may need no backend

@@ -23,6 +23,7 @@ from mpidl.fault import flight
 from mpidl.fault.flight import Flight
 from mpidl.observe.metrics import name_split, parse_record
 from mpidl.observe.progress import write_rate
+from mpidl.observe.verification import read_verification
 from mpidl.report.facts import (
     OTHERS,
     PARTS,
@@ -55,7 +56,8 @@ def draw(status: RunStatus, width: int, height: int) -> Any:
     head.append(f"  {status.state}", style=COLORS.get(status.state, "red"))
     head.append(f"  {_clock(status.seconds)}")
     lines = [text(line, no_wrap=True, overflow="ellipsis") for line in _lines(status, width)]
-    return group(head, *lines, _ranks(status, width, max(1, height - HEADER_LINES)))
+    rows = max(1, height - HEADER_LINES - bool(status.saved))
+    return group(head, *lines, _ranks(status, width, rows))
 
 
 def _lines(status: RunStatus, width: int) -> Iterator[str]:
@@ -66,6 +68,8 @@ def _lines(status: RunStatus, width: int) -> Iterator[str]:
     left = f", {_clock(status.left)} left" if status.left and status.state == "running" else ""
     progress = f"{bar} {100 * share:.0f} %{left}" if status.total else f"{status.seen:,} samples"
     yield status.script or progress
+    if status.saved:
+        yield status.saved
     speed = f"  {write_rate(status.speed)} samples/s" if status.speed else ""
     rates = [record["lr"] for record in status.steps if is_plain_number(record.get("lr"))]
     yield f"step {status.step:,}{speed}" + (
@@ -207,6 +211,7 @@ class RunStatus:
         seen: Number of samples processed so far.
         total: Number of samples in the whole run, or 0 if unknown.
         script: The name of an observed script and its number of restarts; empty for other runs.
+        saved: The line on the latest file of a script with one of mpidl's optimizers, if any.
     """
 
     folder: Path
@@ -220,6 +225,7 @@ class RunStatus:
     seen: int
     total: int
     script: str = ""
+    saved: str = ""
 
     @property
     def step(self) -> int:
@@ -294,6 +300,7 @@ class Watcher:
             seen=seen[-1] if seen else 0,
             total=self._total,
             script=self._script,
+            saved=read_verification(self.folder).saved if self._script else "",
         )
 
     def _state(self, ranks: Sequence[Flight]) -> str:
