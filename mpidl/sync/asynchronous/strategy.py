@@ -45,6 +45,10 @@ class AsynchronousStrategy(Strategy):
     _is_claimed = False  # whether `next_step` has begun a step that is not yet applied
     # If it returns True while this rank serves or ends its epoch, no rank gets further steps.
     _must_cancel: Callable[[], bool] = bool
+    # For servers: whether a step without gradients counts, and a callback that gets the number of
+    # gradients in this epoch so far
+    _uses_up_skipped_steps = False
+    _on_served_gradient: Callable[[int], None] | None = None
 
     def __init__(
         self,

@@ -120,7 +120,9 @@ class ServerStrategy(AsynchronousStrategy):
         phase, first = phases.current()
 
         def advance(gradients: int) -> None:
-            if phase == "reduce" and gradients:
+            if self._on_served_gradient is not None:
+                self._on_served_gradient(gradients)
+            elif phase == "reduce" and gradients:
                 phases.enter("update", first + (gradients - 1) // self.workers)
                 phases.enter("reduce")
 
@@ -239,7 +241,9 @@ class ParameterServer(ServerStrategy):
 
     def next_step(self) -> int | None:
         self._master_copy_loads += 1
-        number = self.worker.next_step() if self.worker is not None else None
+        number = None
+        if self.worker is not None:
+            number = self.worker.next_step(uses_up_skipped=self._uses_up_skipped_steps)
         self._is_claimed = number is not None
         return number
 

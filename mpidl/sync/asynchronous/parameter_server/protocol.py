@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from mpidl.collectives import Group, all_reduce
 from mpidl.comm import mpi
 from mpidl.comm.transport import host_view
+from mpidl.log import logger
 from mpidl.nn import FlatParameters, ParameterShard
 from mpidl.optim import Optimizer
 from mpidl.sync.asynchronous.corrections import UpdateCorrections, WorkerMomentum
@@ -24,6 +25,7 @@ from mpidl.sync.asynchronous.progress import ProgressEngine, RunningTransfer, Tr
 from mpidl.sync.strategy import StepScalars
 
 OUTBOX_BYTES = 64 << 20  # a server waits if its responses in flight are larger
+MANY_REPEATS = 100  # of a skipped step, after which the first server warns
 HEAD = 5  # numbers of 8 bytes; float64 is exact for counts up to 2^53
 
 
@@ -124,6 +126,11 @@ class Clocks:
         self.clocks[worker] += 1
         return True
 
+    def skip(self, worker: int) -> None:
+        """Count a step without a gradient, and mark its worker as waiting."""
+        self.ask(worker)
+        self.clocks[worker] += 1
+
     def ask(self, worker: int) -> None:
         """Mark a worker as waiting, adding it if necessary."""
         if worker not in self.clocks:
@@ -193,6 +200,7 @@ class ShardServer:
         self._lr = 0.0  # of the round
         self._budget = 0  # steps of the epoch
         self._taken = 0
+        self._has_warned = False
         self._incoming = ServerMessage(shard.length, shard.dtype)
         self._outbox: deque[tuple[RunningTransfer[None], ServerMessage]] = deque()  # oldest first
 
@@ -215,22 +223,17 @@ class ShardServer:
             must_cancel: Returns whether the workers should get no further steps.
         """
         pushes = 0
-        MPI = mpi.load()
-        status = MPI.Status()
         left = set(range(self.workers))
         message = self._incoming
         if self.clocks.staleness != 0:
             self._momentum = WorkerMomentum(optimizer, self._corrections)
         while left:
-            with self.group.during("gradients from the workers"):
-                source = MPI.ANY_SOURCE
-                if self.group.node_count > 1:  # sleep instead of spinning in Recv
-                    self.engine.wait(lambda: self.group.comm.Iprobe(MPI.ANY_SOURCE, TAG, status))
-                    source = status.Get_source()  # MPICH 5.0 over TCP hangs with ANY_SOURCE
-                self.group.comm.Recv(message.words, source, TAG, status)
-            worker = status.Get_source()
+            worker = self._receive_request()
             if message.kind is RequestKind.ROWS and self.rows is not None:
                 self.rows.answer(worker, message.head[:3])
+                continue
+            if message.kind is RequestKind.REPEATS:
+                self._warn_of_repeats(worker)
                 continue
             if message.kind is RequestKind.PUSH:
                 pushes += 1
@@ -240,6 +243,11 @@ class ShardServer:
                 self._use(worker, message)
             elif message.kind is RequestKind.ASK:
                 self.clocks.ask(worker)
+            elif message.kind is RequestKind.SKIP:
+                pushes += 1
+                on_push(pushes)
+                self.clocks.skip(worker)
+                self._pulled[worker].popleft()
             else:
                 self.clocks.leave(worker)
                 self._pulled[worker].clear()
@@ -258,6 +266,27 @@ class ShardServer:
         if self._momentum is not None:
             self._momentum.merge()
             self._momentum = None
+
+    def _receive_request(self) -> int:
+        """Wait for the next message, and return its worker."""
+        MPI = mpi.load()
+        status = MPI.Status()
+        with self.group.during("gradients from the workers"):
+            source = MPI.ANY_SOURCE
+            if self.group.node_count > 1:  # sleep instead of spinning in Recv
+                self.engine.wait(lambda: self.group.comm.Iprobe(MPI.ANY_SOURCE, TAG, status))
+                source = status.Get_source()  # MPICH 5.0 over TCP hangs with ANY_SOURCE
+            self.group.comm.Recv(self._incoming.words, source, TAG, status)
+        return int(status.Get_source())
+
+    def _warn_of_repeats(self, worker: int) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                f"worker {worker} has got the same step {MANY_REPEATS} times, because "
+                "parameter_server repeats a step until the loop calls optimizer.step\n"
+                '  what to do: pass defaults="0.12" to fleet.init, which uses up a skipped step'
+            )
 
     def _use(self, worker: int, message: ServerMessage) -> None:
         """Apply or accumulate a gradient, unless it is a duplicate."""
@@ -360,6 +389,7 @@ class GradientWorker:
         self._outbox = [ServerMessage(layout.dense_length, dtype) for layout in self.layouts]
         self._inbox = [ServerMessage(layout.dense_length, dtype) for layout in self.layouts]
         self._gradients = 0  # sent so far: their numbers
+        self._deliveries = 0  # results of `next_step` since the latest request
         self._asked = False  # for parameters, in this epoch
         self._exchange: RunningTransfer[None] | None = None  # a request and its responses
         self._step: int | None = None  # from the latest response
@@ -368,8 +398,17 @@ class GradientWorker:
         self._asked = False
         self.engine.open()
 
-    def next_step(self) -> int | None:
-        """Wait for new parameters; return the next step's number, or None if the epoch is over."""
+    def next_step(self, *, uses_up_skipped: bool = False) -> int | None:
+        """Wait for new parameters; return the next step's number, or None if the epoch is over.
+
+        Args:
+            uses_up_skipped: Claim a new step even if the previous one had no `push`.
+        """
+        if self._deliveries and self._step is not None:
+            if uses_up_skipped:
+                self._send(RequestKind.SKIP)
+            elif self._deliveries == MANY_REPEATS:
+                self._report_repeats()
         if not self._asked:
             self._asked = True
             self._send(RequestKind.ASK)
@@ -379,7 +418,15 @@ class GradientWorker:
             self._receive()
         if self.rows is not None and self._step is not None:
             self.rows.begin_step()
+        self._deliveries += 1
         return self._step
+
+    def _report_repeats(self) -> None:
+        """Let the first server warn, since any number of workers may be in this state."""
+        message = ServerMessage(0, self.parameters.dtype)
+        message.say(RequestKind.REPEATS, 0, 0.0)
+        request = self.group.comm.Isend(message.head, dest=self.first, tag=TAG)
+        await_transfer(self.engine, self.engine.start(_complete([request])), "the servers")
 
     def push(self, lr: float, local: StepScalars | None = None) -> None:
         """Send the gradients, to be used at the learning rate `lr`.
@@ -410,8 +457,9 @@ class GradientWorker:
     def _send(self, kind: RequestKind, lr: float = 0.0, factor: float = 1.0) -> None:
         """Complete the previous request, and send one to all servers; PUSH has the gradients."""
         self._receive()
+        self._deliveries = 0
         comm = self.group.comm
-        expects_answer = kind in (RequestKind.PUSH, RequestKind.ASK)
+        expects_answer = kind in (RequestKind.PUSH, RequestKind.ASK, RequestKind.SKIP)
         # Posted first, so that one server's response never waits for another server
         receives = [
             comm.Irecv(message.words, source=server, tag=TAG)

@@ -18,6 +18,8 @@ class RequestKind(IntEnum):
     PAUSE = 3  # takes none until it asks again
     ROWS = 4  # wants rows of a table, during its pass; see rows.py
     CANCEL = 5  # like DONE, and no other worker gets a further step either
+    SKIP = 6  # has used up a step without a gradient, and wants the next
+    REPEATS = 7  # has got the same step many times; it expects no response
 
 
 def await_transfer(
