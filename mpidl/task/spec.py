@@ -145,7 +145,13 @@ class FieldSpec(msgspec.Struct, frozen=True, dict=True):
             columns = field.columns if field else ()
             if columns and self.columns and (differ := sorted({*columns} ^ {*self.columns})):
                 what += f"; only one of them has {', '.join(differ[:10])}"
-            raise DataError(what, file=where, column=self.name, remedy=OTHER_DATA)
+            remedy = OTHER_DATA
+            if field is None and self.name in ("x", "y"):  # the default names of a hand-built model
+                remedy = (
+                    "if your own loop has saved the model, name its fields with "
+                    f"normalization=mpidl.Normalization.from_dataset(...); otherwise {remedy}"
+                )
+            raise DataError(what, file=where, column=self.name, remedy=remedy)
         require_dense({self.name: field}, where)
         refuse_other(self.name, field, self, where, "the training data")
 

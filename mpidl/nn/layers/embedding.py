@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import ParamSpec
 
 import numpy as np
 
@@ -55,6 +57,24 @@ class Positions(Layer, base=True):
             low = high
 
 
+P = ParamSpec("P")
+
+
+def _explain_sparse(constructor: Callable[P, None]) -> Callable[P, None]:
+    """Explain PyTorch's argument `sparse`, without adding it to the stored arguments."""
+
+    @wraps(constructor)
+    def construct(*args: P.args, **options: P.kwargs) -> None:
+        if "sparse" in options:
+            raise TypeError(
+                "mpidl.nn.Embedding has no argument 'sparse': for sparse gradients, give mpidl "
+                "train a module with torch.nn.Embedding (docs/reference/embeddings.md)"
+            )
+        constructor(*args, **options)
+
+    return construct
+
+
 class Embedding(Positions):
     """A token embedding, y (n, t, width) = weight[x] for int64 x (n, t) in [0, rows).
 
@@ -71,6 +91,7 @@ class Embedding(Positions):
     capturable = True
     takes_ids = True
 
+    @_explain_sparse
     def __init__(
         self,
         rows: int,

@@ -130,7 +130,10 @@ class ProgressObserver(Observer):
         if self._bar is not None:
             note = f"epoch {record.epoch + 1}/{record.epochs} loss {record.loss:.4f}"
             terms = (f"{key} {format_metric(key, value)}" for key, value in record.metrics.items())
-            self._bar.advance(record.samples, ", ".join([note, *terms]))
+            # An asynchronous rank takes more or fewer steps than the run.
+            self._bar.advance(
+                max(record.totals.seen - self._bar.done, 0), ", ".join([note, *terms])
+            )
 
     def recovered(self, record: Recovery) -> None:
         self._say(str(record))
